@@ -20,7 +20,9 @@ use bytes::Bytes;
 use chaos_support::memory::touch;
 use darter_common::hash::{DigestHasher, sha256};
 use darter_common::metrics::{Metrics, PieceOrigin};
-use darter_store::{Blob, BlobStatus, DiskSpace, HashedBytes, MEMORY_BYTES, Store, StoreSettings};
+use darter_store::{
+    Blob, BlobStatus, DiskSpace, HashedBytes, RECENT_PIECE_CACHE_BYTES, Store, StoreSettings,
+};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{Digest, Geometry, PieceIndex, PieceProof, PieceSize, TaskId};
 use darter_transport::{Peer, Transport, TransportMode};
@@ -294,14 +296,14 @@ fn transport(number: u8, way: &str) -> Transport {
 fn store(dir: &Path, end: &str) -> Arc<Store> {
     let settings = StoreSettings {
         dir: dir.join(format!("{end}-{}", std::process::id())),
-        runtime_blobs: None,
+        runtime_blob_dir: None,
         max_size: DiskSpace::Bytes(u64::MAX),
         min_free: DiskSpace::Bytes(0),
         relay_allowance_bytes: 0,
         idle_timeout: Duration::MAX,
         verify_before_stream: false,
-        memory_bytes: MEMORY_BYTES,
-        write_buffer: 0,
+        piece_cache_bytes: RECENT_PIECE_CACHE_BYTES,
+        write_buffer_bytes: 0,
         buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };

@@ -40,7 +40,7 @@ pub(crate) use self::health::{NOT_CONNECTED_PREFIX, UNSHARED_DOWNLOADS_PREFIX};
 pub use self::history::History;
 pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;
-pub(crate) use self::outages::{DownView, OutagesView};
+pub(crate) use self::outages::{DownUpstreamView, OutagesView};
 pub use self::runtime::RuntimeProblems;
 pub use self::state::{AdminState, FeedPermits, Readiness};
 pub(crate) use self::tasks::TaskView;

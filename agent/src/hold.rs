@@ -142,7 +142,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
         context.finish_disk_work().await;
         let shared = context.clone();
         let started = context
-            .on_disk(move |_| Ok(start(&shared, &starting)))
+            .run_disk_work(move |_| Ok(start(&shared, &starting)))
             .await;
         list::remove_unlisted(context).await;
         started.unwrap_or_default()

@@ -93,7 +93,7 @@ impl PreheatError {
 
 /// The result of a request, with the preheat's ID.
 #[derive(Debug, PartialEq, Eq)]
-pub enum PreheatOutcome {
+pub enum PreheatStartOutcome {
     /// The preheat is running.
     Started(String),
     /// The same preheat has succeeded recently.
@@ -152,7 +152,7 @@ impl Preheats {
     /// Returns the URL of the model hub that models come from, without its secrets, or `None` if
     /// the agent has no hub.
     #[must_use]
-    pub fn hub(&self) -> Option<String> {
+    pub fn redacted_hub_url(&self) -> Option<String> {
         self.context.hub.as_ref().map(redact)
     }
 
@@ -163,7 +163,7 @@ impl Preheats {
     pub fn start(
         self: &Arc<Self>,
         request: PreheatRequest,
-    ) -> Result<PreheatOutcome, PreheatError> {
+    ) -> Result<PreheatStartOutcome, PreheatError> {
         if self.stopping.is_cancelled() {
             return Err(PreheatError::Stopping);
         }
@@ -173,13 +173,13 @@ impl Preheats {
         let mut records = lock(&self.records);
         if let Some(record) = records.get(&id) {
             match &record.ended {
-                None => return Ok(PreheatOutcome::Started(id)),
+                None => return Ok(PreheatStartOutcome::Started(id)),
                 // A request to keep the image on a number of nodes is always run again, because
                 // `darter images --release` may have ended the keeping since.
                 Some((at, Ok(())))
                     if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < REPEAT_AFTER) =>
                 {
-                    return Ok(PreheatOutcome::RecentlySucceeded(id));
+                    return Ok(PreheatStartOutcome::RecentlySucceeded(id));
                 }
                 Some(_) => {}
             }
@@ -244,7 +244,7 @@ impl Preheats {
                 record.ended = Some((SystemTime::now(), ended));
             }
         });
-        Ok(PreheatOutcome::Started(id))
+        Ok(PreheatStartOutcome::Started(id))
     }
 
     /// Returns a preheat's status, or `None` if it is unknown.

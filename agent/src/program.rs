@@ -101,7 +101,7 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 fn agent(args: &cli::AgentArgs) -> ExitCode {
     // This takes the listeners that systemd has passed (socket activation). It removes environment
     // variables, so it must happen before any thread starts.
-    let activated = match activation::take() {
+    let activated = match activation::take_inherited_listeners() {
         Ok(activated) => activated,
         Err(error) => return cli::fail_as_usage_error(&journal::format_fatal(&error.to_string())),
     };
@@ -124,7 +124,7 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
 fn run_demo(args: &cli::DemoArgs) -> ExitCode {
     let options = demo::DemoOptions {
         agents: usize::from(args.agents),
-        size_bytes: args.size_bytes.unwrap_or(demo::SIZE_BYTES),
+        size_bytes: args.size_bytes.unwrap_or(demo::DEFAULT_IMAGE_BYTES),
         json: args.json,
         leaves_agents_running: args.stay,
     };

@@ -21,18 +21,18 @@ const AGENT_LABELS: &str = "app.kubernetes.io/name=darter,app.kubernetes.io/comp
 const KUBELET_REPORT_MAX: Duration = Duration::from_secs(60);
 
 /// Lists the agents' pods on all nodes.
-pub(crate) async fn all_pods() -> Result<Vec<Pod>, ApiError> {
+pub(crate) async fn all_agent_pods() -> Result<Vec<Pod>, ApiError> {
     kubernetes::pods(AGENT_LABELS, "").await
 }
 
 /// Lists the agents' pods that have no node yet. Outside a rollout there are usually none.
-async fn unscheduled_pods() -> Result<Vec<Pod>, ApiError> {
+async fn unscheduled_agent_pods() -> Result<Vec<Pod>, ApiError> {
     kubernetes::pods(AGENT_LABELS, "spec.nodeName=").await
 }
 
 /// Lists the agents' pods that run on one node or are meant for it.
-pub(crate) async fn pods_of_node(node: &str) -> Result<Vec<Pod>, ApiError> {
-    let mut pods = unscheduled_pods().await?;
+pub(crate) async fn agent_pods_of_node(node: &str) -> Result<Vec<Pod>, ApiError> {
+    let mut pods = unscheduled_agent_pods().await?;
     pods.retain(|pod| pod.node == node);
     pods.extend(kubernetes::pods(AGENT_LABELS, &format!("spec.nodeName={node}")).await?);
     Ok(pods)

@@ -97,14 +97,14 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
             Ok(round) => {
                 let wait = round_delay(&round, &mut backoff, rand::random());
                 // A round is complete if all its A and AAAA queries were answered.
-                let was_failing = std::mem::replace(&mut failing, !round.complete);
-                if was_failing && round.complete {
+                let was_failing = std::mem::replace(&mut failing, !round.all_queries_answered);
+                if was_failing && round.all_queries_answered {
                     tracing::info!(name = query.name, "the seed name resolves again");
                 }
                 let update = SourceUpdate {
                     source,
                     seeds: round.seeds,
-                    complete: round.complete,
+                    complete: round.all_queries_answered,
                 };
                 if updates.send(update).await.is_err() {
                     return;
@@ -142,7 +142,7 @@ fn round_delay(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Durat
         round.ttl
     };
     let wait = refresh::after(ttl, jitter);
-    if round.complete {
+    if round.all_queries_answered {
         backoff.succeeded();
         return wait;
     }

@@ -192,7 +192,7 @@ impl<K: SeedObject> ApiServer<K> {
 
     /// Fetches one page of the list. `token` is the previous page's `continue` token, or `None` for
     /// the first page.
-    async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, RequestError> {
+    async fn fetch_page(&mut self, token: Option<String>) -> Result<ObjectList<K>, RequestError> {
         let (client, request, label_selector) = self.prepare_request().await?;
         // The request names no resource version, so that it gets the latest state. A response from
         // the API server's cache would not honour the page limit.

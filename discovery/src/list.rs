@@ -22,7 +22,7 @@ use crate::update::SourceUpdate;
 
 /// The refresh interval for resolved names. It is the usual TTL for a host whose address may
 /// change.
-pub(crate) const REFRESH: Duration = Duration::from_secs(30);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Timeout per lookup. Resolvers try their second server after 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -58,7 +58,7 @@ impl SeedList {
     /// Maintains a fixed list until the receiver of the updates is dropped.
     pub(crate) async fn run_fixed(mut self, addresses: Vec<SeedAddress>) {
         self.replace(addresses).await;
-        while self.resolve_names_for(REFRESH).await {}
+        while self.resolve_names_for(REFRESH_INTERVAL).await {}
     }
 
     /// Replaces the list and sends it to the `SeedCollector` immediately, so literal addresses do
@@ -88,7 +88,7 @@ impl SeedList {
                 let complete = self.look_up().await;
                 let wait = if complete {
                     self.backoff.succeeded();
-                    REFRESH
+                    REFRESH_INTERVAL
                 } else {
                     self.backoff.failed(rand::random())
                 };

@@ -20,7 +20,7 @@ pub(crate) fn seeds(list: &[&str]) -> BTreeSet<SocketAddr> {
 }
 
 /// Waits for the `expected` seeds and returns the time that it took.
-pub(crate) async fn until(
+pub(crate) async fn wait_for_seeds(
     receiver: &mut watch::Receiver<BTreeSet<SocketAddr>>,
     expected: &[&str],
 ) -> Duration {
@@ -39,7 +39,7 @@ pub(crate) async fn until(
 }
 
 /// Waits until every source has answered once, or `FIRST_ROUND_TIMEOUT` has passed.
-pub(crate) async fn first_round(discovery: &Discovery) {
+pub(crate) async fn wait_for_first_round(discovery: &Discovery) {
     let mut over = discovery.first_round.clone();
     tokio::time::timeout(DEADLINE, over.wait_for(|over| *over))
         .await

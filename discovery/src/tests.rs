@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::testing::{DEADLINE, first_round, seeds, until};
+use crate::testing::{DEADLINE, seeds, wait_for_first_round, wait_for_seeds};
 
 fn fixed(addresses: &[&str]) -> SeedSource {
     SeedSource::Fixed {
@@ -23,7 +23,7 @@ fn local() -> Vec<SocketAddr> {
 async fn without_sources_the_first_round_is_over_at_once() {
     let discovery = Discovery::start(Vec::new(), Vec::new());
     assert!(*discovery.first_round.borrow());
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert!(discovery.seeds.borrow().is_empty());
     discovery.shutdown().await;
 }
@@ -36,7 +36,7 @@ async fn literals_are_seeds_except_own_addresses() {
         fixed(&[]),
     ];
     let discovery = Discovery::start(sources, vec!["10.0.0.1:8002".parse().unwrap()]);
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert_eq!(
         *discovery.seeds.borrow(),
         seeds(&["10.0.0.2:8002", "[fd00::3]:8002"])
@@ -53,7 +53,7 @@ async fn an_agent_that_listens_everywhere_is_not_its_own_seed() {
     ];
     let said = fixed(&["127.0.0.1:8002", "127.0.0.1:8003", "192.0.2.1:8002"]);
     let discovery = Discovery::start(vec![said], own);
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert_eq!(
         *discovery.seeds.borrow(),
         seeds(&["127.0.0.1:8003", "192.0.2.1:8002"])
@@ -75,7 +75,7 @@ async fn names_are_looked_up() {
         .unwrap()
         .clone();
     assert!(found.contains(&"10.0.0.2:8002".parse().unwrap()));
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     discovery.shutdown().await;
 }
 
@@ -96,7 +96,7 @@ async fn an_unresolvable_name_does_not_block_discovery() {
         .unwrap()
         .unwrap();
     assert!(!*discovery.first_round.borrow());
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert!(started.elapsed() >= FIRST_ROUND_TIMEOUT);
     discovery.shutdown().await;
 }
@@ -116,7 +116,7 @@ async fn remembered_members_are_seeds_but_do_not_count_as_found() {
     ];
     let discovery = Discovery::start(sources, vec!["10.0.0.1:8002".parse().unwrap()]);
     let mut link = Seeds::from(&discovery);
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert_eq!(link.take(), seeds(&["10.0.0.2:8002"]));
     // The list names this node, which may be the first. The file names none.
     assert_eq!(
@@ -205,20 +205,20 @@ async fn a_file_is_read_again_when_it_changes_and_may_be_missing() {
     let mut seeds = discovery.seeds.clone();
     // A missing file is a result, so the first round does not wait.
     let started = Instant::now();
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert!(started.elapsed() < FIRST_ROUND_TIMEOUT);
     let limit = Duration::from_secs(2);
     std::fs::write(&path, "10.0.0.1:8002\n# 10.0.0.2:8002\nnonsense\n").unwrap();
-    assert!(until(&mut seeds, &["10.0.0.1:8002", "10.0.0.9:8002"]).await < limit);
+    assert!(wait_for_seeds(&mut seeds, &["10.0.0.1:8002", "10.0.0.9:8002"]).await < limit);
     // Same length, and possibly within the same tick of the file system's clock.
     std::fs::write(&path, "10.0.0.3:8002\n# 10.0.0.2:8002\nnonsense\n").unwrap();
-    assert!(until(&mut seeds, &["10.0.0.3:8002", "10.0.0.9:8002"]).await < limit);
+    assert!(wait_for_seeds(&mut seeds, &["10.0.0.3:8002", "10.0.0.9:8002"]).await < limit);
     // Replace the file by renaming, as a mounted ConfigMap does.
     std::fs::write(dir.path().join("new"), "[fd00::1]:8002").unwrap();
     std::fs::rename(dir.path().join("new"), &path).unwrap();
-    assert!(until(&mut seeds, &["[fd00::1]:8002", "10.0.0.9:8002"]).await < limit);
+    assert!(wait_for_seeds(&mut seeds, &["[fd00::1]:8002", "10.0.0.9:8002"]).await < limit);
     std::fs::remove_file(&path).unwrap();
-    assert!(until(&mut seeds, &["10.0.0.9:8002"]).await < limit);
+    assert!(wait_for_seeds(&mut seeds, &["10.0.0.9:8002"]).await < limit);
     discovery.shutdown().await;
 }
 
@@ -238,7 +238,7 @@ async fn names_in_a_file_are_looked_up() {
         .await
         .unwrap()
         .unwrap();
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     discovery.shutdown().await;
 }
 
@@ -274,7 +274,7 @@ async fn an_agent_is_useful_while_every_source_is_down() {
     ];
     let started = Instant::now();
     let discovery = Discovery::start(sources, Vec::new());
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     // The timeout, plus a margin for a busy machine.
     assert!(
         started.elapsed() < FIRST_ROUND_TIMEOUT + Duration::from_secs(2),

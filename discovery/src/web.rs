@@ -22,7 +22,7 @@ use hyper_util::rt::TokioExecutor;
 
 use crate::backoff::Backoff;
 use crate::file::{FILE_BYTES_MAX, decode, parse_and_log};
-use crate::list::{REFRESH, SeedList};
+use crate::list::{REFRESH_INTERVAL, SeedList};
 use crate::update::format_error_chain;
 
 /// Timeout for the whole response. The request is retried later.
@@ -38,7 +38,7 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
     loop {
         let current = fetch(&url).await;
         let wait = if current.is_ok() {
-            REFRESH
+            REFRESH_INTERVAL
         } else {
             backoff.failed(rand::random())
         };

@@ -116,14 +116,14 @@ impl Listener {
                 Some(
                     OpeningFrame::Piece { .. }
                     | OpeningFrame::Command(_)
-                    | OpeningFrame::Name
+                    | OpeningFrame::RequestMemberName
                     | OpeningFrame::Images,
                 )
                 | Some(
                     OpeningFrame::WrongBytesNotice(_)
                     | OpeningFrame::Batch { .. }
                     | OpeningFrame::Search { .. }
-                    | OpeningFrame::Report,
+                    | OpeningFrame::RequestNodeReport,
                 )
                 | Some(
                     OpeningFrame::Note(..)

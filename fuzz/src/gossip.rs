@@ -74,7 +74,7 @@ fn look(member: &mut Membership) {
     while member.poll_event().is_some() {}
     assert!(
         member
-            .members()
+            .other_members()
             .iter()
             .all(|(id, other)| *id == other.id && *id != member.me().id)
     );
@@ -90,11 +90,11 @@ fn address(number: u8) -> SocketAddr {
 
 fn member(number: u8) -> Membership {
     let node = Arc::new(NodeKey::new(&keys(), &[number; 32], 1_000_000).unwrap());
-    let gossip = address(number);
+    let gossip_address = address(number);
     let peer_address = SocketAddr::from(([10, 0, 0, number], 15001));
     let me = Member {
         id: node.id(),
-        gossip,
+        gossip_address,
         peer_address,
         epoch: 1_000_000,
         role: Role::Node,
@@ -147,7 +147,7 @@ impl Speaker {
                 let _ = member.handle_datagram(address(self.number), &challenge, now);
                 Vec::new()
             }
-            OpenOutcome::Held | OpenOutcome::Drop(_) => Vec::new(),
+            OpenOutcome::QueuedUntilSenderProven | OpenOutcome::Drop(_) => Vec::new(),
         }
     }
 }
@@ -177,12 +177,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             members[0].leave(now);
         }
         for speaker in [0, 1] {
-            let from = members[speaker].me().gossip;
+            let from = members[speaker].me().gossip_address;
             members[speaker].handle_timer(now);
             while let Some((to, datagram)) = members[speaker].poll_transmit() {
                 said.extend(ear.overhear(&mut members[speaker], &datagram, now));
                 let hearer = 1 - speaker;
-                if to == members[hearer].me().gossip {
+                if to == members[hearer].me().gossip_address {
                     let _ = members[hearer].handle_datagram(from, &datagram, now);
                 }
             }

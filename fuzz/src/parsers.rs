@@ -82,7 +82,7 @@ pub(crate) fn journal(task: &TaskId, geometry: &Geometry, pieces: &[PieceProof])
     let records = (0..)
         .zip(pieces)
         .map(|(piece, proof)| journal::encode_record(task, geometry, PieceIndex(piece), proof));
-    [journal::header(task, geometry)]
+    [journal::encode_header(task, geometry)]
         .into_iter()
         .chain(records)
         .collect::<Vec<_>>()

@@ -45,7 +45,7 @@ pub fn length_in_bytes(geometry: &Geometry, batch: PieceRange) -> u32 {
 
 /// Returns the most pieces that a batch of this blob may have.
 #[must_use]
-pub fn count_max(geometry: &Geometry) -> u32 {
+pub fn piece_count_max(geometry: &Geometry) -> u32 {
     (BYTES_MAX / geometry.piece_size().bytes())
         .min(geometry.pieces() / BATCHES_MIN)
         .clamp(1, PIECES_MAX)
@@ -56,13 +56,13 @@ pub fn count_max(geometry: &Geometry) -> u32 {
 /// A *part* is a slice of a large file that is shared as a task of its own. It has the small pieces
 /// that suit its own length, and members of earlier releases rely on that layout. A part's batches
 /// are therefore as large as the pieces that the whole file would have.
-pub(crate) fn count_min(geometry: &Geometry, file_length: u64) -> u32 {
+pub(crate) fn piece_count_min_for_part(geometry: &Geometry, file_length: u64) -> u32 {
     let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();
     allowed_piece_count(geometry, file_piece_bytes / geometry.piece_size().bytes())
 }
 
 /// Returns the most pieces that a run of this blob may read as one batch.
-pub(crate) fn count_max_within_run(geometry: &Geometry) -> u32 {
+pub(crate) fn piece_count_max_within_run(geometry: &Geometry) -> u32 {
     allowed_piece_count(
         geometry,
         RUN_BATCH_BYTES_MAX / geometry.piece_size().bytes(),
@@ -72,7 +72,7 @@ pub(crate) fn count_max_within_run(geometry: &Geometry) -> u32 {
 /// Returns the size of a batch in pieces: the largest power of two that is at most `count` and
 /// within the limits for this blob.
 pub(crate) fn allowed_piece_count(geometry: &Geometry, count: u32) -> u32 {
-    1 << count.clamp(1, count_max(geometry)).ilog2()
+    1 << count.clamp(1, piece_count_max(geometry)).ilog2()
 }
 
 /// Shortens a batch to the limits, and ends it before the first piece that `is_usable` rejects. The
@@ -82,7 +82,10 @@ pub(crate) fn trim(
     batch: PieceRange,
     is_usable: impl Fn(PieceIndex) -> bool,
 ) -> PieceRange {
-    let further = batch.iter().take(count_max(geometry) as usize).skip(1);
+    let further = batch
+        .iter()
+        .take(piece_count_max(geometry) as usize)
+        .skip(1);
     let further = further.take_while(|piece| geometry.contains(*piece) && is_usable(*piece));
     PieceRange {
         first: batch.first,
@@ -135,7 +138,7 @@ mod tests {
     fn the_batches_of_a_part_match_the_pieces_of_its_file() {
         let count = |part_mib: u64, piece_kib: u32, file_gib: u64| {
             let size = PieceSize::new(piece_kib << 10).unwrap();
-            count_min(
+            piece_count_min_for_part(
                 &Geometry::new(part_mib << 20, size).unwrap(),
                 file_gib << 30,
             )

@@ -27,7 +27,7 @@ pub(crate) struct UpstreamSample {
     pub(crate) bytes: u64,
     /// The run length that amortises the time to first byte (`run_length`), or `None` if there is
     /// no new estimate.
-    pub(crate) run_bytes: Option<u64>,
+    pub(crate) desired_run_bytes: Option<u64>,
     /// The longest pause that the upstream has asked for, usually with `Retry-After`.
     pub(crate) pause: Option<Duration>,
 }
@@ -42,7 +42,7 @@ impl UpstreamSample {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UpstreamAdvice {
     /// The run length that amortises the time to first byte (`run_length`), or 0 if it is unknown.
-    pub(crate) run_bytes: u64,
+    pub(crate) desired_run_bytes: u64,
     /// Whether rate limits have brought the number of runs down to one. The node then acts like a
     /// direct client: its runs are long and do not overlap, and it prefetches nothing.
     pub(crate) is_limited_to_one_run: bool,
@@ -98,7 +98,7 @@ impl Concurrency {
     pub(crate) fn advice(&self, now: Instant) -> UpstreamAdvice {
         let is_limited = self.limited_until.is_some_and(|until| now < until);
         UpstreamAdvice {
-            run_bytes: self.run_bytes,
+            desired_run_bytes: self.run_bytes,
             is_limited_to_one_run: is_limited && self.allowed_runs(now) == 1,
         }
     }
@@ -127,7 +127,7 @@ impl Concurrency {
     /// upstream.
     pub(crate) fn record(&mut self, sample: UpstreamSample, rates: &[f64], now: Instant) {
         self.used_at = now;
-        self.run_bytes = sample.run_bytes.unwrap_or(self.run_bytes);
+        self.run_bytes = sample.desired_run_bytes.unwrap_or(self.run_bytes);
         self.probe.record(sample.bytes, rates, now);
         if let Some(pause) = sample.pause {
             self.back_off(pause, rates.len(), now);
@@ -159,13 +159,13 @@ mod tests {
 
     const PIECE: UpstreamSample = UpstreamSample {
         bytes: 1 << 20,
-        run_bytes: None,
+        desired_run_bytes: None,
         pause: None,
     };
 
     const REFUSAL: UpstreamSample = UpstreamSample {
         bytes: 0,
-        run_bytes: None,
+        desired_run_bytes: None,
         pause: Some(Duration::ZERO),
     };
 

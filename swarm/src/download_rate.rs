@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use crate::times;
-use crate::tuning::FAR_FASTER;
+use crate::tuning::FAR_FASTER_FACTOR;
 
 /// Peers that send fewer bytes per second than this (50 Mb/s) count as slow on any cluster's
 /// network.
-pub(crate) const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
+pub(crate) const SLOW_PEERS_BYTES_PER_SECOND: u64 = 50_000_000 / 8;
 
 /// The length of a *window*, which is the period over which one rate is measured. A window ends
 /// sooner if the node is not waiting for peers. `GONE` is only a convenient length.
@@ -19,9 +19,9 @@ pub(crate) struct DownloadRate {
     /// The start of the current window.
     since: Instant,
     /// The bytes that peers have sent in this window.
-    pub(crate) from_peers: u64,
+    pub(crate) window_bytes_from_peers: u64,
     /// The bytes that upstreams have sent in this window.
-    pub(crate) from_upstreams: u64,
+    pub(crate) window_bytes_from_upstreams: u64,
     /// Whether the node has waited for peers throughout the window.
     is_busy: bool,
     /// Whether the peers were slow in the window before.
@@ -36,8 +36,8 @@ impl DownloadRate {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             since: now,
-            from_peers: 0,
-            from_upstreams: 0,
+            window_bytes_from_peers: 0,
+            window_bytes_from_upstreams: 0,
             is_busy: false,
             was_slow: false,
             best_rate: 0,
@@ -58,25 +58,26 @@ impl DownloadRate {
         let was_busy = std::mem::replace(&mut self.is_busy, in_flight.is_some());
         if !was_busy || elapsed >= WINDOW {
             let rate = |bytes: u64| (bytes as f64 / elapsed.max(times::PULSE).as_secs_f64()) as u64;
-            self.best_rate = self
-                .best_rate
-                .max(rate(self.from_peers + self.from_upstreams));
-            let slow_below = RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
+            self.best_rate = self.best_rate.max(rate(
+                self.window_bytes_from_peers + self.window_bytes_from_upstreams,
+            ));
+            let slow_below =
+                SLOW_PEERS_BYTES_PER_SECOND.max(self.best_rate / u64::from(FAR_FASTER_FACTOR));
             // Count the pieces in flight as received, since they may be almost complete.
-            let at_most = rate(self.from_peers + in_flight.unwrap_or(0));
+            let at_most = rate(self.window_bytes_from_peers + in_flight.unwrap_or(0));
             // Two cases do not count as slow peers. A far longer window than usual shows that this
             // process has stalled. A rate of zero means that the peers do not respond at all, and
             // other timeouts handle that.
             let is_slow = was_busy && elapsed < 2 * WINDOW && (1..slow_below).contains(&at_most);
             if is_slow && self.was_slow {
                 self.slow = Some((at_most, now));
-            } else if rate(self.from_peers) >= slow_below {
+            } else if rate(self.window_bytes_from_peers) >= slow_below {
                 self.slow = None;
             }
             self.since = now;
             self.was_slow = is_slow;
-            self.from_peers = 0;
-            self.from_upstreams = 0;
+            self.window_bytes_from_peers = 0;
+            self.window_bytes_from_upstreams = 0;
         }
         // A finding of slowness expires after `STALE`, unless a later window repeats it.
         let recent = self.slow.filter(|(_, at)| now < *at + times::STALE);
@@ -107,8 +108,8 @@ mod tests {
         ] {
             let mut rate = None;
             for _ in 0..seconds * 10 {
-                download_rate.from_peers += peers_mb * 100_000;
-                download_rate.from_upstreams += upstreams_mb * 100_000;
+                download_rate.window_bytes_from_peers += peers_mb * 100_000;
+                download_rate.window_bytes_from_upstreams += upstreams_mb * 100_000;
                 now += times::PULSE;
                 rate =
                     download_rate.poll_slow_peers_rate((in_flight > 0).then_some(in_flight), now);

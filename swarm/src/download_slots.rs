@@ -46,8 +46,8 @@ pub struct DownloadSlots<W> {
     waiting: VecDeque<(W, u32)>,
     /// Free slots that have not been offered to a waiting pull.
     unoffered_slots: usize,
-    /// The bytes of the slots that [`Self::poll_capacity`] has offered since it last returned
-    /// `None`.
+    /// The bytes of the slots that [`Self::poll_next_waiting_pull`] has offered since it last
+    /// returned `None`.
     promised_bytes: u64,
 }
 
@@ -107,8 +107,8 @@ impl<W: PartialEq> DownloadSlots<W> {
         self.bytes += u64::from(bytes);
     }
 
-    /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_capacity`] returns
-    /// it. A pull that is already queued keeps its position.
+    /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_next_waiting_pull`]
+    /// returns it. A pull that is already queued keeps its position.
     pub fn join_queue(&mut self, pull: W, bytes: u32) {
         if !self.waiting.iter().any(|(other, _)| *other == pull) {
             self.waiting.push_back((pull, bytes));
@@ -127,7 +127,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     ///
     /// If the first pull needs more bytes than are free, the others wait too. Otherwise pulls with
     /// smaller pieces would keep taking the free bytes, and the first pull would starve.
-    pub fn poll_capacity(&mut self) -> Option<W> {
+    pub fn poll_next_waiting_pull(&mut self) -> Option<W> {
         let promised_bytes = self.promised_bytes;
         let fits = |bytes: u32| {
             let is_first = promised_bytes == 0;
@@ -145,8 +145,8 @@ impl<W: PartialEq> DownloadSlots<W> {
         None
     }
 
-    /// Offers a slot to the next pull, because the one that [`Self::poll_capacity`] returned does
-    /// not need it.
+    /// Offers a slot to the next pull, because the one that [`Self::poll_next_waiting_pull`]
+    /// returned does not need it.
     pub fn pass_slot_to_next(&mut self) {
         self.unoffered_slots += 1;
     }
@@ -170,7 +170,7 @@ impl<W: PartialEq> DownloadSlots<W> {
         }
         self.arrivals.push_back((now, bytes));
         let before = self.free_slots();
-        let carried = self.rate(now).unwrap_or(0) as f64 * WINDOW_TIME.as_secs_f64();
+        let carried = self.bytes_per_second(now).unwrap_or(0) as f64 * WINDOW_TIME.as_secs_f64();
         self.window_bytes = (carried as u64).clamp(BYTES_MAX, WINDOW_BYTES_MAX);
         self.unoffered_slots += self.free_slots().saturating_sub(before);
     }
@@ -178,7 +178,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     /// The download rate from peers in bytes per second, or `None` if there are too few recent
     /// samples.
     #[must_use]
-    pub fn rate(&self, now: Instant) -> Option<u64> {
+    pub fn bytes_per_second(&self, now: Instant) -> Option<u64> {
         let bytes: u64 = self
             .arrivals
             .iter()
@@ -232,14 +232,18 @@ mod tests {
         let at = |tenths: u32| begin + Duration::from_millis(100) * tenths;
         for number in 0..40 {
             assert_eq!(
-                slots.rate(at(number)).is_some(),
+                slots.bytes_per_second(at(number)).is_some(),
                 number >= SAMPLES_PER_ESTIMATE as u32,
                 "{number}"
             );
             slots.record_arrival(if number < 20 { 7 } else { 1000 }, at(number));
         }
-        assert_eq!(slots.rate(at(40)), Some(10_000), "of the last ones");
-        assert_eq!(slots.rate(at(39) + times::STALE), None);
+        assert_eq!(
+            slots.bytes_per_second(at(40)),
+            Some(10_000),
+            "of the last ones"
+        );
+        assert_eq!(slots.bytes_per_second(at(39) + times::STALE), None);
     }
 
     #[test]
@@ -298,7 +302,7 @@ mod tests {
 
     /// Returns the pulls that may request a piece now.
     fn woken(slots: &mut DownloadSlots<u8>) -> Vec<u8> {
-        std::iter::from_fn(|| slots.poll_capacity()).collect()
+        std::iter::from_fn(|| slots.poll_next_waiting_pull()).collect()
     }
 
     /// Returns slots that are all taken for pieces of `bytes`, with `waiting` queued.

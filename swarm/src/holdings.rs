@@ -106,7 +106,7 @@ impl Holdings {
     /// Returns the members that hold or are pulling `task`, ordered by [`NodeId`], with their
     /// progress in quarters (0 to 4).
     #[must_use]
-    pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
+    pub fn announced_quarters_by_member(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         let records = self.tasks.peek(task).into_iter().flat_map(LruMap::iter);
         let live = records.filter(|(node, _)| self.down.peek(node).is_none());
         live.filter_map(|(node, record)| Some((*node, record.quarters()?)))
@@ -149,7 +149,7 @@ impl Holdings {
         let tasks = self
             .tasks
             .iter()
-            .map(|(task, _)| (*task, self.holders(task)));
+            .map(|(task, _)| (*task, self.announced_quarters_by_member(task)));
         tasks.filter(|(_, holders)| !holders.is_empty())
     }
 

@@ -132,7 +132,7 @@ impl Home {
                 self.report_piece(from, &request, now).map(Reply::Reported)
             }
             Call::ServiceDown(request) => {
-                self.service_down(from, request);
+                self.handle_member_left_task(from, request);
                 Ok(Reply::Done)
             }
             Call::ReportError(request) => {
@@ -250,7 +250,7 @@ impl Home {
 
     /// Answers a ServiceDown, with which a member leaves a task. An unknown member is not an error,
     /// since the call may be retried.
-    pub fn service_down(&mut self, from: NodeId, request: ServiceDownRequest) {
+    pub fn handle_member_left_task(&mut self, from: NodeId, request: ServiceDownRequest) {
         if let Some(swarm) = self.tasks.get_mut(&request.task) {
             swarm.remove(from);
         }
@@ -278,7 +278,7 @@ impl Home {
     ///
     /// Call this after every request and periodically. `rank` returns a task's members in rank
     /// order, excluding this one.
-    pub fn poll_updates(
+    pub fn poll_updates_for_other_homes(
         &mut self,
         now: Instant,
         rank: impl Fn(&TaskId) -> Vec<NodeId>,
@@ -308,7 +308,7 @@ impl Home {
     }
 
     /// Handles the state that another home returned in response to this home's update.
-    pub fn handle_update(&mut self, from: NodeId, update: HomeUpdate, now: Instant) {
+    pub fn handle_update_reply(&mut self, from: NodeId, update: HomeUpdate, now: Instant) {
         if let Some(swarm) = self.tasks.get_mut(&update.task) {
             swarm.apply_update(from, self.me, update, now);
         }
@@ -324,8 +324,8 @@ impl Home {
             .collect()
     }
 
-    /// Call this every [`times::PULSE`]. `alive` lists the [watched](Self::watched) members that
-    /// have shown signs of life.
+    /// Call this every [`times::PULSE`]. `alive` lists the [watched](Self::members_to_watch)
+    /// members that have shown signs of life.
     pub fn handle_pulse(&mut self, alive: impl IntoIterator<Item = NodeId>, now: Instant) {
         self.detect_stall(now);
         self.next_pulse_at = Some(now + times::PULSE);
@@ -374,7 +374,7 @@ impl Home {
     }
 
     /// Removes a departed member from all tasks and releases its leases immediately.
-    pub fn member_down(&mut self, node: NodeId) {
+    pub fn handle_member_down(&mut self, node: NodeId) {
         for swarm in self.tasks.values_mut() {
             swarm.remove(node);
         }

@@ -353,7 +353,7 @@ impl SignedEvent {
 ///
 /// # Errors
 /// Returns the failed check. Neither the proof nor the piece may be stored or forwarded.
-pub fn verify_piece(
+pub fn verify_proof_signature(
     keys: &ClusterKeys,
     task: &TaskId,
     geometry: &Geometry,
@@ -434,22 +434,22 @@ mod tests {
         let (task, geometry) = piece();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
         assert_eq!(
-            verify_piece(&ring, &task, &geometry, PieceIndex(2), &proof),
+            verify_proof_signature(&ring, &task, &geometry, PieceIndex(2), &proof),
             Ok(())
         );
         assert_eq!(
-            verify_piece(&ring, &task, &geometry, PieceIndex(1), &proof),
+            verify_proof_signature(&ring, &task, &geometry, PieceIndex(1), &proof),
             Err(ProofError::Signature)
         );
         let other = TaskId::blob(Digest::Sha256([8; 32]));
         assert_eq!(
-            verify_piece(&ring, &other, &geometry, PieceIndex(2), &proof),
+            verify_proof_signature(&ring, &other, &geometry, PieceIndex(2), &proof),
             Err(ProofError::Signature)
         );
         let mut forged = proof;
         forged.digest = PieceDigest::of(b"y");
         assert_eq!(
-            verify_piece(&ring, &task, &geometry, PieceIndex(2), &forged),
+            verify_proof_signature(&ring, &task, &geometry, PieceIndex(2), &forged),
             Err(ProofError::Signature)
         );
     }
@@ -496,7 +496,7 @@ mod tests {
         let renew = |ring: &ClusterKeys, at| {
             ring.proof_under_sending_secret(&task, &geometry, PieceIndex(at), proof)
         };
-        let check = |proof| verify_piece(&new, &task, &geometry, PieceIndex(2), &proof);
+        let check = |proof| verify_proof_signature(&new, &task, &geometry, PieceIndex(2), &proof);
         assert_eq!(check(proof), Err(ProofError::NotAMember));
         for ring in [&swapped, &new] {
             assert_eq!(check(renew(ring, 2)), Ok(()));

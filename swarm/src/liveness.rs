@@ -67,14 +67,14 @@ impl SilentMembers {
 /// Detects signs of life from packet counts. Acknowledgements count too.
 #[derive(Debug, Default)]
 pub struct PacketCounts {
-    /// The packet count of each member at the previous `active_since_last_poll`.
+    /// The packet count of each member at the previous `poll_active_members`.
     packet_count: BTreeMap<NodeId, u64>,
 }
 
 impl PacketCounts {
     /// Returns the `members` that have sent packets since this method last ran, provided that they
     /// were among its `members` then too. `packet_count` returns a member's packet count.
-    pub fn active_since_last_poll(
+    pub fn poll_active_members(
         &mut self,
         members: impl IntoIterator<Item = NodeId>,
         packet_count: impl Fn(NodeId) -> u64,
@@ -98,7 +98,7 @@ impl PacketCounts {
 /// Detects stalls of this node (frozen, paused or starved of CPU). A peer's silence during a stall
 /// is not a failure.
 #[derive(Clone, Debug, Default)]
-pub struct WakeMonitor {
+pub struct OwnStallDetector {
     /// The next planned wake-up.
     due: Option<Instant>,
     /// The end of the grace period after a late wake-up.
@@ -107,9 +107,9 @@ pub struct WakeMonitor {
     stalled_until: Option<Instant>,
 }
 
-impl WakeMonitor {
+impl OwnStallDetector {
     /// Records activity. The first event after a stall reveals it by being late.
-    pub fn wake(&mut self, now: Instant) {
+    pub fn record_wake(&mut self, now: Instant) {
         let late = self
             .due
             .take()
@@ -180,17 +180,17 @@ mod tests {
         let mut packets = PacketCounts::default();
         let packet_count = |count: u64| move |node| if node == one { count } else { 5 };
         assert_eq!(
-            packets.active_since_last_poll([one, other], packet_count(1)),
+            packets.poll_active_members([one, other], packet_count(1)),
             [],
             "nothing is known yet"
         );
         assert_eq!(
-            packets.active_since_last_poll([one, other], packet_count(2)),
+            packets.poll_active_members([one, other], packet_count(2)),
             [one]
         );
-        assert_eq!(packets.active_since_last_poll([other], packet_count(3)), []);
+        assert_eq!(packets.poll_active_members([other], packet_count(3)), []);
         assert_eq!(
-            packets.active_since_last_poll([one], packet_count(4)),
+            packets.poll_active_members([one], packet_count(4)),
             [],
             "it was not looked at meanwhile"
         );
@@ -199,10 +199,10 @@ mod tests {
     #[test]
     fn a_stall_starts_a_grace_period() {
         let mut now = Instant::now();
-        let mut awake = WakeMonitor::default();
-        let mut step = |awake: &mut WakeMonitor, late| {
+        let mut awake = OwnStallDetector::default();
+        let mut step = |awake: &mut OwnStallDetector, late| {
             now += Duration::from_millis(100) + late;
-            awake.wake(now);
+            awake.record_wake(now);
             awake.expect_wake_by(now + Duration::from_millis(100));
             (
                 awake.stall_grace_end(now).map(|until| until - now),

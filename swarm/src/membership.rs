@@ -69,7 +69,7 @@ use datagrams::Datagrams;
 use death_reports::DeathReports;
 use departure::Departure;
 use identity::SwimIdentity;
-use paths::Paths;
+use paths::ReachableAddresses;
 use rejoin::Rejoin;
 use relay::{AcceptedEvents, Relay};
 use schedule::ContactSchedule;
@@ -82,8 +82,8 @@ const PUBLISH_BACKLOG_MAX: usize = 1024;
 const ANNOUNCE_TO_KNOWN: usize = 3;
 
 /// The first byte of a plaintext selects the protocol.
-const SWIM: u8 = 0;
-const COMPARISON: u8 = 1;
+const SWIM_PROTOCOL_BYTE: u8 = 0;
+const COMPARISON_PROTOCOL_BYTE: u8 = 1;
 
 /// A membership change or gossip event for the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,15 +137,15 @@ pub struct Membership {
     node_key: Arc<NodeKey>,
     rng: StdRng,
     datagrams: Datagrams,
-    paths: Paths,
+    paths: ReachableAddresses,
     foca: Foca<SwimIdentity, PostcardCodec, StdRng, Relay>,
     /// Collects foca's output: messages, timers and notifications.
-    runtime: AccumulatingRuntime<SwimIdentity>,
+    foca_output: AccumulatingRuntime<SwimIdentity>,
     timers: Timers,
     schedule: ContactSchedule,
-    members: BTreeMap<NodeId, Member>,
+    other_members: BTreeMap<NodeId, Member>,
     death_reports: DeathReports,
-    accepted: AcceptedEvents,
+    accepted_events: AcceptedEvents,
     events: VecDeque<MembershipEvent>,
     /// The sequence number of this member's last event.
     sequence: u64,
@@ -154,7 +154,7 @@ pub struct Membership {
     rejoin: Rejoin,
     departure: Departure,
     /// When the member limit was last logged.
-    warned_at: Option<Instant>,
+    member_limit_warned_at: Option<Instant>,
 }
 
 impl Membership {
@@ -176,7 +176,7 @@ impl Membership {
         })
         .member();
         let datagrams = Datagrams::new(keys.clone(), &mut rng)?;
-        let (relay, accepted) = Relay::new(keys, me.id);
+        let (relay, accepted_events) = Relay::new(keys, me.id);
         let foca_rng = StdRng::from_rng(&mut rng);
         Ok(Self {
             foca: Foca::with_custom_broadcast(
@@ -186,23 +186,23 @@ impl Membership {
                 PostcardCodec,
                 relay,
             ),
-            schedule: ContactSchedule::new(me.gossip),
+            schedule: ContactSchedule::new(me.gossip_address),
             me,
             node_key,
             rng,
             datagrams,
-            paths: Paths::new(),
-            runtime: AccumulatingRuntime::new(),
+            paths: ReachableAddresses::new(),
+            foca_output: AccumulatingRuntime::new(),
             timers: Timers::default(),
-            members: BTreeMap::new(),
+            other_members: BTreeMap::new(),
             death_reports: DeathReports::default(),
-            accepted,
+            accepted_events,
             events: VecDeque::new(),
             sequence: 0,
             joined: false,
             rejoin: Rejoin::default(),
             departure: Departure::default(),
-            warned_at: None,
+            member_limit_warned_at: None,
         })
     }
 
@@ -214,15 +214,15 @@ impl Membership {
 
     /// The other live members.
     #[must_use]
-    pub fn members(&self) -> &BTreeMap<NodeId, Member> {
-        &self.members
+    pub fn other_members(&self) -> &BTreeMap<NodeId, Member> {
+        &self.other_members
     }
 
     /// This member and the other live members, each with the address at which this host reaches it.
     #[must_use]
     pub fn roster(&self) -> Roster {
         let other_members = self
-            .members
+            .other_members
             .iter()
             .map(|(id, member)| (*id, self.paths.with_reachable_addresses(member)))
             .collect();
@@ -234,8 +234,8 @@ impl Membership {
 
     /// The live members whose last message came over TCP.
     pub fn members_over_tcp(&self) -> impl Iterator<Item = NodeId> {
-        let uses_tcp = |member: &&Member| self.datagrams.fallback.uses_tcp(member.gossip);
-        self.members
+        let uses_tcp = |member: &&Member| self.datagrams.fallback.uses_tcp(member.gossip_address);
+        self.other_members
             .values()
             .filter(uses_tcp)
             .map(|member| member.id)
@@ -259,8 +259,8 @@ impl Membership {
     pub fn announce(&mut self, address: SocketAddr, now: Instant) {
         let result = self
             .foca
-            .announce(SwimIdentity::address_only(address), &mut self.runtime);
-        self.drain_output(now, result);
+            .announce(SwimIdentity::address_only(address), &mut self.foca_output);
+        self.drain_foca_output(now, result);
     }
 
     /// Broadcasts an event and returns it in signed form.
@@ -303,10 +303,10 @@ impl Membership {
     /// Changes the advertised address. Other members would see a different member, so use this only
     /// while alone.
     pub fn set_address(&mut self, ip: IpAddr, now: Instant) {
-        if ip != self.me.gossip.ip() && !self.departure.is_leaving() {
-            self.me.gossip.set_ip(ip);
+        if ip != self.me.gossip_address.ip() && !self.departure.is_leaving() {
+            self.me.gossip_address.set_ip(ip);
             self.me.peer_address.set_ip(ip);
-            self.schedule.set_own_address(self.me.gossip);
+            self.schedule.set_own_address(self.me.gossip_address);
             self.change_epoch(now);
             self.events.push_back(MembershipEvent::OwnLocationChanged);
         }
@@ -319,30 +319,30 @@ impl Membership {
         }
         self.departure.begin(now);
         self.rejoin.cancel();
-        let result = self.foca.leave_cluster(&mut self.runtime);
-        self.drain_output(now, result);
+        let result = self.foca.leave_cluster(&mut self.foca_output);
+        self.drain_foca_output(now, result);
     }
 
     /// Runs the timers that are due. Call this at [`Self::poll_timeout`]. Calling it early is
     /// harmless.
     pub fn handle_timer(&mut self, now: Instant) {
-        while let Some(timer) = self.timers.pop(now) {
+        while let Some(timer) = self.timers.pop_due(now) {
             if self.is_refuted(&timer) {
                 continue;
             }
-            let result = self.foca.handle_timer(timer, &mut self.runtime);
-            self.drain_output(now, result);
+            let result = self.foca.handle_timer(timer, &mut self.foca_output);
+            self.drain_foca_output(now, result);
         }
         self.datagrams.repeat_requests(now);
         while let Some(dead) = self.death_reports.pop_confirmed_dead(now) {
-            self.remove(dead);
+            self.remove_and_report_down(dead);
         }
         if self.rejoin.is_due(now) {
             self.rejoin(now);
         }
         if self.departure.take_due_announcement(now) {
-            let result = self.foca.gossip(&mut self.runtime);
-            self.drain_output(now, result);
+            let result = self.foca.gossip(&mut self.foca_output);
+            self.drain_foca_output(now, result);
         }
         if !self.departure.is_leaving() && self.schedule.due().is_some_and(|due| due <= now) {
             self.contact_peers(now);
@@ -371,8 +371,8 @@ impl Membership {
             self.timers.next_deadline(),
             self.datagrams.fallback.due(),
             self.death_reports.due(),
-            self.rejoin.due(),
-            self.departure.due(),
+            self.rejoin.due_at(),
+            self.departure.next_announcement_at(),
             schedule_due,
         ]
         .into_iter()
@@ -404,30 +404,30 @@ impl Membership {
     }
 
     /// Drains the output of one foca call.
-    fn drain_output(&mut self, now: Instant, result: Result<(), foca::Error>) {
+    fn drain_foca_output(&mut self, now: Instant, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::trace!(%error, "foca");
         }
-        while let Some((to, plaintext)) = self.runtime.to_send() {
+        while let Some((to, plaintext)) = self.foca_output.to_send() {
             let mut message = Vec::with_capacity(1 + plaintext.len());
-            message.push(SWIM);
+            message.push(SWIM_PROTOCOL_BYTE);
             message.extend_from_slice(&plaintext);
             let to = foca::Identity::addr(&to);
             let header: Result<Header<SwimIdentity>, _> =
                 PostcardCodec.decode_header(&plaintext[..]);
             if header.is_ok_and(|header| fallback::is_request(&header.message)) {
-                self.datagrams.request(to, message, now);
+                self.datagrams.send_with_tcp_retry(to, message, now);
             } else {
                 self.datagrams.send(to, &message);
             }
         }
-        while let Some((after, timer)) = self.runtime.to_schedule() {
+        while let Some((after, timer)) = self.foca_output.to_schedule() {
             self.timers.push(now + after, timer);
         }
-        while let Some(notification) = self.runtime.to_notify() {
+        while let Some(notification) = self.foca_output.to_notify() {
             self.handle_notification(notification, now);
         }
-        while let Some(event) = self.accepted.next() {
+        while let Some(event) = self.accepted_events.next() {
             self.events.push_back(MembershipEvent::Event(event));
         }
     }
@@ -459,12 +459,12 @@ impl Membership {
     fn member_up(&mut self, member: Member) {
         // One id at two addresses, or our id at another address, is a lie. Keep the first.
         let taken = self
-            .members
+            .other_members
             .get(&member.id)
-            .is_some_and(|known| known.gossip != member.gossip);
+            .is_some_and(|known| known.gossip_address != member.gossip_address);
         if !taken && member.id != self.me.id {
             self.death_reports.mark_alive(member.id);
-            self.members.insert(member.id, member);
+            self.other_members.insert(member.id, member);
             self.events.push_back(MembershipEvent::Up(member));
         }
     }
@@ -472,20 +472,20 @@ impl Membership {
     /// Removes a member that is reported dead, unless that report must wait (`death_reports`).
     fn member_down(&mut self, member: &Member, now: Instant) {
         let known = self
-            .members
+            .other_members
             .get(&member.id)
-            .is_some_and(|known| known.gossip == member.gossip);
+            .is_some_and(|known| known.gossip_address == member.gossip_address);
         if known
             && !self
                 .death_reports
                 .record_and_delay_if_flapping(member.id, now)
         {
-            self.remove(member.id);
+            self.remove_and_report_down(member.id);
         }
     }
 
-    fn remove(&mut self, member: NodeId) {
-        if self.members.remove(&member).is_some() {
+    fn remove_and_report_down(&mut self, member: NodeId) {
+        if self.other_members.remove(&member).is_some() {
             self.events.push_back(MembershipEvent::Down(member));
         }
     }
@@ -494,10 +494,10 @@ impl Membership {
     /// its id. It stays in `other_members`, or is added again if it had been reported dead.
     fn rename(&mut self, old: &Member, new: Member, now: Instant) {
         let known = self
-            .members
+            .other_members
             .get(&old.id)
-            .is_some_and(|known| known.gossip == old.gossip);
-        let has_returned = old.id == new.id && self.death_reports.was_lost(old.id);
+            .is_some_and(|known| known.gossip_address == old.gossip_address);
+        let has_returned = old.id == new.id && self.death_reports.was_ever_reported_dead(old.id);
         if !known && !has_returned {
             return;
         }
@@ -516,8 +516,8 @@ impl Membership {
 
     /// Plans a rejoin if another identity claims our address with the same or a higher epoch, since
     /// other members may then ignore us.
-    fn defend_address(&mut self, now: Instant) {
-        if self.rejoin.due().is_none()
+    fn plan_rejoin_if_address_claimed(&mut self, now: Instant) {
+        if self.rejoin.due_at().is_none()
             && self
                 .conflicting_epoch()
                 .is_some_and(|epoch| epoch >= self.me.epoch)
@@ -530,14 +530,14 @@ impl Membership {
     fn conflicting_epoch(&self) -> Option<u64> {
         let claims = self.foca.iter_membership_state().map(foca::Member::id);
         claims
-            .filter(|claim| foca::Identity::addr(*claim) == self.me.gossip)
+            .filter(|claim| foca::Identity::addr(*claim) == self.me.gossip_address)
             .map(|claim| claim.epoch)
             .max()
     }
 
     fn plan_rejoin(&mut self, now: Instant) {
         if !self.departure.is_leaving() {
-            self.rejoin.plan(now);
+            self.rejoin.schedule(now);
         }
     }
 
@@ -556,17 +556,17 @@ impl Membership {
         self.joined = false;
         let result = self
             .foca
-            .change_identity(SwimIdentity::from_member(&self.me), &mut self.runtime);
-        self.drain_output(now, result);
+            .change_identity(SwimIdentity::from_member(&self.me), &mut self.foca_output);
+        self.drain_foca_output(now, result);
         self.schedule.set_alone(now, &mut self.rng);
     }
 
     /// Sends the comparison and the announcements that are due.
     fn contact_peers(&mut self, now: Instant) {
         let live: BTreeSet<SocketAddr> = self
-            .members
+            .other_members
             .values()
-            .map(|member| self.paths.destination(member.gossip))
+            .map(|member| self.paths.destination(member.gossip_address))
             .collect();
         if let Some(partner) = self
             .schedule

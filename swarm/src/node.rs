@@ -57,7 +57,7 @@ pub use self::view::{NodeView, StoredBlob};
 use crate::concurrency::Concurrency;
 use crate::download_rate::DownloadRate;
 use crate::download_slots::DownloadSlots;
-use crate::liveness::WakeMonitor;
+use crate::liveness::OwnStallDetector;
 use crate::times;
 use crate::tuning::Tuning;
 use crate::upload::{TurnTicket, Uploads};
@@ -92,7 +92,7 @@ pub struct Node {
     last_request: RequestNumber,
     reachability: Reachability,
     /// Detects stalls of this node from late pulses.
-    wake_monitor: WakeMonitor,
+    wake_monitor: OwnStallDetector,
     next_pulse: Instant,
     /// Whether work has begun since the last pulse.
     was_active: bool,
@@ -118,7 +118,7 @@ impl Node {
             requests: BTreeMap::new(),
             last_request: RequestNumber(0),
             reachability: Reachability::default(),
-            wake_monitor: WakeMonitor::default(),
+            wake_monitor: OwnStallDetector::default(),
             next_pulse: now + IDLE_PULSE,
             was_active: false,
             outputs: VecDeque::new(),
@@ -182,7 +182,7 @@ impl Node {
         self.home.searches.handle_membership_change(now);
         let has_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
-            active.pull.downloader.set_has_zones(has_zones);
+            active.pull.downloader.set_has_several_zones(has_zones);
             active.homes_stale_since.get_or_insert(now);
         }
         // This ranks the homes again for a limited number of pulls. Later pulses do the rest.
@@ -208,20 +208,20 @@ impl Node {
         let next = now + if is_idle { IDLE_PULSE } else { times::PULSE };
         self.next_pulse = next;
         self.home().expect_pulse_at(next);
-        self.wake_monitor.wake(now);
+        self.wake_monitor.record_wake(now);
         self.wake_monitor.expect_wake_by(next);
     }
 
     /// Resumes the frequent pulses of a node that was idle.
-    fn mark_active(&mut self, now: Instant) {
+    fn resume_pulses(&mut self, now: Instant) {
         self.was_active = true;
         self.next_pulse = self.next_pulse.min(now + times::PULSE);
     }
 
     /// Whether this node has just stalled: its process was frozen or starved of CPU. Any event may
     /// be the first after a stall, so this checks the time itself and does not wait for a pulse.
-    fn has_stalled(&mut self, now: Instant) -> bool {
-        self.wake_monitor.wake(now);
+    fn detect_own_stall(&mut self, now: Instant) -> bool {
+        self.wake_monitor.record_wake(now);
         self.wake_monitor
             .expect_wake_by(self.next_pulse.max(now + times::PULSE));
         self.wake_monitor.has_just_stalled(now)

@@ -10,8 +10,8 @@
 //! skopeo request only the missing layers. `docs/dev/swarm.md` names the source files of these
 //! clients. The rules follow from this:
 //!
-//! - A client that has requested [`CONSECUTIVE_MIN`] layers in a row probably lacks the following
-//!   ones too. The layers after its last request start one by one, each when less than
+//! - A client that has requested [`CONSECUTIVE_LAYERS_MIN`] layers in a row probably lacks the
+//!   following ones too. The layers after its last request start one by one, each when less than
 //!   [`LOW_WATER_BYTES`] remain of the layers in progress. A single missing layer triggers no
 //!   prefetch.
 //! - With [`RequestOrder::Any`], that applies to the layers after the lowest requested one. A layer
@@ -53,7 +53,7 @@ pub const LAYERS_MAX: usize = 10;
 
 /// Consecutive layers that a client must request before prefetching starts. docker and containerd
 /// request this many at once. A client that lacks only one or two layers wastes nothing.
-pub const CONSECUTIVE_MIN: usize = 3;
+pub const CONSECUTIVE_LAYERS_MIN: usize = 3;
 
 /// Manifests tracked across all clients. At the limit, the least recently used one is evicted. A
 /// manifest of a hundred layers takes about 10 KiB.
@@ -167,7 +167,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 ..image
             },
             // Too few layers to prefetch any.
-            None if layers.len() <= CONSECUTIVE_MIN => return,
+            None if layers.len() <= CONSECUTIVE_LAYERS_MIN => return,
             None => {
                 self.next_id += 1;
                 let layers = layers
@@ -179,9 +179,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                     client,
                     order,
                     layers,
-                    template: None,
+                    request_template: None,
                     last_used: now,
-                    peak_requests: 0,
+                    peak_open_requests: 0,
                     slot_free_since: None,
                 }
             }
@@ -249,9 +249,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             started.bytes = bytes;
             // A `Stop` may have raced with the end. The caller keeps a finished layer in use until
             // it gets a `Stop`, so the `Stop` is then issued again.
-            layer.stopping = false;
+            layer.is_prefetch_stopping = false;
             if !whole {
-                layer.cancel(now);
+                layer.cancel_prefetch(now);
             }
         }
     }
@@ -263,9 +263,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 if let Some(started) = &mut layer.prefetch {
                     started.bytes = bytes;
                 }
-                layer.cancel(now);
+                layer.cancel_prefetch(now);
             }
-            Some(layer) => (layer.prefetch, layer.stopping) = (None, false),
+            Some(layer) => (layer.prefetch, layer.is_prefetch_stopping) = (None, false),
             // The layer's image has been evicted.
             None => self.unread_bytes += bytes,
         }
@@ -297,7 +297,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         }
         // The most recent client is the most likely to still be there.
         for image in self.images.iter_mut().rev() {
-            let Some(template) = image.template.clone() else {
+            let Some(template) = image.request_template.clone() else {
                 continue;
             };
             let totals = image.totals(&remaining);
@@ -310,7 +310,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 let layer = &mut image.layers[at];
                 self.next_id += 1;
                 let id = PrefetchId(self.next_id);
-                layer.tried = true;
+                layer.has_tried_prefetch = true;
                 layer.prefetch = Some(StartedPrefetch {
                     id,
                     running: true,
@@ -333,7 +333,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
         let due = layers.filter_map(|layer| {
             layer
-                .wasted
+                .wasted_bytes_and_time
                 .take_if(|(_, since)| now >= *since + times::STALE)
         });
         self.unread_bytes += due.map(|(bytes, _)| bytes).sum::<u64>();
@@ -357,7 +357,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             let waste_due = image
                 .layers
                 .iter()
-                .filter_map(|layer| layer.wasted)
+                .filter_map(|layer| layer.wasted_bytes_and_time)
                 .map(|(_, since)| since + times::STALE);
             let idle = (image.open_requests() == 0).then_some(image.last_used + IMAGE_IDLE);
             skipped
@@ -405,7 +405,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
 
     fn evict(&mut self, image: ListedManifest<C, T>) {
         for layer in image.layers {
-            self.unread_bytes += layer.wasted.map_or(0, |(bytes, _)| bytes);
+            self.unread_bytes += layer.wasted_bytes_and_time.map_or(0, |(bytes, _)| bytes);
             // The bytes of a running prefetch are counted later, in `record_prefetch_stopped`.
             if let Some(started) = layer.prefetch {
                 self.orphans.push(started.id);

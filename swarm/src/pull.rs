@@ -158,7 +158,7 @@ impl Pull {
     // === neighbours ===
 
     /// Returns this node's first message of a session.
-    pub(crate) fn offer(&self) -> Offer {
+    pub(crate) fn session_offer(&self) -> Offer {
         Offer {
             task: self.downloader.id(),
             geometry: Some(self.downloader.geometry()),
@@ -198,14 +198,19 @@ impl Pull {
     }
 
     /// Handles a session opened by a peer and returns whether it is accepted.
-    pub(crate) fn handle_offer(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
+    pub(crate) fn handle_session_offer(
+        &mut self,
+        peer: NodeId,
+        offer: Offer,
+        now: Instant,
+    ) -> bool {
         let known = self.sessions.get(&peer).copied().unwrap_or_default();
         let full =
             known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
         if self.alone || !self.is_compatible(offer.geometry) || full {
             if known == 0 {
                 let serving = false;
-                self.downloader.handle_neighbour_gone(peer, serving, now);
+                self.downloader.handle_session_ended(peer, serving, now);
             }
             return false;
         }
@@ -213,12 +218,12 @@ impl Pull {
         let have = offer
             .have
             .unwrap_or_else(|| Bitmap::new(self.downloader.geometry().pieces()));
-        self.downloader.handle_neighbour_up(peer, have, now);
+        self.downloader.handle_session_opened(peer, have, now);
         true
     }
 
     /// Handles a peer's response to our offer and returns whether the session is established.
-    pub(crate) fn handle_offer_accepted(
+    pub(crate) fn handle_session_accepted(
         &mut self,
         peer: NodeId,
         offer: Offer,
@@ -228,16 +233,16 @@ impl Pull {
             self.downloader.handle_unknown_task(peer, now);
             return false;
         }
-        self.handle_offer(peer, offer, now)
+        self.handle_session_offer(peer, offer, now)
     }
 
     /// Handles a peer's refusal of a session. A session that the peer has opened in the meantime
     /// continues.
-    pub(crate) fn handle_offer_declined(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn handle_session_declined(&mut self, peer: NodeId, now: Instant) {
         if !self.sessions.contains_key(&peer) {
             // The pieces that the peer has offered before may still be requested.
             let serving = true;
-            self.downloader.handle_neighbour_gone(peer, serving, now);
+            self.downloader.handle_session_ended(peer, serving, now);
         }
     }
 
@@ -248,7 +253,7 @@ impl Pull {
             Some(sessions) if *sessions > 1 => *sessions -= 1,
             _ => {
                 self.sessions.remove(&peer);
-                self.downloader.handle_neighbour_gone(peer, serving, now);
+                self.downloader.handle_session_ended(peer, serving, now);
             }
         }
     }
@@ -257,7 +262,7 @@ impl Pull {
     pub(crate) fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
         if self.sessions.remove(&peer).is_some() {
             let serving = false;
-            self.downloader.handle_neighbour_gone(peer, serving, now);
+            self.downloader.handle_session_ended(peer, serving, now);
         }
     }
 }
@@ -299,7 +304,7 @@ mod tests {
         let now = Instant::now();
         let mut pull = pull(now);
         let offer = offer(&pull);
-        let used = [0; 3].map(|_| pull.handle_offer(node(1), offer.clone(), now));
+        let used = [0; 3].map(|_| pull.handle_session_offer(node(1), offer.clone(), now));
         assert_eq!(used, [true, true, false]);
         pull.downloader.handle_have(
             node(1),
@@ -315,7 +320,7 @@ mod tests {
         assert!(!pull.downloader.is_offered(PieceIndex(3)));
         let other = Geometry::new(8 << 20, PieceSize::new(1 << 19).unwrap());
         assert!(
-            !pull.handle_offer(
+            !pull.handle_session_offer(
                 node(2),
                 Offer {
                     geometry: other.ok(),

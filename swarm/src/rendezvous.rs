@@ -9,7 +9,10 @@ use darter_tracker::{NodeId, Role, TaskId};
 /// Ranks the members as homes for `task`: seeds before the other members, each group by descending
 /// weight.
 #[must_use]
-pub fn order(task: &TaskId, members: impl IntoIterator<Item = (NodeId, Role)>) -> Vec<NodeId> {
+pub fn rank_as_homes(
+    task: &TaskId,
+    members: impl IntoIterator<Item = (NodeId, Role)>,
+) -> Vec<NodeId> {
     let mut ranked: Vec<_> = members
         .into_iter()
         .map(|(node, role)| (role == Role::Seed, weight(task, node), node))
@@ -67,9 +70,9 @@ mod tests {
             let members: Vec<_> = (0..count)
                 .map(|n| (node(n), if n % 9 == 8 { Role::Seed } else { Role::Node }))
                 .collect();
-            let before = order(&task, members.clone());
+            let before = rank_as_homes(&task, members.clone());
             let gone = members[dead.index(members.len())].0;
-            let after = order(&task, members.iter().copied().filter(|(n, _)| *n != gone).rev());
+            let after = rank_as_homes(&task, members.iter().copied().filter(|(n, _)| *n != gone).rev());
             let expected: Vec<_> = before.into_iter().filter(|n| *n != gone).collect();
             prop_assert_eq!(after, expected);
         }
@@ -81,9 +84,11 @@ mod tests {
         let mut homes = std::collections::BTreeMap::new();
         for byte in 0..200u8 {
             let task = TaskId::blob(Digest::Sha256([byte; 32]));
-            *homes.entry(order(&task, members.clone())[0]).or_insert(0) += 1;
+            *homes
+                .entry(rank_as_homes(&task, members.clone())[0])
+                .or_insert(0) += 1;
             let with_seed = members.iter().copied().chain([(node(77), Role::Seed)]);
-            assert_eq!(order(&task, with_seed)[0], node(77));
+            assert_eq!(rank_as_homes(&task, with_seed)[0], node(77));
         }
         assert!(homes.len() >= 18, "{homes:?}");
         assert!(homes.values().all(|count| *count <= 25), "{homes:?}");

@@ -47,7 +47,7 @@ pub enum ErrorClass {
     /// The upstream is unreachable, has stopped sending, or reports a failure.
     Down,
     /// The upstream ignores ranges, and serves the content only whole.
-    WholeOnly,
+    IgnoresRanges,
     /// The agent cannot use the upstream's response, but the client may be able to.
     UnusableByAgent,
     /// The upstream's response is invalid or cannot be trusted. A retry may help.
@@ -104,7 +104,7 @@ pub struct PullConditions {
     pub has_client_received_bytes: bool,
     /// Whether a session with a neighbour is open, or the home has named an exporter in another
     /// zone.
-    pub has_neighbours: bool,
+    pub has_neighbours_or_exporters: bool,
 }
 
 /// The state that decides whether a pull gives up.
@@ -117,10 +117,10 @@ pub(crate) struct PullState<'a> {
     /// a rate limit.
     pub(crate) has_reason_not_to_fetch: bool,
     /// Whether bytes from the upstream are arriving.
-    pub(crate) is_receiving: bool,
+    pub(crate) is_receiving_from_upstream: bool,
     /// Whether the upstream has accepted a request, of this node or another member, and is slow to
     /// begin its response.
-    pub(crate) is_preparing: bool,
+    pub(crate) is_upstream_preparing: bool,
     /// Whether a client waits for a piece.
     pub(crate) has_waiting_reader: bool,
     /// Whether a call to a home is unanswered.
@@ -216,12 +216,12 @@ impl RetryPolicy {
     }
 
     /// Records that the upstream has delivered a piece.
-    pub(crate) fn on_piece(&mut self) {
+    pub(crate) fn record_upstream_piece(&mut self) {
         self.attempts = 0;
     }
 
     /// Allows no request before `until`.
-    pub(crate) fn wait_until(&mut self, until: Instant) {
+    pub(crate) fn defer_requests_until(&mut self, until: Instant) {
         self.retry_at = self.retry_at.max(Some(until));
     }
 
@@ -281,7 +281,8 @@ impl RetryPolicy {
         let productive_time = self.progress_at.saturating_duration_since(self.started_at);
         // After a home's death, the next one needs time to name the holders.
         let awaits_home = pull.is_home_awaited && now < self.started_at + HOME_TIMEOUT;
-        let has_no_alternative = is_unstarted && !pull.conditions.has_neighbours && !awaits_home;
+        let has_no_alternative =
+            is_unstarted && !pull.conditions.has_neighbours_or_exporters && !awaits_home;
         if self.is_refused
             && (has_no_alternative
                 || stalled >= productive_time.clamp(times::TIMEOUT, STALL_TIMEOUT))
@@ -300,7 +301,7 @@ impl RetryPolicy {
         let is_paused_too_long = self
             .paused_since
             .is_some_and(|since| now >= since + pauses_max);
-        let is_stalled = stalled >= STALL_TIMEOUT && !pull.is_receiving;
+        let is_stalled = stalled >= STALL_TIMEOUT && !pull.is_receiving_from_upstream;
         // A client without any bytes faces a long pause, and can still be given the upstream's
         // status. Pieces that have arrived from peers do not help it unless it gets its first one.
         let faces_long_pause = pull.has_waiting_reader
@@ -321,9 +322,10 @@ impl RetryPolicy {
             self.paused_since = None;
             return;
         }
-        let is_preparing = pull.is_preparing && now < self.started_at + times::LONGEST_WAIT;
+        let is_preparing =
+            pull.is_upstream_preparing && now < self.started_at + times::LONGEST_WAIT;
         // The bytes of responses that keep breaking off are no progress.
-        let is_receiving = pull.is_receiving && self.attempts == 0;
+        let is_receiving = pull.is_receiving_from_upstream && self.attempts == 0;
         if pull.has_reason_not_to_fetch || is_preparing || is_receiving {
             self.progress_at = now;
         }
@@ -345,12 +347,12 @@ mod tests {
         let pull = PullState {
             conditions: PullConditions {
                 has_client_received_bytes: held > 0,
-                has_neighbours: is_offered,
+                has_neighbours_or_exporters: is_offered,
             },
             stored_piece_count: held,
             has_reason_not_to_fetch: false,
-            is_receiving: false,
-            is_preparing: false,
+            is_receiving_from_upstream: false,
+            is_upstream_preparing: false,
             has_waiting_reader: true,
             is_home_awaited: false,
             is_wanted_piece_offered: &|| is_offered,
@@ -415,12 +417,12 @@ mod tests {
             let pull = PullState {
                 conditions: PullConditions {
                     has_client_received_bytes: false,
-                    has_neighbours: false,
+                    has_neighbours_or_exporters: false,
                 },
                 stored_piece_count: 0,
                 has_reason_not_to_fetch: false,
-                is_receiving: false,
-                is_preparing: false,
+                is_receiving_from_upstream: false,
+                is_upstream_preparing: false,
                 has_waiting_reader: true,
                 is_home_awaited,
                 is_wanted_piece_offered: &|| false,
@@ -440,19 +442,19 @@ mod tests {
             let mut policy = RetryPolicy::new(0, start);
             let ends = |second: &u32| {
                 let now = start + SECOND * *second;
-                let is_receiving = !breaks || !second.is_multiple_of(10);
-                if !is_receiving {
+                let is_receiving_from_upstream = !breaks || !second.is_multiple_of(10);
+                if !is_receiving_from_upstream {
                     policy.record_failure(ErrorClass::Down, false, now);
                 }
                 let pull = PullState {
                     conditions: PullConditions {
                         has_client_received_bytes: true,
-                        has_neighbours: false,
+                        has_neighbours_or_exporters: false,
                     },
                     stored_piece_count: 1,
                     has_reason_not_to_fetch: false,
-                    is_receiving,
-                    is_preparing: false,
+                    is_receiving_from_upstream,
+                    is_upstream_preparing: false,
                     has_waiting_reader: true,
                     is_home_awaited: false,
                     is_wanted_piece_offered: &|| false,

@@ -40,7 +40,7 @@ pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duratio
 }
 
 /// Appends the request for a lease of at least `pieces` to the `lacking` ranges of a PullPiece.
-pub(crate) fn append_request(lacking: &mut Vec<PieceRange>, pieces: u32) {
+pub(crate) fn append_min_length_request(lacking: &mut Vec<PieceRange>, pieces: u32) {
     let first = PieceIndex(LENGTH_REQUEST_BASE | pieces);
     if pieces > 1 {
         lacking.push(PieceRange { first, count: 0 });
@@ -80,7 +80,7 @@ mod tests {
         // A `Mark` is a flag for the home that is also encoded as an empty range.
         darter_tracker::Mark::Last.put(&mut lacking);
         assert_eq!(requested_piece_count(&lacking), 0);
-        append_request(&mut lacking, 70);
+        append_min_length_request(&mut lacking, 70);
         assert_eq!(requested_piece_count(&lacking), 70);
         assert!(darter_tracker::Mark::Last.is_on(&lacking));
     }

@@ -73,7 +73,7 @@ impl SilenceEstimator {
 
     /// Handles a sign of life from `peer`. Returns the time of its previous one if it had timed
     /// out.
-    pub(crate) fn revive(&mut self, peer: NodeId) -> Option<Instant> {
+    pub(crate) fn take_last_seen_if_timed_out(&mut self, peer: NodeId) -> Option<Instant> {
         self.timed_out.remove(&peer)
     }
 

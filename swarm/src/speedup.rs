@@ -24,7 +24,7 @@ const ELAPSED_MIN: Duration = Duration::from_millis(1);
 ///
 /// The rate covers the whole run, since that of single pieces would be too high after every delay,
 /// because the bytes that have collected in the socket then arrive at once.
-pub(crate) fn run_rate(pieces: u32, elapsed: Duration) -> f64 {
+pub(crate) fn pieces_per_second(pieces: u32, elapsed: Duration) -> f64 {
     f64::from(pieces) / elapsed.max(ELAPSED_MIN).as_secs_f64()
 }
 

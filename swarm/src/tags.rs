@@ -23,7 +23,7 @@ use crate::lru::LruMap;
 use crate::times;
 
 /// The maximum age of an entry. It is the highest value of the setting `tag_ttl`.
-pub const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
+pub const TAG_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Limit on tags. At the limit, the least recently used one is evicted and must be resolved again.
 /// The cache takes about 12 MiB with [`ACCEPTS_MAX`] variants per tag, and 2 MiB with the usual one
@@ -64,7 +64,7 @@ impl TagId {
     /// The id that selects this tag's home. It cannot collide with a blob, since no blob has a
     /// BLAKE3 digest as its SHA-256.
     #[must_use]
-    pub const fn task(&self) -> TaskId {
+    pub const fn home_key(&self) -> TaskId {
         TaskId::blob(Digest::Sha256(self.0))
     }
 }
@@ -309,7 +309,8 @@ impl TagCache {
                 meaning,
                 age,
             } => {
-                if age >= TTL_MAX || meaning.length == 0 || meaning.length > MANIFEST_LENGTH_MAX {
+                if age >= TAG_TTL_MAX || meaning.length == 0 || meaning.length > MANIFEST_LENGTH_MAX
+                {
                     return;
                 }
                 let outdated = self
@@ -377,7 +378,7 @@ impl CachedManifest {
 
     fn if_fresh(&self, max_age: Duration, now: Instant) -> Option<(ResolvedTag, Duration)> {
         let age = self.age(now);
-        (age < max_age.min(TTL_MAX)).then_some((self.resolved, age))
+        (age < max_age.min(TAG_TTL_MAX)).then_some((self.resolved, age))
     }
 }
 

@@ -93,7 +93,7 @@ pub struct Downloader {
     /// Whether readers want many short ranges, which share one lease ([`crate::scatter`]).
     is_scattered: bool,
     /// The fewest pieces that a batch should have, unless its sender is slow.
-    batch_count_min: u32,
+    pieces_per_batch_min: u32,
     /// Whether the cluster has several zones.
     has_zones: bool,
     pieces: Pieces,
@@ -124,7 +124,7 @@ struct Readers {
     is_prefetch: bool,
     /// The number of pieces that may be fetched ahead of the furthest reader. `None` means that
     /// there is no limit.
-    window: Option<u32>,
+    window_piece_count: Option<u32>,
     /// The index of the first piece beyond that window. It is `None` without a window, and while
     /// the rest of the blob must come in one response (`move_window`).
     window_end: Option<u32>,
@@ -160,7 +160,7 @@ impl Downloader {
             tuning: Tuning::DEFAULT,
             geometry,
             is_scattered: false,
-            batch_count_min: 1,
+            pieces_per_batch_min: 1,
             has_zones: false,
             upstream: UpstreamRuns::new(&have, now),
             pieces: Pieces::new(have),
@@ -193,8 +193,8 @@ impl Downloader {
 
     /// Makes this the pull of a part, which is a slice of a large file that is shared as a task of
     /// its own. The whole file has `length` bytes. Call this before the first event.
-    pub(crate) fn set_file_length(&mut self, length: u64) {
-        self.batch_count_min = batch::count_min(&self.geometry, length);
+    pub(crate) fn set_whole_file_length(&mut self, length: u64) {
+        self.pieces_per_batch_min = batch::piece_count_min_for_part(&self.geometry, length);
     }
 
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
@@ -318,10 +318,12 @@ impl Downloader {
                 self.link.schedule_pull_piece(next_call_at);
             }
             PullPieceResponse::Pieces(sources) => {
-                self.add_sources(&sources, now);
-                self.link
-                    .pull_calls
-                    .record_sources(&sources, self.tuning.urgent_retry_delay, now);
+                self.add_holders_named_by_home(&sources, now);
+                self.link.pull_piece_calls.record_urgent_piece_sources(
+                    &sources,
+                    self.tuning.urgent_retry_delay,
+                    now,
+                );
                 // The home may have named holders for only some runs of a scattered pull, so ask
                 // again soon. `PULSE` is the usual interval for polling the home.
                 let delay = if self.is_scattered {
@@ -344,7 +346,8 @@ impl Downloader {
                 let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
                 // If the node's limit on runs kept the last call from asking for a lease, and now
                 // allows one, ask immediately.
-                let at_once = self.link.pull_calls.is_at_run_limit && self.may_fetch_more();
+                let at_once =
+                    self.link.pull_piece_calls.is_at_run_limit && self.is_another_run_allowed();
                 self.link
                     .schedule_pull_piece(if at_once { now } else { now + delay });
             }
@@ -373,7 +376,7 @@ impl Downloader {
                 // Ask for the next run. A partial read does so even if the home has asked for a
                 // delay.
                 self.link.schedule_pull_piece(now);
-                self.link.pull_calls.is_due_at_once |= self.is_partial_read();
+                self.link.pull_piece_calls.is_due_at_once |= self.is_partial_read();
             }
         }
         self.advance(now);
@@ -433,7 +436,7 @@ impl Downloader {
         let gap_start = [
             neighbour_silent_since,
             self.link.mark_alive(peer, now),
-            self.timeouts.revive(peer),
+            self.timeouts.take_last_seen_if_timed_out(peer),
         ]
         .into_iter()
         .flatten()
@@ -448,12 +451,12 @@ impl Downloader {
             }
         }
         // The deadlines for silence have moved, so the next wake-up must be computed again.
-        self.alarm.reset();
+        self.alarm.invalidate_deadline();
     }
 
     /// Handles the failure of the request that starts at `piece`. `kind` is `None` if the peer was
     /// only busy.
-    pub fn handle_piece_failed(
+    pub fn handle_batch_failed(
         &mut self,
         peer: NodeId,
         piece: PieceIndex,
@@ -524,7 +527,7 @@ impl Downloader {
     pub fn set_is_prefetch(&mut self, is_prefetch: bool, now: Instant) {
         if self.readers.is_prefetch != is_prefetch {
             self.readers.is_prefetch = is_prefetch;
-            if self.link.pull_calls.is_at_run_limit {
+            if self.link.pull_piece_calls.is_at_run_limit {
                 self.link.schedule_pull_piece(now);
             }
             self.advance(now);
@@ -580,9 +583,9 @@ impl Downloader {
         // pass. The home comes last, so that its calls describe the state after all other steps.
         self.expire_requests(now);
         self.announce_pieces(now);
-        self.drive_imports(now);
+        self.drive_exporter_sessions(now);
         self.drive_fallback(now);
-        self.drive_requests(now);
+        self.drive_turn_requests(now);
         self.drive_runs(now);
         self.drive_link(now);
     }

@@ -24,7 +24,7 @@ pub(crate) const PIECES_SERVED_AHEAD_MAX: u32 = 8;
 
 /// A slow response, or the peers, are replaced only by an alternative that is this many times as
 /// fast.
-pub(crate) const FAR_FASTER: u32 = 3;
+pub(crate) const FAR_FASTER_FACTOR: u32 = 3;
 
 /// The parameters that experiments vary. The simulator's `--set` option uses the serialised names
 /// of the fields.

@@ -52,10 +52,10 @@ impl TurnTicket {
     const SHORTCUTS: Self = Self(3 << 61);
 
     /// Whether the member that issued this ticket sends
-    /// [`Shortcuts`](crate::wire::VerificationShortcuts): midstates and vouchers, which make pieces
-    /// cheaper to verify.
+    /// [`VerificationShortcuts`](crate::wire::VerificationShortcuts): midstates and vouchers, which
+    /// make pieces cheaper to verify.
     #[must_use]
-    pub fn allows_shortcuts(self) -> bool {
+    pub fn allows_verification_shortcuts(self) -> bool {
         self >= Self::SHORTCUTS
     }
 
@@ -71,7 +71,7 @@ impl TurnTicket {
 pub enum UploadStep {
     /// Offer the turn. Call [`Uploads::take_turn`] when the peer picks a piece, or
     /// [`Uploads::finish`] if it declines the turn.
-    Offer(TurnTicket),
+    GiveTurn(TurnTicket),
     /// Serve the chosen piece, then call [`Uploads::finish`].
     Serve(TurnTicket),
 }
@@ -305,7 +305,7 @@ impl Uploads {
     /// The current number of upload slots.
     #[must_use]
     pub fn slots(&self) -> usize {
-        self.slots.allowed() + self.extra_slots()
+        self.slots.current_count() + self.extra_slots()
     }
 
     /// The extra slots for high latency. Pieces are held in memory, so these slots are capped by
@@ -365,7 +365,7 @@ impl Uploads {
             if let Some(request) = self.requests.get(&ticket) {
                 self.last_turn.insert(request.task, self.turns_offered);
             }
-            steps.push(UploadStep::Offer(ticket));
+            steps.push(UploadStep::GiveTurn(ticket));
         }
         steps
     }

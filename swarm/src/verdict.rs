@@ -148,7 +148,7 @@ impl UpstreamHealth {
     }
 
     /// Records that a probe is sent.
-    pub fn on_probe(&mut self, now: Instant) {
+    pub fn on_probe_sent(&mut self, now: Instant) {
         self.probing_since = self.probing_since(now).or(Some(now));
         self.probed_at = Some(now);
         self.streak.get_or_insert(Streak::new(now));

@@ -3,7 +3,7 @@
 //!
 //! A request for content can name only a digest and pieces, a tag's hash, or an image. It never
 //! carries a URL, path or address (S2 and S11 in docs/dev/requirements.md). A request to probe an
-//! upstream, which follows [`Open::Images`], does carry a URL.
+//! upstream, which follows [`OpeningFrame::Images`], does carry a URL.
 //!
 //! Messages are encoded with postcard, and new variants are only ever appended. An `Added` field is
 //! an optional last field that earlier releases lack. It takes no bytes if it is `None`.
@@ -58,7 +58,7 @@ pub enum OpeningFrame {
     /// frames.
     Command(Command),
     /// Requests the receiver's human-readable name and zone. The response is a [`MemberName`].
-    Name,
+    RequestMemberName,
     /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
     /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
@@ -88,7 +88,7 @@ pub enum OpeningFrame {
         members: Vec<NodeId>,
     },
     /// Requests the receiver's health and traffic. The response is a [`NodeReport`].
-    Report,
+    RequestNodeReport,
     /// Reads the note (a short text) that the receiver keeps under this id, because it is the id's
     /// home. With a text, replaces the note first. The response is a [`Note`].
     Note(TaskId, Option<Vec<u8>>),
@@ -110,16 +110,16 @@ pub type Note = (Vec<u8>, std::time::Duration);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldQuery {
     /// A hash of the entry's name and content. All zeros match no entry, so such a query only asks
-    /// whether `nodes` selects the receiver.
-    pub entry: [u8; 32],
+    /// whether `node_selector` selects the receiver.
+    pub entry_id: [u8; 32],
     /// The entry's selector, which says which nodes must have the entry.
-    pub nodes: String,
+    pub node_selector: String,
     /// If set, the entry counts as ready only after a check of its upstream that began at most this
     /// long ago.
-    pub age_max: Option<std::time::Duration>,
+    pub upstream_check_age_max: Option<std::time::Duration>,
 }
 
-/// The response to [`Open::Hold`].
+/// The response to [`OpeningFrame::Hold`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldReport {
     /// The member's `node.name`.
@@ -134,7 +134,7 @@ pub enum HoldState {
     /// The entry does not select the member.
     Unselected,
     /// The member's configuration lacks the entry, or has a different entry under the same name.
-    Unlisted,
+    EntryNotConfigured,
     /// The member is downloading the entry.
     Working {
         /// The bytes that have arrived.
@@ -180,7 +180,7 @@ pub struct FailedCheck {
     pub says: String,
 }
 
-/// A frame of the response to [`Open::Search`].
+/// A frame of the response to [`OpeningFrame::Search`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SearchFrame {
     /// A member holds pieces of the task.
@@ -346,8 +346,8 @@ pub struct HomeUpdate {
     pub other_homes: Vec<(NodeId, Bitmap)>,
 }
 
-/// A requester's frame on an [`Open::Ask`] stream after [`TurnReply::Turn`]. Reusing the stream
-/// takes fewer packets than one stream per turn.
+/// A requester's frame on an [`OpeningFrame::RequestTurn`] stream after [`TurnReply::Turn`].
+/// Reusing the stream takes fewer packets than one stream per turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnFrame {
     /// Requests another turn, which is answered like the first. The previous turn counts as used:
@@ -386,14 +386,15 @@ pub enum SessionFrame {
     Home(NodeId),
 }
 
-/// The response to [`Open::Ask`].
+/// The response to [`OpeningFrame::RequestTurn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnReply {
     /// The requester may take one piece, or a batch if the ticket allows that. It must choose
     /// immediately.
     Turn {
-        /// Identifies the turn in [`Open::Piece`] or [`Open::Batch`]. Its magnitude also says which
-        /// features the sender supports ([`TurnTicket`](crate::upload::TurnTicket)).
+        /// Identifies the turn in [`OpeningFrame::Piece`] or [`OpeningFrame::Batch`]. Its magnitude
+        /// also says which features the sender supports
+        /// ([`TurnTicket`](crate::upload::TurnTicket)).
         ticket: u64,
         /// The piece that the sender prefers over equally rare ones. The sender suggests in
         /// rotation the pieces that it has yet to pass on, so that peers take different ones.

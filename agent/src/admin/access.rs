@@ -45,7 +45,7 @@ pub struct AdminAccess {
 
 /// The client of a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AdminClient {
+pub(super) struct AdminClientAddresses {
     pub(super) address: SocketAddr,
     /// The local address that the client connected to.
     pub(super) local_ip: IpAddr,
@@ -85,21 +85,21 @@ impl AdminAccess {
         &self,
         path: &str,
         headers: &HeaderMap,
-        client: AdminClient,
+        client: AdminClientAddresses,
     ) -> Result<(), AccessDenied> {
         if PUBLIC_PATHS.contains(&path) {
             Ok(())
         } else {
-            self.check_protected(path, headers, client)
+            self.check_even_if_public(path, headers, client)
         }
     }
 
     /// Checks access without the exemption for [`PUBLIC_PATHS`].
-    pub(super) fn check_protected(
+    pub(super) fn check_even_if_public(
         &self,
         path: &str,
         headers: &HeaderMap,
-        client: AdminClient,
+        client: AdminClientAddresses,
     ) -> Result<(), AccessDenied> {
         let is_loopback_client = is_loopback(client.address.ip());
         let is_same_host = is_loopback_client
@@ -172,7 +172,7 @@ mod tests {
         if !authorization.is_empty() {
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());
         }
-        let client = AdminClient {
+        let client = AdminClientAddresses {
             address: SocketAddr::new(client.parse().unwrap(), 9),
             local_ip: "10.0.0.1".parse().unwrap(),
         };

@@ -5,7 +5,7 @@ use darter_common::readable::abbreviated_list;
 use darter_config::validity::{self, CertificateValidity};
 use darter_config::{Config, read_ca_certificates};
 
-use darter_runtimes::ca_copies;
+use darter_runtimes::possible_ca_copy_paths;
 
 /// The certificates that this agent has loaded.
 #[derive(Debug)]
@@ -26,16 +26,18 @@ impl Certificates {
     pub fn new(config: &Config, metrics: &Metrics) -> Self {
         let periods = config.certificate_validities();
         for period in &periods {
-            metrics.set_certificate_expiry(&period.setting, period.expires_at());
+            metrics.set_certificate_expiry(&period.setting, period.expires_at_unix_seconds());
         }
         let setting = "the runtime's copy of hijack.cert, from `darter node configure`";
-        let outdated = ca_copies(config).into_iter().filter_map(|file| {
-            let copy = read_ca_certificates(&file).ok()?;
-            let (_, certificate) = x509_parser::parse_x509_certificate(copy.first()?).ok()?;
-            let is_ca = certificate.is_ca();
-            let differs = copy != config.hijack.identity.as_ref()?.chain;
-            CertificateValidity::of_bundle(setting, &file, &copy).filter(|_| is_ca && differs)
-        });
+        let outdated = possible_ca_copy_paths(config)
+            .into_iter()
+            .filter_map(|file| {
+                let copy = read_ca_certificates(&file).ok()?;
+                let (_, certificate) = x509_parser::parse_x509_certificate(copy.first()?).ok()?;
+                let is_ca = certificate.is_ca();
+                let differs = copy != config.hijack.identity.as_ref()?.chain;
+                CertificateValidity::of_bundle(setting, &file, &copy).filter(|_| is_ca && differs)
+            });
         Self {
             periods,
             outdated_ca_copies: outdated.collect(),
@@ -75,7 +77,12 @@ impl Certificates {
             .chain(copies)
             .filter(is_due)
             .collect();
-        due.sort_by_key(|period| (!period.is_invalid_or_overdue(now), period.expires_at()));
+        due.sort_by_key(|period| {
+            (
+                !period.is_invalid_or_overdue(now),
+                period.expires_at_unix_seconds(),
+            )
+        });
         let warnings: Vec<_> = due
             .iter()
             .filter_map(|period| period.warning(now))

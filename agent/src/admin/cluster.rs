@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::health::NodeHealth;
 use super::members;
-use super::outages::{DownView, down_views};
+use super::outages::{DownUpstreamView, down_upstream_views};
 use super::state::AdminState;
 use crate::hold::{self, EntryView};
 
@@ -44,7 +44,7 @@ pub(crate) struct NodeView {
     /// The upstreams that the node finds down. An outage is no fault of the node, so it does not
     /// affect `state`.
     #[serde(default)]
-    pub(crate) sources_down: Vec<DownView>,
+    pub(crate) sources_down: Vec<DownUpstreamView>,
     /// The bytes that the node has received from peers in other zones. `None` if the node has not
     /// sent the number, which releases up to 0.4.0 never do.
     #[serde(default)]
@@ -68,7 +68,7 @@ impl NodeView {
             state,
             gossip,
             report,
-            sources_down: down_views(down),
+            sources_down: down_upstream_views(down),
             cross_zone_bytes,
         }
     }
@@ -164,7 +164,7 @@ impl AdminState {
                 .map(std::time::Duration::from_millis)
         };
         let is_hot_restart_in_progress = self
-            .reports
+            .member_reports
             .as_ref()
             .is_some_and(|reports| reports.is_hot_restart_in_progress());
         // This node's list of members may be incomplete while it starts, stops or is isolated, and
@@ -182,7 +182,7 @@ impl AdminState {
     }
 
     /// Returns the name of the last member that had this gossip address.
-    pub(super) fn last_name_at(&self, gossip: SocketAddr) -> Option<String> {
+    pub(super) fn last_member_name_at(&self, gossip: SocketAddr) -> Option<String> {
         self.member_names.as_ref()?.last_name_at(gossip)
     }
 
@@ -196,30 +196,39 @@ impl AdminState {
             NodeView::reported(gossip, self.report(), down, Some(self.cross_zone_bytes()))
         };
         // An agent without the cluster's secret has neither, and knows only itself.
-        let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
+        let Some((gossip, reports)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
             return vec![own_view(None)];
         };
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
-        // `upstreams_down` asks each member which upstreams of any kind are down for it.
-        // `fetch_member_names` gets the names that are shown for members that send no report.
+        // `ask_peers_for_down_upstreams` asks each member which upstreams of any kind are down for
+        // it. `fetch_member_names` gets the names that are shown for members that send no report.
         let (replies, mut down, cross_zone, ..) = tokio::join!(
             reports.collect(),
-            self.images.upstreams_down(),
-            reports.cross_zone_bytes(),
+            self.images.ask_peers_for_down_upstreams(),
+            reports.ask_cross_zone_bytes_received(),
             self.fetch_member_names(),
             self.refresh_bootstrap_addresses()
         );
         let roster = gossip.roster().borrow().clone();
         let mut discovered = self.bootstrap_addresses();
-        discovered.retain(|address| replies.iter().all(|(member, _)| member.gossip != *address));
-        let mut nodes = vec![own_view(Some(roster.me.gossip))];
+        discovered.retain(|address| {
+            replies
+                .iter()
+                .all(|(member, _)| member.gossip_address != *address)
+        });
+        let mut nodes = vec![own_view(Some(roster.me.gossip_address))];
         nodes.extend(replies.iter().map(|(member, reply)| {
             let state = match reply {
                 MemberResponse::Replied(report) => {
                     let down = down.remove(&member.id).unwrap_or_default();
                     let bytes = cross_zone.get(&member.id).copied();
-                    return NodeView::reported(Some(member.gossip), report.clone(), down, bytes);
+                    return NodeView::reported(
+                        Some(member.gossip_address),
+                        report.clone(),
+                        down,
+                        bytes,
+                    );
                 }
                 MemberResponse::Unsupported => NodeCondition::EarlierRelease,
                 MemberResponse::NoResponse => NodeCondition::Silent,
@@ -228,10 +237,10 @@ impl AdminState {
                 .member_names
                 .as_ref()
                 .and_then(|names| names.get(&member.id));
-            NodeView::unreported(state, member.gossip, known.unwrap_or_default().name)
+            NodeView::unreported(state, member.gossip_address, known.unwrap_or_default().name)
         }));
         let silent = |gossip| {
-            let name = self.last_name_at(gossip).unwrap_or_default();
+            let name = self.last_member_name_at(gossip).unwrap_or_default();
             NodeView::unreported(NodeCondition::Silent, gossip, name)
         };
         nodes.extend(members::addresses_without_member(&roster, &discovered).map(silent));

@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::degradations::Degradation;
 use super::members;
-use super::runtime::{self, RuntimeStatus};
+use super::runtime::{self, RuntimeConfigStatus};
 use super::state::AdminState;
 
 /// A client's `CONNECT` tunnel that carries this much probably carries layers. Token services and
@@ -148,21 +148,21 @@ impl NodeHealth {
                 peer_count: roster.other_members.len(),
                 // This counts only if the node expected to find members, and the gossip has arrived
                 // since it became alone.
-                receives_foreign_gossip: alone
-                    .as_ref()
-                    .is_some_and(|alone| alone.is_problem() && Some(alone.since) <= foreign_at),
+                receives_foreign_gossip: alone.as_ref().is_some_and(|alone| {
+                    alone.expects_members() && Some(alone.since) <= foreign_at
+                }),
                 alone,
                 addresses_without_member: members::addresses_without_member(
                     &roster,
                     &admin.bootstrap_addresses(),
                 )
                 .collect(),
-                // The tracker's judgement changes only during pulls. `reports` asks the members for
-                // their health. Its judgement comes from probes of members, and stays valid between
-                // pulls.
+                // The tracker's judgement changes only during pulls. `member_reports` asks the
+                // members for their health. Its judgement comes from probes of members, and stays
+                // valid between pulls.
                 isolated: admin.tracker.is_isolated()
                     || admin
-                        .reports
+                        .member_reports
                         .as_ref()
                         .is_some_and(|reports| reports.is_this_node_isolated()),
                 port: roster.me.peer_address.port(),
@@ -183,16 +183,16 @@ impl NodeHealth {
         // without the agent. So where images are expected to be imported, such layers are no
         // problem once any client has used the agent.
         let may_be_import = admin.expects_unpulled_images && misses.has_seen_client();
-        // `Failed` means that a registry gave no usable response. Only then does `runtime_status`
-        // report that the agent lacks the runtime's outbound proxy. The argument of `is_problem`
-        // only matters for a bypass, which a failure is not.
+        // `Failed` means that a registry gave no usable response. Only then does
+        // `runtime_config_status` report that the agent lacks the runtime's outbound proxy. The
+        // argument of `expects_members` only matters for a bypass, which a failure is not.
         let has_failures = misses.records().iter().any(|miss| {
             miss.reason == MissReason::Failed && miss.is_problem(true) && !is_too_old(miss.last_at)
         });
-        let (runtime, configured_at) = match admin.runtime_status(has_failures) {
-            RuntimeStatus::Unknown => (None, None),
-            RuntimeStatus::Configured(at) => (None, Some(at)),
-            RuntimeStatus::Problems(text) => (Some(text), None),
+        let (runtime, configured_at) = match admin.runtime_config_status(has_failures) {
+            RuntimeConfigStatus::Unknown => (None, None),
+            RuntimeConfigStatus::Configured(at) => (None, Some(at)),
+            RuntimeConfigStatus::Problems(text) => (Some(text), None),
         };
         // The agent refuses to contact a loopback address unless the configuration lists its host.
         // So an unlisted registry that it has refused is taken to be on this host. Sharing its
@@ -210,7 +210,7 @@ impl NodeHealth {
         let tunnels = admin.metrics.tunnels.bytes_by_host();
         // If tunnels account for all bypassed bytes, the check `tunnels` reports them instead.
         let were_tunnelled =
-            tunnels.values().sum::<u64>() >= admin.metrics.runtime_bypasses.bytes();
+            tunnels.values().sum::<u64>() >= admin.metrics.runtime_bypasses.bypassed_bytes();
         // A layer that the runtime got without the agent counts only if it came after the runtime
         // was configured. It stops counting after `MISS_WINDOW`, unless no client has ever used the
         // agent.
@@ -242,7 +242,7 @@ impl NodeHealth {
             draining_transfer_count: transfers
                 .stopping
                 .is_cancelled()
-                .then(|| transfers.running()),
+                .then(|| transfers.running_count()),
             cluster: admin.cluster.clone(),
             peers,
             certificate_check: admin.certificates.warning_or_failure(),
@@ -390,7 +390,7 @@ impl NodeHealth {
     }
 
     /// Returns the report with only the name and outcome of each check.
-    pub(super) fn without_details(&self) -> String {
+    pub(super) fn report_without_details(&self) -> String {
         let line = |HealthCheck {
                         name, is_healthy, ..
                     }| {

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::preheats::{error_response, read_json, reply};
 use super::response::AdminResponse;
-use crate::preheat::{self, PreheatOutcome, PreheatPhase, PreheatStatus, Preheats};
+use crate::preheat::{self, PreheatPhase, PreheatStartOutcome, PreheatStatus, Preheats};
 
 /// The path of Harbor's health check.
 pub(super) const HARBOR_HEALTH_PATH: &str = "/healthy";
@@ -146,7 +146,7 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
     match preheats.start(job.args.into()) {
         // `RecentlySucceeded` means that the same preheat has succeeded recently, so no new one has
         // started.
-        Ok(PreheatOutcome::Started(id) | PreheatOutcome::RecentlySucceeded(id)) => {
+        Ok(PreheatStartOutcome::Started(id) | PreheatStartOutcome::RecentlySucceeded(id)) => {
             match preheats.status_of(&id) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),
                 None => error_response(

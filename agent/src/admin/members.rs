@@ -59,7 +59,7 @@ pub(super) fn views(
     name: impl Fn(&NodeId) -> Option<MemberName>,
 ) -> Vec<MemberView> {
     let mut others: Vec<&Member> = roster.other_members.values().collect();
-    others.sort_by_key(|member| member.gossip);
+    others.sort_by_key(|member| member.gossip_address);
     let others = others
         .into_iter()
         .map(|member| member_view(MemberStatus::Alive, member, name(&member.id)));
@@ -88,7 +88,7 @@ pub(super) fn addresses_without_member<'a>(
         .other_members
         .values()
         .chain([&roster.me])
-        .map(|member| member.gossip)
+        .map(|member| member.gossip_address)
         .collect();
     bootstrap_addresses
         .iter()
@@ -104,7 +104,7 @@ fn member_view(
 ) -> MemberView {
     let Member {
         id,
-        gossip,
+        gossip_address: gossip,
         peer_address: peer,
         epoch,
         role,
@@ -141,7 +141,7 @@ mod tests {
         let id = NodeId::from_bytes([last; 16]);
         Member {
             id,
-            gossip: at(8002),
+            gossip_address: at(8002),
             peer_address: at(15001),
             epoch: 5,
             role: Role::Seed,
@@ -156,7 +156,7 @@ mod tests {
             me: member(1),
             other_members,
         };
-        let bootstrap_addresses = [1, 2, 9].map(|last| member(last).gossip).into();
+        let bootstrap_addresses = [1, 2, 9].map(|last| member(last).gossip_address).into();
         let name = |node: &NodeId| {
             (*node == member(2).id).then(|| MemberName {
                 name: "two".to_owned(),

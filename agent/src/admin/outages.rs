@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::metrics::{DownUpstream, OutageLog, StaleReason, StaleRecord};
+use darter_common::metrics::{DownUpstream, OutageLog, StaleReason, StaleResponseRecord};
 use darter_common::readable::sanitized;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct OutagesView {
     /// The upstreams that are down.
-    pub(crate) sources_down: Vec<DownView>,
+    pub(crate) sources_down: Vec<DownUpstreamView>,
     /// Most recent first.
     #[serde(rename = "stand_ins")]
     pub(crate) stale_responses: Vec<StaleResponseView>,
@@ -22,7 +22,7 @@ pub(crate) struct OutagesView {
 
 /// An upstream that is down.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct DownView {
+pub(crate) struct DownUpstreamView {
     /// The upstream's name.
     pub(crate) source: String,
     /// When the outage began (RFC 3339).
@@ -47,7 +47,7 @@ pub(crate) struct StaleResponseView {
 
 impl OutagesView {
     pub(super) fn from_log(log: &OutageLog) -> Self {
-        let view = |record: StaleRecord| StaleResponseView {
+        let view = |record: StaleResponseRecord| StaleResponseView {
             host: record.host,
             name: record.name,
             reason: record.reason,
@@ -56,8 +56,8 @@ impl OutagesView {
             oldest_seconds: record.oldest_response_age.map(|age| age.as_secs()),
         };
         Self {
-            sources_down: down_views(log.down_upstreams()),
-            stale_responses: log.stale_records().into_iter().map(view).collect(),
+            sources_down: down_upstream_views(log.down_upstreams()),
+            stale_responses: log.stale_response_records().into_iter().map(view).collect(),
         }
     }
 
@@ -102,7 +102,7 @@ impl OutagesView {
     }
 }
 
-impl fmt::Display for DownView {
+impl fmt::Display for DownUpstreamView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [source, since, cause] =
             [&self.source, &self.since, &self.cause].map(|text| sanitized(text));
@@ -132,8 +132,8 @@ impl fmt::Display for StaleResponseView {
     }
 }
 
-pub(super) fn down_views(upstreams: Vec<DownUpstream>) -> Vec<DownView> {
-    let view = |down: DownUpstream| DownView {
+pub(super) fn down_upstream_views(upstreams: Vec<DownUpstream>) -> Vec<DownUpstreamView> {
+    let view = |down: DownUpstream| DownUpstreamView {
         source: down.source,
         since: timestamp(down.since),
         cause: down.cause,

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::jobs;
 use super::response::AdminResponse;
-use crate::preheat::{self, PreheatOutcome, PreheatReply, Preheats};
+use crate::preheat::{self, PreheatReply, PreheatStartOutcome, Preheats};
 
 /// The path of Harbor's health check.
 const PING: &str = "/_ping";
@@ -97,7 +97,7 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
         Err(refused) => return refused,
     };
     match preheats.start(preheat_request) {
-        Ok(PreheatOutcome::Started(id)) => {
+        Ok(PreheatStartOutcome::Started(id)) => {
             let started = PreheatReply {
                 id: Some(id),
                 ..PreheatReply::default()
@@ -106,7 +106,7 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
         }
         // The same preheat has finished recently. The status and the message are Dragonfly v1's,
         // and Harbor takes the status for a success.
-        Ok(PreheatOutcome::RecentlySucceeded(id)) => {
+        Ok(PreheatStartOutcome::RecentlySucceeded(id)) => {
             let status = StatusCode::ALREADY_REPORTED;
             let done = PreheatReply {
                 code: Some(status.as_u16()),

@@ -30,7 +30,7 @@ const PROXY_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "
 
 /// What is known about the runtime's configuration.
 #[derive(Clone, Debug)]
-pub(super) enum RuntimeStatus {
+pub(super) enum RuntimeConfigStatus {
     /// No runtime has been configured, or the file with its problems is unreadable.
     Unknown,
     /// No problem remains. The time is when the file with the problems was last written.
@@ -46,9 +46,9 @@ pub struct RuntimeProblems(Mutex<Option<SavedProblems>>);
 impl AdminState {
     /// Returns the problems that apply now. `has_failures` says whether a registry has recently
     /// failed to respond to this agent.
-    pub(super) fn runtime_status(&self, has_failures: bool) -> RuntimeStatus {
+    pub(super) fn runtime_config_status(&self, has_failures: bool) -> RuntimeConfigStatus {
         let Some(mut saved) = lock(&self.runtime_problems.0).clone() else {
-            return RuntimeStatus::Unknown;
+            return RuntimeConfigStatus::Unknown;
         };
         // A runtime counts as connected for a registry once its requests have reached this agent.
         saved.drop_connected(
@@ -64,10 +64,10 @@ impl AdminState {
             problems.retain(|problem| problem.condition != Condition::AgentLacksProxy);
         }
         if saved.problems.is_empty() {
-            return RuntimeStatus::Configured(saved.saved_at);
+            return RuntimeConfigStatus::Configured(saved.saved_at);
         }
         let texts: Vec<_> = saved.problems.iter().map(ToString::to_string).collect();
-        RuntimeStatus::Problems(texts.join("\n"))
+        RuntimeConfigStatus::Problems(texts.join("\n"))
     }
 
     /// Reads the file at intervals. Never returns.

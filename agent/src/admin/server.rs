@@ -24,7 +24,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::access::{AccessDenied, AdminClient};
+use super::access::{AccessDenied, AdminClientAddresses};
 use super::health::NodeHealth;
 use super::outages::OutagesView;
 use super::response::{AdminResponse, TEXT, json, reply};
@@ -65,11 +65,11 @@ impl AdminState {
     pub async fn run(self: Arc<Self>, listener: TcpListener, stopping: CancellationToken) {
         let begin = |stream, address| self.clone().connection(stream, address);
         let monitor_peers = async {
-            // `reports` asks the members for their health. An agent without gossip has none.
-            if let Some(reports) = &self.reports {
+            // `member_reports` asks the members for their health. An agent without gossip has none.
+            if let Some(reports) = &self.member_reports {
                 tokio::join!(
                     reports.monitor_reachability(&self.tracker),
-                    reports.watch_departures()
+                    reports.record_departures()
                 );
             }
         };
@@ -95,7 +95,7 @@ impl AdminState {
         let Ok(local_address) = stream.get_ref().local_addr() else {
             return;
         };
-        let client = AdminClient {
+        let client = AdminClientAddresses {
             address,
             local_ip: local_address.ip(),
         };
@@ -116,7 +116,7 @@ impl AdminState {
     async fn respond(
         self: &Arc<Self>,
         request: Request<Incoming>,
-        client: AdminClient,
+        client: AdminClientAddresses,
     ) -> AdminResponse {
         let path = request.uri().path();
         if let Err(refusal) = self.access.check(path, request.headers(), client) {
@@ -179,7 +179,7 @@ impl AdminState {
     async fn release(&self, image: &str) -> AdminResponse {
         match image.parse::<ImageName>() {
             Ok(name) => {
-                self.images.release(&name).await;
+                self.images.stop_keeping(&name).await;
                 json(&serde_json::json!({"released": name}))
             }
             Err(error) => preheats::error_response(StatusCode::BAD_REQUEST, &error.to_string()),
@@ -233,9 +233,9 @@ impl AdminState {
             .and_then(|gossip| gossip.alone_status());
         // Being alone is no problem for a node without bootstrap addresses, such as the first node
         // of a cluster.
-        self.metrics
-            .alone
-            .set(i64::from(alone.is_some_and(|alone| alone.is_problem())));
+        self.metrics.alone.set(i64::from(
+            alone.is_some_and(|alone| alone.expects_members()),
+        ));
         self.metrics
             .isolated
             .set(i64::from(self.tracker.is_isolated()));
@@ -307,7 +307,11 @@ impl AdminState {
 
     /// Reports readiness. With the query `verbose`, it adds the health checks, whose details only
     /// authorized clients get.
-    async fn ready(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
+    async fn ready(
+        &self,
+        request: &Request<Incoming>,
+        client: AdminClientAddresses,
+    ) -> AdminResponse {
         let (status, word) = if self.readiness.is_set() {
             (StatusCode::OK, "ok")
         } else {
@@ -325,7 +329,7 @@ impl AdminState {
         // The report reveals members and the hosts that this node's users contact.
         match self
             .access
-            .check_protected(request.uri().path(), request.headers(), client)
+            .check_even_if_public(request.uri().path(), request.headers(), client)
         {
             Ok(()) => {
                 tokio::join!(
@@ -335,7 +339,7 @@ impl AdminState {
                 reply(status, TEXT, NodeHealth::collect(self).to_string())
             }
             Err(refusal) => {
-                let checks = NodeHealth::collect(self).without_details();
+                let checks = NodeHealth::collect(self).report_without_details();
                 let text = format!("{word}\nfor more: {refusal}\n{checks}");
                 with_challenge(reply(status, TEXT, text), refusal)
             }
@@ -344,7 +348,11 @@ impl AdminState {
 
     /// Dispatches a request by its path. Apart from three `DELETE` routes, only `GET` and `HEAD`
     /// are allowed.
-    async fn route(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
+    async fn route(
+        &self,
+        request: &Request<Incoming>,
+        client: AdminClientAddresses,
+    ) -> AdminResponse {
         let method = request.method();
         let path = request.uri().path();
         let (route, item) = [TASK_PREFIX, TAG_PREFIX, KEPT_IMAGE_PREFIX]
@@ -394,7 +402,7 @@ impl AdminState {
             "/api/v1/outages" => json(&OutagesView::from_log(&self.metrics.outages)),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.bytes_by_host()),
             "/api/v1/runtimes" => json(&self.metrics.runtime_requests.latest()),
-            "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.hub()})),
+            "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.redacted_hub_url()})),
             "/api/v1/folders" => json(&self.hold.space().to_json()),
             "/api/v1/holdings" => json(&self.holdings()),
             "/api/v1/homes" => match self.homes(request.uri().query()) {

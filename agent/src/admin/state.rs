@@ -88,7 +88,7 @@ pub struct AdminState {
     /// The members' names; `None` without peers.
     pub member_names: Option<Arc<MemberNames>>,
     /// Asks the members for their health; `None` without peers.
-    pub reports: Option<Arc<MemberReports>>,
+    pub member_reports: Option<Arc<MemberReports>>,
     /// The faults in the container runtime's configuration.
     pub runtime_problems: RuntimeProblems,
     /// Whether images are expected to reach the runtime without a pull. It is set if

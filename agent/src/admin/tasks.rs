@@ -103,7 +103,9 @@ pub(super) async fn remove_everywhere(
     // the exact task that the command names, so all of them are listed.
     let known = gossip.progress_by_task().into_keys();
     let known = known.filter(|known| is_per_upstream_copy_of(known, &task));
-    let tasks = known.chain(pulls.tasks_named(task)).collect();
+    let tasks = known
+        .chain(pulls.task_and_per_upstream_copies(task))
+        .collect();
     let (here, mut report) = tokio::join!(
         command::remove(task, pulls),
         commander.remove_from_peers(&tasks)
@@ -172,7 +174,9 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
 /// Looks up a task by `name`, which here is the text of its ID or of a digest. Of several with one
 /// digest, it returns the most complete.
 pub(super) fn find_by_id_or_digest(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
-    let tasks = pulls.tasks_named(name.parse().ok()?).into_iter();
+    let tasks = pulls
+        .task_and_per_upstream_copies(name.parse().ok()?)
+        .into_iter();
     let views = tasks.filter_map(|task| find(task, store, pulls));
     views.min_by_key(|view| Reverse(view.held))
 }
@@ -188,7 +192,7 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     // still knows the length.
     let cached_in_parts = || {
         Some((
-            pulls.length_if_cached_in_parts(&task)?,
+            pulls.length_if_any_part_cached(&task)?,
             ReceivedBytes::default(),
         ))
     };
@@ -226,6 +230,6 @@ fn view((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> T
         name,
         bytes,
         held,
-        ..pulls.received(task).unwrap_or_default().into()
+        ..pulls.received_bytes(task).unwrap_or_default().into()
     }
 }

@@ -65,7 +65,7 @@ impl AdminState {
 
     /// Asks all peers, and adds their replies to `view`.
     async fn add_members(&self, what: &str, view: &mut WhyView) {
-        let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
+        let Some((gossip, reports)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
             return;
         };
         // An agent that has just started does not know the members yet.
@@ -90,7 +90,7 @@ impl AdminState {
         let discovered = self.bootstrap_addresses();
         let absent = members::addresses_without_member(&roster, &discovered);
         let name = |address| {
-            self.last_name_at(address)
+            self.last_member_name_at(address)
                 .unwrap_or_else(|| address.to_string())
         };
         view.silent.extend(absent.map(name));
@@ -103,7 +103,7 @@ impl AdminState {
         let names = self.member_names.as_ref();
         match names.and_then(|names| names.get(&member.id)) {
             Some(member_name) => member_name.name,
-            None => member.gossip.to_string(),
+            None => member.gossip_address.to_string(),
         }
     }
 

@@ -60,7 +60,7 @@ fn format_list(addresses: &[SocketAddr]) -> String {
 ///
 /// # Errors
 /// Fails if anything other than TCP listeners was passed.
-pub fn take() -> Result<InheritedListeners, ActivationError> {
+pub fn take_inherited_listeners() -> Result<InheritedListeners, ActivationError> {
     let variable = |name| std::env::var(name).ok();
     let count = count(
         variable("LISTEN_PID").as_deref(),

@@ -95,7 +95,7 @@ impl HoldWatch {
     }
 
     /// Makes the next check treat the file as changed.
-    pub(super) fn reset(&mut self) {
+    pub(super) fn treat_file_as_changed(&mut self) {
         self.seen = None;
     }
 

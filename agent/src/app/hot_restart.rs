@@ -40,10 +40,10 @@ use super::fd_passing;
 use super::inheritance::{Inheritance, ListenerInfo};
 
 /// What a successor prints when it has taken over. `darter reload` waits for this line.
-pub(crate) const TOOK_OVER: &str = "the new agent has taken over";
+pub(crate) const TOOK_OVER_MESSAGE: &str = "the new agent has taken over";
 
 /// What a successor prints when it has failed, after it has sent the reason to the running agent.
-pub(crate) const GAVE_UP: &str = "the new agent cannot take over";
+pub(crate) const GAVE_UP_MESSAGE: &str = "the new agent cannot take over";
 
 /// The timeout for one step of the protocol. It is long, because a step may close or open a large
 /// cache.

@@ -45,7 +45,7 @@ pub(super) fn load(dir: &Path) -> Option<SeedSource> {
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Saves the members and the epoch whenever they change. Returns when gossip has ended.
-pub(super) async fn run(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) {
+pub(super) async fn save_on_change(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) {
     let mut saved = BTreeSet::new();
     let mut saved_epoch = None;
     loop {
@@ -54,7 +54,7 @@ pub(super) async fn run(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) 
             let members = roster
                 .other_members
                 .values()
-                .map(|member| member.gossip)
+                .map(|member| member.gossip_address)
                 .take(SAVED_MEMBERS_MAX);
             (members.collect::<BTreeSet<SocketAddr>>(), roster.me.epoch)
         };
@@ -150,7 +150,7 @@ mod tests {
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
         let mut me = Member {
             id: NodeId::from_bytes([1; 16]),
-            gossip: at,
+            gossip_address: at,
             peer_address: at,
             epoch: 1,
             role: Role::Node,
@@ -163,7 +163,7 @@ mod tests {
             })
         };
         let (sender, receiver) = watch::channel(roster(me));
-        let saving = tokio::spawn(run(dir.path().to_owned(), receiver));
+        let saving = tokio::spawn(save_on_change(dir.path().to_owned(), receiver));
         me.epoch = BELIEVED;
         sender.send_replace(roster(me));
         let saved = || {
@@ -187,7 +187,7 @@ mod tests {
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
         let me = Member {
             id: NodeId::from_bytes([1; 16]),
-            gossip: at,
+            gossip_address: at,
             peer_address: at,
             epoch: 7,
             role: Role::Node,
@@ -201,7 +201,7 @@ mod tests {
             me,
             other_members: [(other.id, other)].into(),
         }));
-        let saving = tokio::spawn(run(dir.path().to_owned(), receiver));
+        let saving = tokio::spawn(save_on_change(dir.path().to_owned(), receiver));
         for _ in 0..2 {
             for file in [FILE.name, epoch::FILE.name] {
                 let waited = tokio::time::timeout(3 * CHECK_INTERVAL, async {

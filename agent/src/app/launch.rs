@@ -16,12 +16,12 @@ use tokio::time::sleep;
 use super::activation::InheritedListeners;
 use super::credential_watch::CredentialWatch;
 use super::hold_watch::HoldWatch;
-use super::hot_restart::{GAVE_UP, HotRestart, HotRestartSocket, Step, TOOK_OVER};
+use super::hot_restart::{GAVE_UP_MESSAGE, HotRestart, HotRestartSocket, Step, TOOK_OVER_MESSAGE};
 use super::inheritance::Inheritance;
 use super::notify::{self, ServiceState};
-use super::running::{RunningAgent, Setup};
+use super::running::{AgentSetup, RunningAgent};
 use super::service::{Service, Signals, load_config};
-use super::start::{start, start_when_free};
+use super::start::{start, start_with_retries};
 use super::telemetry::LogHandle;
 use super::{descriptors, pass_through};
 use crate::admin::Degradation;
@@ -31,7 +31,7 @@ use crate::cli::AgentArgs;
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the agent until it has stopped or handed over. `activated` has the listeners that systemd
-/// has passed to the process ([`super::activation::take`]).
+/// has passed to the process ([`super::activation::take_inherited_listeners`]).
 ///
 /// # Errors
 /// Fails if no agent can start.
@@ -51,9 +51,11 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     let directory = args.handover_dir.clone().or_else(|| match &config {
         _ if !args.take_over => None,
         Ok(config) => Some(config.cache.dir.clone()),
-        Err(_) => pass_through::section(&args.config, "cache").map(|config| config.cache.dir),
+        Err(_) => {
+            pass_through::config_from_section(&args.config, "cache").map(|config| config.cache.dir)
+        }
     });
-    let setup = apply_log_settings(config, &log).map(|setup| Setup {
+    let setup = apply_log_settings(config, &log).map(|setup| AgentSetup {
         pod: args.pod.clone(),
         // A container that restarts during a rollout may read the file of the next pod. The
         // credentials of its `hold` entries may be meant for another hub than this agent's.
@@ -73,18 +75,18 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
         },
         None => (start_without_predecessor(args, setup, fresh).await?, false),
     };
-    let socket = HotRestartSocket::bind(directory);
+    let hot_restart_socket = HotRestartSocket::bind(directory);
     agent.serve();
     notify::report(ServiceState::Ready);
     if has_taken_over {
-        _ = print(TOOK_OVER);
+        _ = print(TOOK_OVER_MESSAGE);
     }
     let service = Service {
         agent,
-        file: args.config.clone(),
+        config_file: args.config.clone(),
         log,
         signals,
-        socket,
+        hot_restart_socket,
         credential_watch,
         hold_watch,
         stop_deadline: None,
@@ -93,17 +95,20 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
 }
 
 /// Switches the log to the configuration's settings, and returns the setup for an agent.
-fn apply_log_settings(config: Result<Config, Problems>, log: &LogHandle) -> anyhow::Result<Setup> {
+fn apply_log_settings(
+    config: Result<Config, Problems>,
+    log: &LogHandle,
+) -> anyhow::Result<AgentSetup> {
     let config = config?;
     log.set(LogHandle::open(&config)?, &config);
-    Ok(Setup::new(config))
+    Ok(AgentSetup::new(config))
 }
 
 /// Starts an agent. If that fails while systemd holds listeners, it starts one that only passes
 /// traffic through, because the clients of those listeners have no other route.
 async fn start_without_predecessor(
     args: &AgentArgs,
-    setup: anyhow::Result<Setup>,
+    setup: anyhow::Result<AgentSetup>,
     fresh: Inheritance,
 ) -> anyhow::Result<RunningAgent> {
     let activated = fresh.socket_activated_addresses();
@@ -111,13 +116,14 @@ async fn start_without_predecessor(
         tracing::info!(proxy = %address,
             "the proxy takes over the socket that the service manager holds");
     }
-    let start = async |setup: Setup| start(&setup, &fresh.with_listeners_for(&setup.config)?).await;
+    let start =
+        async |setup: AgentSetup| start(&setup, &fresh.with_listeners_for(&setup.config)?).await;
     let error = match async { start(setup?).await }.await {
         Err(error) if !activated.is_empty() => error,
         started => return started,
     };
-    let mut setup = Setup::new(pass_through::config(&args.config, &activated)?);
-    setup.passes_through = true;
+    let mut setup = AgentSetup::new(pass_through::config(&args.config, &activated)?);
+    setup.is_pass_through_mode = true;
     setup
         .degradations
         .record(Degradation::Configuration, &error, None);
@@ -128,7 +134,7 @@ async fn start_without_predecessor(
 /// once its ports are free. The flag in the result says whether it has taken over.
 async fn start_as_successor(
     directory: &Path,
-    mut setup: anyhow::Result<Setup>,
+    mut setup: anyhow::Result<AgentSetup>,
     fresh: Inheritance,
 ) -> anyhow::Result<(RunningAgent, bool)> {
     let mut has_waited = false;
@@ -138,7 +144,7 @@ async fn start_as_successor(
         }
         let valid = setup?;
         match fresh.with_listeners_for(&valid.config) {
-            Ok(adapted) => return Ok((start_when_free(&valid, &adapted).await?, false)),
+            Ok(adapted) => return Ok((start_with_retries(&valid, &adapted).await?, false)),
             Err(problems) if !has_waited && is_port_taken_by_other_user(&valid.config) => {
                 return Err(problems.into());
             }
@@ -156,7 +162,7 @@ async fn start_as_successor(
     let agent = take_over(&mut predecessor, setup).await;
     if let Err(error) = &agent {
         predecessor.send_failure(&format!("{error:#}")).await;
-        _ = print(GAVE_UP);
+        _ = print(GAVE_UP_MESSAGE);
     }
     Ok((agent?, true))
 }
@@ -177,7 +183,7 @@ fn is_port_taken_by_other_user(config: &Config) -> bool {
 /// Runs the successor's side of the protocol in [`super::hot_restart`].
 async fn take_over(
     predecessor: &mut HotRestart,
-    setup: anyhow::Result<Setup>,
+    setup: anyhow::Result<AgentSetup>,
 ) -> anyhow::Result<RunningAgent> {
     let setup = setup?;
     predecessor.send_step(Step::Ask).await?;

@@ -26,15 +26,15 @@ pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Co
     });
     let mut config = Config::parse("", &text.to_string(), std::iter::empty())?;
     config.warnings.clear();
-    if let Some(valid) = section(file, "proxy") {
+    if let Some(valid) = config_from_section(file, "proxy") {
         config.proxy = valid.proxy;
     }
-    if let Some(valid) = section(file, "registries") {
+    if let Some(valid) = config_from_section(file, "registries") {
         // The agent may connect to a trusted registry even if that runs on this host. It also needs
         // the registry's CAs to verify it.
         config.registries = valid.registries;
     }
-    if let Some(valid) = section(file, "admin") {
+    if let Some(valid) = config_from_section(file, "admin") {
         config.admin = valid.admin;
     }
     if config.admin.token.is_none() && may_have_token(file) {
@@ -61,7 +61,7 @@ pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Co
 
 /// Reads the section `key` of a file that has problems elsewhere. All other sections of the result
 /// have their defaults. Returns `None` if the file is not YAML, or that section is invalid.
-pub(super) fn section(file: &Path, key: &str) -> Option<Config> {
+pub(super) fn config_from_section(file: &Path, key: &str) -> Option<Config> {
     let whole: Value = serde_saphyr::from_str(&darter_config::read_text(file).ok()?).ok()?;
     let text = json!({key: whole.get(key).unwrap_or(&json!({}))}).to_string();
     let prefix = format!("DARTER_{}_", key.to_uppercase());

@@ -40,7 +40,7 @@ use super::activation::InheritedListeners;
 use super::descriptors;
 use super::hold_watch::ChangedFile;
 use super::inheritance::Inheritance;
-use super::start::{start, start_when_free};
+use super::start::{start, start_with_retries};
 use crate::admin::{AdminState, Degradations};
 use crate::cli::pod::PodEnvironment;
 use crate::hold::HoldList;
@@ -58,7 +58,7 @@ pub(super) const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 /// The limit for the whole shutdown, if `drain` is at its minimum. That key of the configuration
 /// says how long a stopping agent waits for its clients. The systemd units and the manual rely on
 /// this limit.
-pub(super) const STOP_MAX: Duration = Duration::from_secs(10);
+pub(super) const STOP_MAX_WITH_SHORTEST_DRAIN: Duration = Duration::from_secs(10);
 
 /// A reserve for the steps without a timeout: ending loops and closing files.
 const STOP_RESERVE: Duration = Duration::from_millis(500);
@@ -92,7 +92,7 @@ const _: () = {
         sum_ms += steps[index].as_millis();
         index += 1;
     }
-    assert!(sum_ms < STOP_MAX.as_millis());
+    assert!(sum_ms < STOP_MAX_WITH_SHORTEST_DRAIN.as_millis());
 };
 
 /// The membership and the transport to other members.
@@ -101,10 +101,10 @@ pub(super) type PeerNetwork = (Arc<Gossip>, Transport);
 /// The configuration of an agent, and the state that survives when a reload replaces the agent
 /// within its process.
 #[derive(Clone)]
-pub(super) struct Setup {
+pub(super) struct AgentSetup {
     pub(super) config: Arc<Config>,
     /// Whether the agent only forwards requests, because it could not start with its configuration.
-    pub(super) passes_through: bool,
+    pub(super) is_pass_through_mode: bool,
     /// The failed reloads and hot restarts, which the health checks report.
     pub(super) degradations: Degradations,
     /// The earlier agents of this process that still have clients.
@@ -121,11 +121,11 @@ pub(super) struct Setup {
     pub(super) omits_hold_credentials: bool,
 }
 
-impl Setup {
+impl AgentSetup {
     pub(super) fn new(config: Config) -> Self {
         Self {
             config: config.into(),
-            passes_through: false,
+            is_pass_through_mode: false,
             degradations: Degradations::default(),
             retired_agents: TaskTracker::new(),
             pod: PodEnvironment::default(),
@@ -158,7 +158,7 @@ impl Setup {
 
 /// A running agent.
 pub struct RunningAgent {
-    pub(super) setup: Setup,
+    pub(super) setup: AgentSetup,
     pub(super) inheritance: Inheritance,
     /// The kind of each client listener, in the order of the listeners in `inheritance`.
     pub(super) listener_kinds: Vec<ListenerKind>,
@@ -195,7 +195,7 @@ pub(super) struct AgentTasks {
 
 impl AgentTasks {
     /// Spawns a cancel-safe task that runs until the agent stops serving peers.
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn_until_stop_peers(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.peer_tasks
             .spawn(self.stop_peers.clone().run_until_cancelled_owned(task));
     }
@@ -229,7 +229,7 @@ impl RunningAgent {
     pub async fn start(config: &Config) -> anyhow::Result<Self> {
         descriptors::raise_limit();
         let inheritance = Inheritance::new(InheritedListeners::new())?;
-        let agent = start_when_free(&Setup::new(config.clone()), &inheritance).await?;
+        let agent = start_with_retries(&AgentSetup::new(config.clone()), &inheritance).await?;
         agent.serve();
         Ok(agent)
     }
@@ -321,9 +321,9 @@ impl RunningAgent {
     /// Fails if the successor cannot start. Call [`Self::restart_if_released`] then.
     pub async fn replace(&mut self, config: Config) -> anyhow::Result<()> {
         let inheritance = self.inheritance.with_listeners_for(&config)?;
-        let setup = Setup {
+        let setup = AgentSetup {
             config: config.into(),
-            passes_through: false,
+            is_pass_through_mode: false,
             ..self.setup.clone()
         };
         self.replace_by(start(&setup, &inheritance)).await
@@ -335,12 +335,13 @@ impl RunningAgent {
     /// # Errors
     /// Fails if an agent with that configuration no longer starts either.
     pub async fn restart_if_released(&mut self) -> anyhow::Result<()> {
-        if !self.is_released() {
+        if !self.has_released_cache() {
             return Ok(());
         }
         let setup = self.setup.clone();
         let inheritance = self.inheritance.clone();
-        self.replace_by(start_when_free(&setup, &inheritance)).await
+        self.replace_by(start_with_retries(&setup, &inheritance))
+            .await
     }
 
     /// Releases the cache, starts the successor, and retires this agent in the background.
@@ -353,7 +354,7 @@ impl RunningAgent {
             successor.wait_briefly_for_members().await;
             anyhow::Ok(successor)
         });
-        let successor = self.release_and_start(joined).await?;
+        let successor = self.release_cache_and_start(joined).await?;
         successor.serve();
         let retired = std::mem::replace(self, successor);
         self.setup.retired_agents.spawn(retired.retire());
@@ -361,16 +362,16 @@ impl RunningAgent {
     }
 
     /// Returns whether the agent has given up the cache and its place in the cluster.
-    pub(super) fn is_released(&self) -> bool {
+    pub(super) fn has_released_cache(&self) -> bool {
         self.backend.tasks.stop_peers.is_cancelled()
     }
 
     /// Gives up the cache and the place in the cluster, and then runs `start`. New clients and the
     /// kubelet's probes wait in the kernel for the successor. If it takes longer than
     /// [`QUEUE_TIME_MAX`], this agent accepts them again until `start` has finished.
-    pub(super) async fn release_and_start<T>(&mut self, start: impl Future<Output = T>) -> T {
+    pub(super) async fn release_cache_and_start<T>(&mut self, start: impl Future<Output = T>) -> T {
         // A stop that was under way may have paused the listeners.
-        self.proxy.transfers.resume();
+        self.proxy.transfers.resume_accepting();
         let started = CancellationToken::new();
         for serve in self
             .client_servers(&started)
@@ -387,7 +388,7 @@ impl RunningAgent {
             });
         }
         let _started = started.drop_guard();
-        if !self.is_released() {
+        if !self.has_released_cache() {
             tracing::info!("handing over to a successor");
             let backend = &mut self.backend;
             backend.tasks.stop_accepting();
@@ -427,7 +428,7 @@ impl RunningAgent {
                 // The connections get a few more seconds to flush their buffers. A new one may send
                 // its first request in that time, and the loop then waits for that transfer too.
                 let _ = timeout(DRAIN_MIN, tasks.client_tasks.wait()).await;
-                if self.proxy.transfers.running() == 0 {
+                if self.proxy.transfers.running_count() == 0 {
                     break;
                 }
             }
@@ -456,7 +457,7 @@ impl RunningAgent {
         // This announces the stop, so that idle tunnels are closed. It cancels no transfer.
         transfers.stopping.cancel();
         // The future of an earlier call may have been dropped while it had the listeners paused.
-        transfers.resume();
+        transfers.resume_accepting();
         let ended = async move {
             // The last `DRAIN_MIN` before the deadline is reserved for `stop_by`, which leaves the
             // cluster in that time.

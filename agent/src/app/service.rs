@@ -75,10 +75,10 @@ pub(super) fn load_config(file: &Path) -> Result<Config, Problems> {
 pub(super) struct Service {
     pub(super) agent: RunningAgent,
     /// The configuration file.
-    pub(super) file: PathBuf,
+    pub(super) config_file: PathBuf,
     pub(super) log: LogHandle,
     pub(super) signals: Signals,
-    pub(super) socket: HotRestartSocket,
+    pub(super) hot_restart_socket: HotRestartSocket,
     pub(super) credential_watch: CredentialWatch,
     /// `None` unless the configuration file is a mounted ConfigMap.
     pub(super) hold_watch: Option<HoldWatch>,
@@ -97,7 +97,7 @@ impl Service {
                 .map(|deadline| self.agent.wait_for_drain(deadline).map(move |()| deadline));
             tokio::select! {
                 Some(deadline) = OptionFuture::from(drained) => {
-                    drop(self.socket);
+                    drop(self.hot_restart_socket);
                     self.agent.stop_by(deadline).await;
                     return Ok(());
                 }
@@ -121,7 +121,7 @@ impl Service {
                     };
                     next_poll = Instant::now() + POLL_INTERVAL.max(delay);
                 }
-                stream = self.socket.accept() => {
+                stream = self.hot_restart_socket.accept() => {
                     if let Some(successor) = self.serve_hot_restart(stream).await? {
                         // The successor's process ID is only known if it runs in the same PID
                         // namespace. The successor then becomes the main process of the systemd
@@ -143,7 +143,10 @@ impl Service {
 
     /// Starts the drain. A repeated signal does not move its deadline.
     fn begin_stop(&mut self, cause: &str) {
-        tracing::info!(transfers = self.agent.proxy.transfers.running(), "{cause}");
+        tracing::info!(
+            transfers = self.agent.proxy.transfers.running_count(),
+            "{cause}"
+        );
         notify::report(ServiceState::Stopping);
         self.stop_deadline
             .get_or_insert(Instant::now() + self.agent.setup.config.drain_timeout);
@@ -151,15 +154,15 @@ impl Service {
 
     /// Acts on files that have changed. Returns whether the agent is still in pass-through mode.
     async fn poll_files(&mut self) -> anyhow::Result<bool> {
-        self.socket.rebind_if_needed();
+        self.hot_restart_socket.rebind_if_needed();
         self.follow_hold().await;
-        if self.agent.setup.passes_through {
+        if self.agent.setup.is_pass_through_mode {
             self.replace(Degradation::Configuration).await?;
         } else if self.credential_watch.poll_for_change().await {
             tracing::info!("a certificate, a key or a secret has changed");
             self.replace(Degradation::CredentialReload).await?;
         }
-        Ok(self.agent.setup.passes_through)
+        Ok(self.agent.setup.is_pass_through_mode)
     }
 
     /// Passes a change of the configuration's section `hold` to the running agent. That section
@@ -173,7 +176,7 @@ impl Service {
             Some(Ok(file)) => {
                 // An agent that this process starts later must not go back to the earlier entries.
                 self.agent.setup.adopt_hold_entries(file);
-                status.request_list(self.agent.setup.hold_list());
+                status.set_wanted_list(self.agent.setup.hold_list());
             }
             Some(Err(problems)) => status.reject_list(&problems),
             None => {}
@@ -185,7 +188,7 @@ impl Service {
     /// Returns an error only if the old agent cannot be restarted either.
     async fn replace(&mut self, kind: Degradation) -> anyhow::Result<()> {
         let running = self.agent.setup.config.clone();
-        let file = self.file.clone();
+        let file = self.config_file.clone();
         let read = spawn_blocking(move || match kind {
             // Only the certificates and secrets are read again. An edit of the configuration takes
             // effect only when the operator reloads it.
@@ -235,7 +238,7 @@ impl Service {
                 let _ = successor.send_step(Step::Released).await;
                 successor.expect_step(Step::Started).await
             };
-            self.agent.release_and_start(start).await
+            self.agent.release_cache_and_start(start).await
         };
         let Err(error) = started.await else {
             return Ok(Some(successor));
@@ -246,7 +249,7 @@ impl Service {
             .setup
             .degradations
             .record(Degradation::Successor, &error, ttl);
-        if self.agent.is_released() {
+        if self.agent.has_released_cache() {
             successor.kill_if_stuck().await;
         }
         self.agent.restart_if_released().await.map(|()| None)
@@ -254,7 +257,7 @@ impl Service {
 
     /// Finishes the transfers after a hot restart by a process in the same PID namespace.
     async fn retire(mut self, mut successor: HotRestart) {
-        self.socket.close();
+        self.hot_restart_socket.close();
         if let Some(process) = successor.process {
             notify::report(ServiceState::ReplacedBy(process));
         }
@@ -278,7 +281,7 @@ impl Service {
     /// Finishes the transfers after a hot restart by another container, and waits to be stopped.
     /// Returns the service with a new agent if the successor ends first.
     async fn stand_by(mut self, mut successor: HotRestart) -> anyhow::Result<Option<Self>> {
-        self.socket.close();
+        self.hot_restart_socket.close();
         // If the successor has ended since, `Standby::wait_until_no_successor` notices that.
         let _ = successor.send_step(Step::Retired).await;
         let mut standby = Standby::new(&self.agent, &successor.receive_listener_addresses().await);
@@ -305,13 +308,13 @@ impl Service {
             }
             // The next poll loads the file again, so that the new agent also learns of an invalid
             // list.
-            watch.reset();
+            watch.treat_file_as_changed();
         }
         self.agent = standby.restart_agent().await?;
         let cause = anyhow!("the successor has ended after it took over");
         let degradations = &self.agent.setup.degradations;
         degradations.record(Degradation::Successor, &cause, Some(CONTAINER_FAILURE_TTL));
-        self.socket.rebind_if_needed();
+        self.hot_restart_socket.rebind_if_needed();
         self.agent.serve();
         Ok(Some(self))
     }

@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::back_channel::{BackChannel, BackChannelSender};
 use super::inheritance::{Inheritance, ListenerInfo};
-use super::running::{RunningAgent, Setup};
-use super::start::start_when_free;
+use super::running::{AgentSetup, RunningAgent};
+use super::start::start_with_retries;
 use crate::admin::AdminState;
 
 /// The interval at which the standby probes its successor, and the timeout of that probe. The
@@ -30,7 +30,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(15);
 
 /// What a retired agent, which is one that has been replaced, keeps so that it can start again.
 pub(super) struct Standby {
-    pub(super) setup: Setup,
+    pub(super) setup: AgentSetup,
     /// The listening sockets. Clients wait in their backlog while neither agent accepts them.
     listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
     /// The key of [`Inheritance`], which keeps the tokens of clients valid from one agent to the
@@ -77,11 +77,11 @@ impl Standby {
             cache_dir: self.setup.config.cache.dir.clone(),
         };
         // This opens the missing listeners at once, even if the cache is still locked. After a
-        // failure, `start_when_free` tries that again.
+        // failure, `start_with_retries` tries that again.
         let inheritance = inheritance
             .with_listeners_for(&self.setup.config)
             .unwrap_or(inheritance);
-        let agent = start_when_free(&self.setup, &inheritance).await?;
+        let agent = start_with_retries(&self.setup, &inheritance).await?;
         agent.wait_briefly_for_members().await;
         Ok(agent)
     }

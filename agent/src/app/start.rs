@@ -37,7 +37,8 @@ use super::blob_reports::{BlobReporter, wait_for_members};
 use super::hot_restart::STEP_TIMEOUT;
 use super::inheritance::Inheritance;
 use super::running::{
-    AgentTasks, Backend, PeerNetwork, RunningAgent, STOP_MAX, Setup, UPLOAD_DRAIN,
+    AgentSetup, AgentTasks, Backend, PeerNetwork, RunningAgent, STOP_MAX_WITH_SHORTEST_DRAIN,
+    UPLOAD_DRAIN,
 };
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
 use crate::admin::{AdminState, FeedPermits, History, Readiness, RuntimeProblems};
@@ -58,8 +59,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Like [`start`], but retries after any error, because another process may still hold the cache or
 /// a port. It gives up after `STEP_TIMEOUT`, the limit for one step of a hot restart, which is long
 /// enough to close a large cache.
-pub(super) async fn start_when_free(
-    setup: &Setup,
+pub(super) async fn start_with_retries(
+    setup: &AgentSetup,
     inheritance: &Inheritance,
 ) -> anyhow::Result<RunningAgent> {
     let deadline = Instant::now() + STEP_TIMEOUT;
@@ -86,7 +87,7 @@ pub(super) async fn start_when_free(
 /// # Errors
 /// Fails if a component cannot start. The cache is then free again.
 pub(super) async fn start(
-    setup: &Setup,
+    setup: &AgentSetup,
     inheritance: &Inheritance,
 ) -> anyhow::Result<RunningAgent> {
     let config = &*setup.config;
@@ -103,7 +104,7 @@ pub(super) async fn start(
         }
     };
     let admin = backend.admin(setup, &proxy, member_names);
-    if let Some(reports) = &admin.reports {
+    if let Some(reports) = &admin.member_reports {
         // This does not wait. It lets requests during an outage wait for the members that are in a
         // hot restart.
         proxy.enable_waiting_for_successors(reports.clone());
@@ -112,7 +113,7 @@ pub(super) async fn start(
     // An agent in pass-through mode could not use the operator's configuration, and only forwards
     // requests. It lacks the section `hold`, which lists what this node must always have, so it
     // would conclude that the operator has removed all of that content.
-    if !setup.passes_through {
+    if !setup.is_pass_through_mode {
         backend.start_holding(setup, &admin);
     }
     backend.start_maintenance(config, admin.readiness.clone());
@@ -124,12 +125,12 @@ pub(super) async fn start(
     if let Some(pod) = &setup.pod.pod_name {
         let tasks = &backend.tasks;
         // This clears the report of a failed successor, once a rollback has deleted its pod.
-        tasks.spawn(rollback::run(pod.clone(), admin.clone()));
+        tasks.spawn_until_stop_peers(rollback::run(pod.clone(), admin.clone()));
         // `make_room` gets this pod deleted if the new agent's pod does not fit on the node. An
         // agent that intercepts TLS must stay, because it is docker's proxy, without which docker
         // could not pull the new pod's image.
         if config.hijack.hosts.is_empty() {
-            tasks.spawn(make_room::run(pod.clone(), admin.clone()));
+            tasks.spawn_until_stop_peers(make_room::run(pod.clone(), admin.clone()));
         }
     }
     if config.cache.runtime_blobs_dir.is_some() {
@@ -139,7 +140,7 @@ pub(super) async fn start(
         let proxy = proxy.clone();
         backend
             .tasks
-            .spawn(async move { confirmer.run(&*proxy).await });
+            .spawn_until_stop_peers(async move { confirmer.run(&*proxy).await });
     }
     Ok(RunningAgent {
         setup: setup.clone(),
@@ -158,8 +159,8 @@ async fn start_backend(
     upstream: &Arc<Upstream>,
     metrics: Arc<Metrics>,
 ) -> anyhow::Result<(Backend, PeerRequests, Option<Arc<MemberNames>>)> {
-    let store =
-        Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
+    let store = Store::open(wiring::store_settings(config), metrics.clone())
+        .context("the cache cannot be used")?;
     let (keys, node) = create_keys(config)?;
     let tasks = AgentTasks::default();
     let zone_name = Arc::default();
@@ -191,7 +192,7 @@ async fn start_backend(
         gossip,
         keys,
         node_key: node.clone(),
-        limits: wiring::limits(config),
+        limits: wiring::rate_limits(config),
         piece_size: config.piece_size,
         sizes: config.sizes,
         metrics: metrics.clone(),
@@ -201,7 +202,7 @@ async fn start_backend(
     // because it exists to store blobs for the others. Nor does a node with shared repositories,
     // which are served even if the registry lacks an image, or with repositories whose images a
     // number of nodes must keep. Such an image is only available if one node has all of it.
-    if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
+    if config.node.role == Role::Node && !config.repositories.has_shared_or_kept() {
         pulls.enable_dropping_redundant_layers();
     }
     let images = Images::new(
@@ -256,7 +257,7 @@ fn create_keys(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey
 }
 
 /// Returns what each of [`Config::client_listeners`] serves.
-fn listener_kinds(setup: &Setup) -> anyhow::Result<Vec<ListenerKind>> {
+fn listener_kinds(setup: &AgentSetup) -> anyhow::Result<Vec<ListenerKind>> {
     let mut kinds = vec![ListenerKind::Proxy];
     for mirror in &setup.config.registry_mirror.listeners {
         kinds.push(ListenerKind::Mirror(mirror.remote.to_string().parse()?));
@@ -264,7 +265,7 @@ fn listener_kinds(setup: &Setup) -> anyhow::Result<Vec<ListenerKind>> {
     if setup.config.endpoints.listen.is_some() {
         kinds.push(ListenerKind::Endpoints);
     }
-    if setup.passes_through {
+    if setup.is_pass_through_mode {
         kinds.fill(ListenerKind::PassThrough);
     }
     Ok(kinds)
@@ -329,7 +330,7 @@ async fn join(
     )?);
     if known_zone.is_none() {
         let gossip = gossip.clone();
-        tasks.spawn(async move { gossip.set_zone(zone.await).await });
+        tasks.spawn_until_stop_peers(async move { gossip.set_zone(zone.await).await });
     }
     Ok(Some(((gossip, transport), discovery)))
 }
@@ -371,8 +372,9 @@ impl Backend {
         // The drain timeout is how long a stop waits for clients' transfers. The proxy's own is
         // made longer than the agent's, by the time that the rest of the stop may take. So the
         // agent stops the pulls, which ends their responses, before the proxy closes any
-        // connection. `STOP_MAX` is the limit for the whole stop if the drain is `DRAIN_MIN`.
-        settings.drain += STOP_MAX - DRAIN_MIN;
+        // connection. `STOP_MAX_WITH_SHORTEST_DRAIN` is the limit for the whole stop if the drain
+        // is `DRAIN_MIN`.
+        settings.drain_timeout += STOP_MAX_WITH_SHORTEST_DRAIN - DRAIN_MIN;
         settings.sealed_url_key = blake3::derive_key("darter ticket v1", &key);
         if config.secrets.is_empty() {
             // Without a cluster secret, the inherited key takes its place.
@@ -400,7 +402,7 @@ impl Backend {
     /// Builds the state behind the admin port.
     fn admin(
         &self,
-        setup: &Setup,
+        setup: &AgentSetup,
         proxy: &Arc<Proxy>,
         member_names: Option<Arc<MemberNames>>,
     ) -> Arc<AdminState> {
@@ -451,7 +453,7 @@ impl Backend {
             )),
             commander,
             member_names,
-            reports,
+            member_reports: reports,
             runtime_problems: RuntimeProblems::default(),
             trusted_registries: config.registries.keys().cloned().collect(),
             // These are the hosts of `hijack.hosts` for which the CA may sign.
@@ -462,7 +464,7 @@ impl Backend {
             expects_unpulled_images: config.cache.runtime_socket.is_some(),
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),
-            access: wiring::access(config),
+            access: wiring::admin_access(config),
             feed_permits: FeedPermits::default(),
             stop_clients: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
@@ -511,7 +513,7 @@ impl Backend {
     }
 
     /// Downloads and maintains the entries of `hold`, until the agent stops accepting clients.
-    fn start_holding(&self, setup: &Setup, admin: &AdminState) {
+    fn start_holding(&self, setup: &AgentSetup, admin: &AdminState) {
         let holding = Box::pin(hold::run(
             &setup.config,
             // This says whether the list comes from a ConfigMap, and so may have a newer version.
@@ -523,7 +525,7 @@ impl Backend {
         ));
         let stop = self.tasks.stop_clients.clone();
         self.tasks
-            .spawn(async move { _ = stop.run_until_cancelled(holding).await });
+            .spawn_until_stop_peers(async move { _ = stop.run_until_cancelled(holding).await });
     }
 
     /// Starts the tasks that maintain the cache and the state that this node gossips or saves.
@@ -532,35 +534,36 @@ impl Backend {
         let pulls = self.pulls.clone();
         let tracker = self.tracker.clone();
         self.tasks
-            .spawn(repair::run(pulls.clone(), config.cache.scrub_interval));
-        self.tasks.spawn(housekeeping::run(
+            .spawn_until_stop_peers(repair::run(pulls.clone(), config.cache.scrub_interval));
+        self.tasks.spawn_until_stop_peers(housekeeping::run(
             store.clone(),
             self.gossip(),
             tracker.clone(),
         ));
-        self.tasks.spawn(self.images.clone().run());
+        self.tasks.spawn_until_stop_peers(self.images.clone().run());
         let untaint = taint::remove_taint(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
             // Without peers, there is no cluster to wait for.
             readiness.set();
-            return self.tasks.spawn(untaint);
+            return self.tasks.spawn_until_stop_peers(untaint);
         };
-        self.tasks.spawn(known_members::run(
-            config.cache.dir.clone(),
-            gossip.roster(),
-        ));
+        self.tasks
+            .spawn_until_stop_peers(known_members::save_on_change(
+                config.cache.dir.clone(),
+                gossip.roster(),
+            ));
         // This imports a runtime blob into the cache as soon as a peer needs it.
         self.tasks
-            .spawn(RuntimeBlobSharer::share_requested(pulls.clone()));
+            .spawn_until_stop_peers(RuntimeBlobSharer::share_blobs_on_peer_demand(pulls.clone()));
         if config.node.role == Role::Seed {
             let seed = seed::run(
                 tracker.subscribe_to_completed_tasks(),
                 pulls.clone(),
                 store.clone(),
             );
-            self.tasks.spawn(seed);
+            self.tasks.spawn_until_stop_peers(seed);
         }
-        self.tasks.spawn(become_ready(
+        self.tasks.spawn_until_stop_peers(become_ready(
             readiness,
             discovery.first_round.clone(),
             discovery.seeds.clone(),

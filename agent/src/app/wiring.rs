@@ -11,10 +11,10 @@ use crate::admin::AdminAccess;
 
 /// Returns the cache's settings.
 #[must_use]
-pub fn store(config: &Config) -> store::StoreSettings {
+pub fn store_settings(config: &Config) -> store::StoreSettings {
     store::StoreSettings {
         dir: config.cache.dir.clone(),
-        runtime_blobs: config.cache.runtime_blobs_dir.clone(),
+        runtime_blob_dir: config.cache.runtime_blobs_dir.clone(),
         max_size: config.cache.max_size,
         min_free: config.cache.min_free,
         // This much may be stored despite `min_free`, so that the node can pass blobs on to peers.
@@ -26,16 +26,16 @@ pub fn store(config: &Config) -> store::StoreSettings {
             .unwrap_or(std::time::Duration::MAX),
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
         // This is for recently received pieces, and is separate from the write buffer.
-        memory_bytes: store::MEMORY_BYTES,
-        write_buffer: config.cache.write_buffer_bytes,
-        buffered_blob_bytes_min: config.sizes.buffered_bytes_min,
+        piece_cache_bytes: store::RECENT_PIECE_CACHE_BYTES,
+        write_buffer_bytes: config.cache.write_buffer_bytes,
+        buffered_blob_bytes_min: config.sizes.buffered_blob_bytes_min,
         write_delay: config.cache.write_delay,
     }
 }
 
 /// Returns the rate limits for swarm traffic.
 #[must_use]
-pub fn limits(config: &Config) -> Arc<RateLimits> {
+pub fn rate_limits(config: &Config) -> Arc<RateLimits> {
     let LimitsConfig {
         download,
         upload,
@@ -46,7 +46,7 @@ pub fn limits(config: &Config) -> Arc<RateLimits> {
 
 /// Returns the access rules for the admin port.
 #[must_use]
-pub fn access(config: &Config) -> AdminAccess {
+pub fn admin_access(config: &Config) -> AdminAccess {
     AdminAccess {
         token: config
             .admin

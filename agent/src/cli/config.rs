@@ -140,7 +140,12 @@ fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) ->
     let Some(output) = output else {
         return print(imported.yaml.trim_end());
     };
-    match atomic_file::create(output, &imported.yaml, atomic_file::PUBLIC_MODE, overwrite) {
+    match atomic_file::write_with_overwrite_hint(
+        output,
+        &imported.yaml,
+        atomic_file::PUBLIC_MODE,
+        overwrite,
+    ) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&format!("{error:#}")),
     }

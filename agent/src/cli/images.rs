@@ -172,7 +172,7 @@ fn legend(images: &[ListedImage]) -> Vec<String> {
 
 /// Returns the line of `darter status --cluster` that says how many images a new node could start
 /// in an outage, or `None` without images.
-pub(super) fn summary(images: &[ListedImage]) -> Option<String> {
+pub(super) fn available_offline_summary(images: &[ListedImage]) -> Option<String> {
     if images.is_empty() {
         return None;
     }

@@ -97,7 +97,7 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
             termination::write_message(&report);
         }
         PodCommand::CredentialProvider(args) => {
-            let report = provider::copy(args);
+            let report = provider::copy_config_and_programs(args);
             print_error(&report);
             termination::write_message(&report);
         }
@@ -123,11 +123,14 @@ fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> io::Result<(
     let mut folders = vec![directory.to_owned()];
     while let Some(folder) = folders.pop() {
         chown_one(owner, &folder)?;
-        for entry in unless_gone(fs::read_dir(&folder))?.into_iter().flatten() {
-            let Some(entry) = unless_gone(entry)? else {
+        for entry in none_if_not_found(fs::read_dir(&folder))?
+            .into_iter()
+            .flatten()
+        {
+            let Some(entry) = none_if_not_found(entry)? else {
                 break;
             };
-            if unless_gone(entry.file_type())?.is_some_and(|kind| kind.is_dir()) {
+            if none_if_not_found(entry.file_type())?.is_some_and(|kind| kind.is_dir()) {
                 folders.push(entry.path());
             } else {
                 chown_one(owner, &entry.path())?;
@@ -138,16 +141,16 @@ fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> io::Result<(
 }
 
 fn chown_one((uid, gid): (u32, u32), path: &Path) -> io::Result<()> {
-    if unless_gone(path.symlink_metadata())?
+    if none_if_not_found(path.symlink_metadata())?
         .is_some_and(|metadata| (metadata.uid(), metadata.gid()) != (uid, gid))
     {
-        unless_gone(lchown(path, Some(uid), Some(gid)))?;
+        none_if_not_found(lchown(path, Some(uid), Some(gid)))?;
     }
     Ok(())
 }
 
 /// Converts the error for a missing file into `None`.
-fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),

@@ -14,7 +14,7 @@ use rustix::process::geteuid;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::app::hot_restart::{GAVE_UP, HotRestart, TOOK_OVER};
+use crate::app::hot_restart::{GAVE_UP_MESSAGE, HotRestart, TOOK_OVER_MESSAGE};
 
 /// Arguments of `darter reload`.
 #[derive(Clone, Debug, clap::Args)]
@@ -70,12 +70,15 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     let output = shell.stdout.take().context("the successor has no output")?;
     shell.wait().await?;
     let mut lines = BufReader::new(output).lines();
-    // The successor prints `TOOK_OVER` or `GAVE_UP` on its stdout.
+    // The successor prints `TOOK_OVER_MESSAGE` or `GAVE_UP_MESSAGE` on its stdout.
     while let Some(line) = lines.next_line().await? {
-        if line == TOOK_OVER {
+        if line == TOOK_OVER_MESSAGE {
             return Ok(());
         }
-        ensure!(line != GAVE_UP, "{GAVE_UP}; darter status says why");
+        ensure!(
+            line != GAVE_UP_MESSAGE,
+            "{GAVE_UP_MESSAGE}; darter status says why"
+        );
     }
     // The successor has crashed before it could tell the running agent, so this command tells the
     // running agent of the failure.

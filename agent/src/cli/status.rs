@@ -111,7 +111,7 @@ struct StatusView {
 }
 
 /// Says what share of the traffic came from peers, and how much came from where.
-fn savings(from_peers: u64, from_upstreams: u64, bypassed: u64) -> String {
+fn describe_savings(from_peers: u64, from_upstreams: u64, bypassed: u64) -> String {
     let all = [from_peers, from_upstreams, bypassed];
     let total = all.into_iter().fold(0, u64::saturating_add);
     if total == 0 {

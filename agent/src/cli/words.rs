@@ -10,7 +10,7 @@ use serde_json::json;
 const SHORT_DIGEST_CHARS: usize = 19;
 
 /// Formats a duration to a tenth of a second, or to a second from one minute on.
-pub(super) fn duration(ms: u64) -> String {
+pub(super) fn format_duration_ms(ms: u64) -> String {
     let seconds = ms / 1000;
     if seconds >= 60 {
         return format!("{} min {} s", seconds / 60, seconds % 60);
@@ -20,7 +20,7 @@ pub(super) fn duration(ms: u64) -> String {
 }
 
 /// Returns a number with its noun, whose plural must be regular.
-pub(super) fn count(number: u64, noun: &str) -> String {
+pub(super) fn count_with_noun(number: u64, noun: &str) -> String {
     let ending = if number == 1 { "" } else { "s" };
     format!("{number} {noun}{ending}")
 }

@@ -25,17 +25,21 @@ pub(super) fn configure_client(
     previous: &[(TaskId, u64)],
 ) {
     let preheats = &context.preheats;
-    let is_cached =
-        |(task, length): &&(TaskId, u64)| preheats.pulls.cached_tasks(*task, *length).is_some();
+    let is_cached = |(task, length): &&(TaskId, u64)| {
+        preheats
+            .pulls
+            .tasks_if_fully_cached(*task, *length)
+            .is_some()
+    };
     client.cached = previous
         .iter()
         .filter(is_cached)
         .map(|(task, _)| *task)
         .collect();
-    client.download_bytes_max = preheats.store.pinnable_bytes(name);
+    client.download_bytes_max = preheats.store.pin_quota_bytes(name);
     // The purpose is to store the downloads, so they wait for a slow disk and do not become
     // stream-only.
-    client.keeps_copy = true;
+    client.waits_for_slow_disk = true;
 }
 
 /// Returns the error for an entry of which the cache has got nothing, because its files are too
@@ -47,7 +51,7 @@ pub(super) fn uncacheable_error() -> HoldError {
 }
 
 /// Runs the preheat of an image or a file, pins its downloads, and returns them with their lengths.
-pub(super) async fn fetch(
+pub(super) async fn preheat_and_pin(
     context: &HoldContext,
     name: &str,
     job: PreheatJob,
@@ -73,7 +77,12 @@ pub(super) async fn fetch(
     }
     if let HoldSource::Image(image) = source {
         let image = image.full_name();
-        downloads.extend(preheats.images.manifests(&image, &*preheats.proxy).await);
+        downloads.extend(
+            preheats
+                .images
+                .manifest_tasks_and_lengths(&image, &*preheats.proxy)
+                .await,
+        );
     }
     pin_and_write(context, name, downloads).await
 }
@@ -88,7 +97,7 @@ pub(super) async fn pin_and_write(
     let downloads = BTreeSet::from_iter(downloads);
     // Other entries may have pinned more of the cache meanwhile.
     let bytes = downloads.iter().map(|(_, length)| length).sum();
-    let room = store.pinnable_bytes(name);
+    let room = store.pin_quota_bytes(name);
     if bytes > room {
         return Err(FetchError::TooLargeForCache { bytes, room }.into());
     }
@@ -105,10 +114,10 @@ pub(super) async fn pin_and_write(
 pub(super) fn replace_pins(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) -> bool {
     let store = &context.preheats.store;
     let pulls = &context.preheats.pulls;
-    store.pin_for(name, tasks(context, downloads));
+    store.replace_pins_of(name, tasks(context, downloads));
     downloads
         .iter()
-        .all(|(task, length)| pulls.cached_tasks(*task, *length).is_some())
+        .all(|(task, length)| pulls.tasks_if_fully_cached(*task, *length).is_some())
 }
 
 /// Unpins an entry, and evicts its downloads unless something else has pinned them too.
@@ -119,11 +128,11 @@ pub(super) async fn unpin_and_evict(
 ) {
     let store = context.preheats.store.clone();
     let tasks = tasks(context, downloads);
-    store.pin_for(name, BTreeSet::new());
-    let evict = context.on_disk(move |_| {
+    store.replace_pins_of(name, BTreeSet::new());
+    let evict = context.run_disk_work(move |_| {
         for task in &tasks {
             if !store.is_pinned(task) {
-                _ = store.remove(task);
+                _ = store.remove_unless_in_use(task);
             }
         }
         Ok(())
@@ -135,7 +144,8 @@ pub(super) async fn unpin_and_evict(
 /// Returns the tasks under which the cache has `downloads`. A large file is cached as its *parts*,
 /// which are slices with a task each.
 fn tasks(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
-    let cached =
-        |(task, length): &(TaskId, u64)| context.preheats.pulls.cached_tasks(*task, *length);
+    let cached = |(task, length): &(TaskId, u64)| {
+        context.preheats.pulls.tasks_if_fully_cached(*task, *length)
+    };
     downloads.iter().filter_map(cached).flatten().collect()
 }

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use super::credentials::EntryCredentials;
 use super::disk::{DiskError, FolderDisk};
 use super::status::HoldStatus;
-use crate::preheat::client::StaleResponses;
+use crate::preheat::client::StaleResponseFlags;
 use crate::preheat::error::FetchError;
 use crate::preheat::job::PreheatJob;
 use crate::preheat::{PreheatContext, PreheatKind, PreheatRequest};
@@ -55,7 +55,7 @@ impl HoldError {
             StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS,
         ];
         matches!(self, Self::Fetch(FetchError::Status { status, .. }) if refusals.contains(status))
-            || matches!(self, Self::Fetch(FetchError::OtherContent { .. }))
+            || matches!(self, Self::Fetch(FetchError::NotTheRequestedFile { .. }))
     }
 
     /// Returns whether the upstream has answered 401 or 403.
@@ -124,7 +124,7 @@ impl HoldContext {
     }
 
     /// Runs `work` on a blocking thread.
-    pub(super) async fn on_disk<T: Send + 'static>(
+    pub(super) async fn run_disk_work<T: Send + 'static>(
         &self,
         work: impl FnOnce(&FolderDisk) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
@@ -160,7 +160,7 @@ impl HoldContext {
         &self,
         entry: &HoldEntry,
         source: &HoldSource,
-        stale_responses: &Arc<StaleResponses>,
+        stale_responses: &Arc<StaleResponseFlags>,
     ) -> Result<(PreheatJob, Option<Digest>), HoldError> {
         let mut request = match source {
             HoldSource::Image(image) => {
@@ -174,14 +174,18 @@ impl HoldContext {
         let resolve = async |request: &PreheatRequest| {
             let mut job = PreheatJob::new(request, &self.preheats)?;
             job.client.stale_responses = stale_responses.clone();
-            let digest = job.resolve_image().await?;
+            let digest = job.resolve_and_lock_image_digest().await?;
             Ok::<_, HoldError>((job, digest))
         };
         let Some(file) = &entry.login_file else {
             return resolve(&request).await;
         };
         let mut failures = Vec::new();
-        for authorization in self.credentials.read(file, source).await? {
+        for authorization in self
+            .credentials
+            .read_authorization_headers(file, source)
+            .await?
+        {
             request
                 .headers
                 .insert("Authorization".to_owned(), authorization.into());

@@ -38,7 +38,7 @@ pub(super) struct EntryCredentials {
 impl EntryCredentials {
     /// Returns the `Authorization` headers to try for `source`, in order. Only a pull Secret can
     /// have more than one. No error quotes the credentials.
-    pub(super) async fn read(
+    pub(super) async fn read_authorization_headers(
         &self,
         file: &Path,
         source: &HoldSource,

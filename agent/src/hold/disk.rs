@@ -162,7 +162,7 @@ impl FolderDisk {
 
     /// Returns the SHA-256 of each complete file that any entry's folder has, in hexadecimal, where
     /// the file's hub lists one.
-    pub(super) fn digests(&self) -> io::Result<BTreeSet<String>> {
+    pub(super) fn complete_file_sha256s(&self) -> io::Result<BTreeSet<String>> {
         let records = self
             .entry_names()?
             .into_iter()
@@ -198,7 +198,7 @@ impl FolderDisk {
     }
 
     /// Saves what an entry has fetched.
-    pub(super) fn save(&self, name: &str, record: &HoldRecord) -> io::Result<()> {
+    pub(super) fn save_record(&self, name: &str, record: &HoldRecord) -> io::Result<()> {
         make_directory(&self.entry_directory(name), PUBLIC_DIRECTORY_MODE)?;
         RECORD_FILE.write(&self.entry_directory(name), &serde_json::to_vec(record)?)
     }
@@ -242,9 +242,9 @@ impl FolderDisk {
     /// Frees the reserved space and the temporary files of an attempt. The staged files stay for
     /// the next attempt.
     pub(super) fn release_reservation(&self, name: &str) -> io::Result<()> {
-        unless_missing(fs::remove_file(self.reserve(name)))?;
+        ignore_not_found(fs::remove_file(self.reserve(name)))?;
         remove_tree(&self.entry_directory(name).join("next"))?;
-        self.remove_unlinked()
+        self.remove_unreferenced_files()
     }
 
     /// Fails unless the disk has `bytes` free beyond `cache.min_free`. If it does not, the cache is
@@ -285,12 +285,12 @@ impl FolderDisk {
         let file = if self.is_complete(key) {
             None
         } else {
-            unless_missing(fs::remove_file(stored.with_extension(HASH_EXTENSION)))?;
+            ignore_not_found(fs::remove_file(stored.with_extension(HASH_EXTENSION)))?;
             let mut options = File::options();
             options.write(true).create(true).mode(PRIVATE_FILE_MODE);
             Some(options.open(&stored)?)
         };
-        unless_missing(fs::remove_file(&staged))?;
+        ignore_not_found(fs::remove_file(&staged))?;
         fs::hard_link(&stored, &staged)?;
         if let Some(file) = &file {
             // The file's space moves from the entry's reservation to the file itself.
@@ -312,7 +312,7 @@ impl FolderDisk {
             return Ok(false);
         }
         let staged = self.staged(name, path);
-        unless_missing(fs::remove_file(&staged))?;
+        ignore_not_found(fs::remove_file(&staged))?;
         fs::hard_link(self.stored_file_path(key), staged)?;
         Ok(true)
     }
@@ -443,7 +443,7 @@ impl FolderDisk {
             File::open(self.entry_directory(name).join("revisions"))?.sync_all()?;
         }
         if self.current_revision_path(name)?.as_ref() != Some(&revision) {
-            unless_missing(fs::remove_file(
+            ignore_not_found(fs::remove_file(
                 self.entry_directory(name).join("retired").join(id),
             ))?;
             remove_tree(&next)?;
@@ -568,7 +568,7 @@ impl FolderDisk {
 
     /// Removes the files that have no other hard link: no revision has them, and they are neither
     /// staged nor an entry's documents.
-    pub(super) fn remove_unlinked(&self) -> io::Result<()> {
+    pub(super) fn remove_unreferenced_files(&self) -> io::Result<()> {
         let _links = lock(&self.links);
         // A file's hash has an extension, and is removed with the file.
         let is_unlinked = |path: &PathBuf| {
@@ -622,17 +622,17 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn remove_file_and_hash(path: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_file(path.with_extension(HASH_EXTENSION)))?;
-    unless_missing(fs::remove_file(path))
+    ignore_not_found(fs::remove_file(path.with_extension(HASH_EXTENSION)))?;
+    ignore_not_found(fs::remove_file(path))
 }
 
 /// Removes a directory or a link, and follows no link.
 fn remove_tree(path: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_dir_all(path))
+    ignore_not_found(fs::remove_dir_all(path))
 }
 
 /// Ignores the error for a missing file.
-fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,

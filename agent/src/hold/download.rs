@@ -35,7 +35,7 @@ const WRITE_BYTES: usize = 2 << 20;
 pub(super) struct Download<'a> {
     pub(super) context: &'a HoldContext,
     /// The entry's name.
-    pub(super) name: &'a str,
+    pub(super) entry_name: &'a str,
     client: &'a PreheatClient,
     pub(super) progress: &'a PreheatProgress,
     /// Computes the tasks of a model's small files. It is `None` for an entry that is a single URL,
@@ -73,11 +73,11 @@ struct FileWriter {
 impl Destination for Download<'_> {
     /// Adds a stored file to the next revision if it is complete, and returns whether it is.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
-        let name = self.name.to_owned();
+        let name = self.entry_name.to_owned();
         let file = file.clone();
         let staged = self
             .context
-            .on_disk(move |disk| Ok(disk.stage_if_complete(&name, &file.path, &file.key)?));
+            .run_disk_work(move |disk| Ok(disk.stage_if_complete(&name, &file.path, &file.key)?));
         Ok(staged.await?)
     }
 
@@ -121,7 +121,7 @@ impl Destination for Download<'_> {
             self.progress
                 .received_bytes
                 .fetch_add(held.length, Ordering::Relaxed);
-            serve_from_file(self.context, &held, HashCheck::Needed).await?;
+            start_serving_from_file(self.context, &held, HashCheck::Needed).await?;
             return Ok(held);
         };
         // A hub's file without a digest has a different task in each commit, even if it is
@@ -153,24 +153,30 @@ impl Destination for Download<'_> {
 impl<'a> Download<'a> {
     pub(super) async fn new(
         context: &'a HoldContext,
-        name: &'a str,
+        entry_name: &'a str,
         client: &'a PreheatClient,
         progress: &'a PreheatProgress,
     ) -> Result<Self, HoldError> {
         Ok(Self {
             context,
-            name,
+            entry_name,
             client,
             progress,
             document_tasks: None,
             previous: BTreeMap::new(),
-            keys_by_hash: context.on_disk(|disk| Ok(disk.keys_by_hash()?)).await?,
+            keys_by_hash: context
+                .run_disk_work(|disk| Ok(disk.keys_by_hash()?))
+                .await?,
         })
     }
 
     /// Notes the entry's last revision, unless it is of a different model or URL than `next`, the
     /// revision that is being fetched.
-    pub(super) fn set_previous(&mut self, previous: &'a HoldRecord, next: &HoldRecord) {
+    pub(super) fn set_previous_if_same_source(
+        &mut self,
+        previous: &'a HoldRecord,
+        next: &HoldRecord,
+    ) {
         let files = previous
             .files
             .iter()
@@ -250,10 +256,10 @@ impl<'a> Download<'a> {
         let existing = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
         let key = existing.or(known_key).unwrap_or_else(|| hash.to_string());
         let written_as = std::mem::replace(&mut held.key, key);
-        let name = self.name.to_owned();
+        let name = self.entry_name.to_owned();
         let renamed = held.clone();
         let pulls = self.context.preheats.pulls.clone();
-        let finished = self.context.on_disk(move |disk| {
+        let finished = self.context.run_disk_work(move |disk| {
             disk.sync_and_mark_complete(&written_as, &writer.file, renamed.length, &hash)?;
             // The swarm may be serving the file from the path of its temporary key, which the
             // rename removes.
@@ -266,18 +272,18 @@ impl<'a> Download<'a> {
             disk.assign_final_key(&name, &renamed.path, &written_as, &renamed.key)
         });
         finished.await?;
-        serve_from_file(self.context, &held, HashCheck::Done).await?;
+        start_serving_from_file(self.context, &held, HashCheck::Done).await?;
         Ok(held)
     }
 
     /// Adds a file to the next revision. Returns it for writing, or `None` if it is complete
     /// already.
     async fn stage(&self, held: &HeldFile) -> Result<Option<File>, HoldError> {
-        let name = self.name.to_owned();
+        let name = self.entry_name.to_owned();
         let held = held.clone();
         let staged = self
             .context
-            .on_disk(move |disk| disk.stage(&name, &held.path, &held.key, held.length));
+            .run_disk_work(move |disk| disk.stage(&name, &held.path, &held.key, held.length));
         Ok(staged.await?)
     }
 
@@ -314,7 +320,7 @@ impl<'a> Download<'a> {
             }
             writer = self
                 .context
-                .on_disk(move |disk| {
+                .run_disk_work(move |disk| {
                     if end > writer.reserved {
                         disk.ensure_room(length as u64)?;
                     }
@@ -367,7 +373,7 @@ fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
 /// Lets the swarm serve a complete file from the folder, and drops the cache's copy. If `check`
 /// asks for it, the file is hashed first, because this node will sign the hashes of its pieces, and
 /// peers rely on those signatures. Does nothing if the file has no task, or is served already.
-pub(super) async fn serve_from_file(
+pub(super) async fn start_serving_from_file(
     context: &HoldContext,
     held: &HeldFile,
     check: HashCheck,
@@ -385,7 +391,7 @@ pub(super) async fn serve_from_file(
     let shared_pulls = pulls.clone();
     let is_intact = check == HashCheck::Done
         || context
-            .on_disk(move |disk| {
+            .run_disk_work(move |disk| {
                 let is_intact = disk.is_intact(&key);
                 if !is_intact {
                     shared_pulls.stop_serving_from_file(task, length);
@@ -405,5 +411,5 @@ pub(super) async fn serve_from_file(
     pulls
         .replace_cached_copies_with_file(file, 0, length)
         .await?;
-    Ok(pulls.serve_from_file(file).await?)
+    Ok(pulls.start_serving_from_file(file).await?)
 }

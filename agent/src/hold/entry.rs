@@ -2,8 +2,9 @@
 //! and removes it when it does not.
 //!
 //! An *entry* is an image, a model or a file that the configuration's section `hold` lists, and a
-//! *revision* is one version of its content. A record's `commit` identifies the revision, and for
-//! an image is its digest. An entry is stored either in the cache or as a *folder* of plain files.
+//! *revision* is one version of its content. A record's `commit_or_digest` identifies the revision,
+//! and for an image is its digest. An entry is stored either in the cache or as a *folder* of plain
+//! files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,10 +24,10 @@ use super::list::remove;
 use super::model::ModelFetch;
 use super::record::{HoldRecord, hex_digits};
 use super::resume::Resumption;
-use super::status::{EntryState, REFUSED_RETRY_MIN, content_id, entry_id};
+use super::status::{EntryState, REFUSAL_RETRY_DELAY_MIN, content_id, entry_id};
 use super::{cached, folder, upkeep};
 use crate::preheat::PREHEAT_TIMEOUT;
-use crate::preheat::client::{PreheatClient, PreheatProgress, StaleResponses};
+use crate::preheat::client::{PreheatClient, PreheatProgress, StaleResponseFlags};
 use crate::preheat::model::HubModel;
 
 /// The delay after the first failure. It doubles with each further one, up to [`RETRY_MAX`].
@@ -66,7 +67,7 @@ impl HeldEntry {
             || context.disk.has_complete_folder(&entry.name, &record.files);
         let state = EntryState {
             is_ready: record.entry_id == entry_id(&entry) && is_cached && has_folder,
-            commit: record.commit.clone(),
+            commit_or_digest: record.commit.clone(),
             ..EntryState::default()
         };
         Self {
@@ -83,7 +84,13 @@ impl HeldEntry {
     pub(super) async fn maintain(mut self) {
         let context = self.context.clone();
         let entry = self.entry.clone();
-        let is_selected = async || context.status.labels.is_selected(&entry.selector()?).await;
+        let is_selected = async || {
+            context
+                .status
+                .labels
+                .is_node_selected(&entry.selector()?)
+                .await
+        };
         let deselected = async || {
             // The node's labels are cached for `LABELS_TTL`, so a faster poll would learn nothing.
             while is_selected().await != Ok(false) {
@@ -143,7 +150,7 @@ impl HeldEntry {
                     }
                     Err(error) => {
                         let delay = if error.is_refusal() {
-                            retry.max(REFUSED_RETRY_MIN)
+                            retry.max(REFUSAL_RETRY_DELAY_MIN)
                         } else {
                             retry
                         };
@@ -195,7 +202,7 @@ impl HeldEntry {
             content_id: content_id(&self.entry),
             ..HoldRecord::default()
         };
-        let stale_responses = Arc::<StaleResponses>::default();
+        let stale_responses = Arc::<StaleResponseFlags>::default();
         let fetch = self.fetch(&mut record, &progress, stale_responses.clone());
         let fetched = timeout(PREHEAT_TIMEOUT, Box::pin(fetch)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
@@ -267,7 +274,7 @@ impl HeldEntry {
             // The advice says how the entry could take less space.
             let advice = self
                 .state
-                .advice
+                .space_saving_advice
                 .as_ref()
                 .map(|advice| format!("Also, {advice}"));
             let sentences = [Some(format!("{error}.")), old_revisions, advice];
@@ -292,7 +299,7 @@ impl HeldEntry {
         let will_resume =
             error.is_some_and(|error| !matches!(error, HoldError::Disk(DiskError::Space { .. })));
         let name = self.entry.name.clone();
-        let freed = self.context.on_disk(move |disk| {
+        let freed = self.context.run_disk_work(move |disk| {
             if will_resume {
                 Ok(disk.release_reservation(&name)?)
             } else {
@@ -309,7 +316,7 @@ impl HeldEntry {
         &mut self,
         record: &mut HoldRecord,
         progress: &PreheatProgress,
-        stale_responses: Arc<StaleResponses>,
+        stale_responses: Arc<StaleResponseFlags>,
     ) -> Result<(), HoldError> {
         let context = &*self.context.clone();
         self.activate().await?;
@@ -340,7 +347,7 @@ impl HeldEntry {
                 let resumption =
                     Resumption::load(context, name, progress, &self.record, record).await?;
                 let mut download = Download::new(context, name, &job.client, progress).await?;
-                download.set_previous(&self.record, record);
+                download.set_previous_if_same_source(&self.record, record);
                 record.files =
                     folder::fetch(&download, &Revision::from_url(url), &resumption).await?;
             }
@@ -348,7 +355,10 @@ impl HeldEntry {
             // that renews the containerd lease which protects the snapshots from garbage
             // collection.
             _ if self.holds(record) && !self.entry.unpack => record.clone_from(&self.record),
-            _ => record.cached = cached::fetch(context, name, job, &source, progress).await?,
+            _ => {
+                record.cached =
+                    cached::preheat_and_pin(context, name, job, &source, progress).await?
+            }
         }
         Ok(())
     }
@@ -391,13 +401,16 @@ impl HeldEntry {
         }
         let revision = model.list_and_authorize(record.commit.clone()).await?;
         let advice = model.weight_format_advice(&revision);
-        if let Some(advice) = advice.as_ref().filter(|_| advice != self.state.advice) {
+        if let Some(advice) = advice
+            .as_ref()
+            .filter(|_| advice != self.state.space_saving_advice)
+        {
             tracing::warn!(entry = self.entry.name, "{advice}");
         }
-        self.update_state(|state| state.advice = advice);
+        self.update_state(|state| state.space_saving_advice = advice);
         let fetch = ModelFetch {
             context,
-            name: &self.entry.name,
+            entry_name: &self.entry.name,
             client,
             model: &model,
             previous: &self.record,
@@ -408,7 +421,7 @@ impl HeldEntry {
         } else {
             fetch.into_cache(&revision, record).await?;
         }
-        self.has_checked_listing = !model.lacks_documents();
+        self.has_checked_listing = !model.lacks_documents_temporarily();
         Ok(())
     }
 
@@ -417,7 +430,7 @@ impl HeldEntry {
     async fn activate(&self) -> Result<(), DiskError> {
         let entry = self.entry.clone();
         self.context
-            .on_disk(move |disk| Ok(disk.mark_entry_held(&entry)?))
+            .run_disk_work(move |disk| Ok(disk.mark_entry_held(&entry)?))
             .await
     }
 
@@ -428,14 +441,14 @@ impl HeldEntry {
             let saved = record.clone();
             let is_folder = self.entry.wants_held_folder;
             self.context
-                .on_disk(move |disk| {
+                .run_disk_work(move |disk| {
                     if !is_folder {
                         // The entry may have been a folder before. So the link through which pods
                         // get the folder is removed, as are the hub's documents beside it.
                         disk.unpublish(&name)?;
                         disk.replace_documents(&name, &[] as &[&[u8]])?;
                     }
-                    Ok(disk.save(&name, &saved)?)
+                    Ok(disk.save_record(&name, &saved)?)
                 })
                 .await?;
             tracing::info!(
@@ -450,12 +463,12 @@ impl HeldEntry {
         let entry = self.entry.clone();
         // The pods of each of the entry's Kubernetes namespaces mount the folder through a link.
         self.context
-            .on_disk(move |disk| Ok(disk.link_volumes(&entry)?))
+            .run_disk_work(move |disk| Ok(disk.link_volumes(&entry)?))
             .await?;
         cached::replace_pins(&self.context, &self.entry.name, &record.cached);
         self.update_state(|state| {
             state.is_ready = true;
-            state.commit.clone_from(&record.commit);
+            state.commit_or_digest.clone_from(&record.commit);
         });
         self.record = record;
         Ok(())

@@ -22,7 +22,9 @@ pub(super) async fn fetch(
     resumption: &Resumption<'_>,
 ) -> Result<Vec<HeldFile>, HoldError> {
     let context = download.context;
-    let stored_digests = context.on_disk(|disk| Ok(disk.digests()?)).await?;
+    let stored_digests = context
+        .run_disk_work(|disk| Ok(disk.complete_file_sha256s()?))
+        .await?;
     let lacking = revision.files().iter().filter(|file| {
         let is_stored = file
             .digest
@@ -35,17 +37,17 @@ pub(super) async fn fetch(
     download
         .progress
         .total_bytes
-        .store(revision.bytes(), Ordering::Relaxed);
-    let name = download.name.to_owned();
+        .store(revision.total_known_bytes(), Ordering::Relaxed);
+    let name = download.entry_name.to_owned();
     context
-        .on_disk(move |disk| disk.begin_revision(&name, lacking_bytes))
+        .run_disk_work(move |disk| disk.begin_revision(&name, lacking_bytes))
         .await?;
 
     // This reuses or downloads each file.
     let files = resumption.reuse_or_fetch_all(revision, download).await?;
-    let name = download.name.to_owned();
+    let name = download.entry_name.to_owned();
     let is_unchanged = download.matches_previous_revision(&files);
-    let publish = context.on_disk(move |disk| {
+    let publish = context.run_disk_work(move |disk| {
         if !is_unchanged || !disk.has_complete_folder(&name, &files) {
             disk.publish(&name, &files)?;
         }
@@ -56,14 +58,14 @@ pub(super) async fn fetch(
 
 /// Stores the hub's documents beside an entry's folder, where the cache cannot evict them. The
 /// documents are the model hub's listing and descriptions of the revision.
-pub(super) async fn store_documents(
+pub(super) async fn store_hub_documents(
     context: &HoldContext,
     name: &str,
     documents: BTreeMap<TaskId, Bytes>,
 ) -> Result<Vec<HeldFile>, HoldError> {
     let name = name.to_owned();
     let contents = Vec::from_iter(documents.values().cloned());
-    let keys = context.on_disk(move |disk| Ok(disk.replace_documents(&name, &contents)?));
+    let keys = context.run_disk_work(move |disk| Ok(disk.replace_documents(&name, &contents)?));
     let mut stored = Vec::new();
     for ((task, bytes), key) in documents.into_iter().zip(keys.await?) {
         // A document has no path, because pods do not see it. Its key is its name on the disk.
@@ -76,7 +78,7 @@ pub(super) async fn store_documents(
             has_version: true,
         };
         // The swarm serves the document from that file, after checking it against its saved hash.
-        download::serve_from_file(context, &document, HashCheck::Needed).await?;
+        download::start_serving_from_file(context, &document, HashCheck::Needed).await?;
         stored.push(document);
     }
     Ok(stored)
@@ -91,11 +93,11 @@ pub(super) async fn check_and_resume_sharing(
     record: &HoldRecord,
 ) -> Result<bool, HoldError> {
     for file in record.files_outside_cache() {
-        download::serve_from_file(context, file, HashCheck::Needed).await?;
+        download::start_serving_from_file(context, file, HashCheck::Needed).await?;
     }
     let name = name.to_owned();
     let record = record.clone();
-    let is_intact = context.on_disk(move |disk| {
+    let is_intact = context.run_disk_work(move |disk| {
         let is_complete = record
             .files_outside_cache()
             .all(|file| disk.is_complete(&file.key));

@@ -52,7 +52,7 @@ impl NodeLabels {
 
     /// Returns whether a selector matches this node. No selector matches a seed, which is an agent
     /// that only stores blobs for the others and runs no workloads.
-    pub(super) async fn is_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
+    pub(super) async fn is_node_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
         if self.is_seed {
             return Ok(false);
         }

@@ -65,7 +65,7 @@ fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()
 
 /// Removes the entries that are on the disk, but not in the current list.
 pub(super) async fn remove_unlisted(context: &HoldContext) {
-    let names = context.on_disk(|disk| Ok(disk.entry_names()?));
+    let names = context.run_disk_work(|disk| Ok(disk.entry_names()?));
     for name in names.await.unwrap_or_default() {
         if context
             .status
@@ -82,7 +82,7 @@ pub(super) async fn remove_unlisted(context: &HoldContext) {
 /// use.
 pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     let owned = name.to_owned();
-    let removed = context.on_disk(move |disk| {
+    let removed = context.run_disk_work(move |disk| {
         let record = disk.read_record(&owned);
         Ok(disk.mark_removed(&owned).map(|()| record)?)
     });

@@ -17,7 +17,7 @@ use crate::preheat::model::HubModel;
 pub(super) struct ModelFetch<'a> {
     pub(super) context: &'a HoldContext,
     /// The entry's name.
-    pub(super) name: &'a str,
+    pub(super) entry_name: &'a str,
     pub(super) client: &'a PreheatClient,
     pub(super) model: &'a HubModel<'a>,
     /// The entry's last complete revision.
@@ -35,25 +35,25 @@ impl ModelFetch<'_> {
     ) -> Result<(), HoldError> {
         let Self {
             context,
-            name,
+            entry_name,
             client,
             previous,
             progress,
             ..
         } = self;
-        let resumption = Resumption::load(context, name, progress, previous, record).await?;
-        let mut download = Download::new(context, name, client, progress).await?;
+        let resumption = Resumption::load(context, entry_name, progress, previous, record).await?;
+        let mut download = Download::new(context, entry_name, client, progress).await?;
         // This lets the download compute the task of each file that is too short for the swarm. The
         // cluster saves such files as documents.
         download.document_tasks = self.model.document_tasks();
-        download.set_previous(previous, record);
+        download.set_previous_if_same_source(previous, record);
         record.files = folder::fetch(&download, revision, &resumption).await?;
         record.documents =
-            folder::store_documents(context, name, self.model.take_documents()).await?;
+            folder::store_hub_documents(context, entry_name, self.model.take_documents()).await?;
         // In the background, the proxy also caches each file that is too short for the swarm. Those
         // files are served from the folder instead, and the cache drops its copies.
         for file in &record.files {
-            super::download::serve_from_file(context, file, HashCheck::Needed).await?;
+            super::download::start_serving_from_file(context, file, HashCheck::Needed).await?;
         }
         Ok(())
     }
@@ -67,14 +67,15 @@ impl ModelFetch<'_> {
     ) -> Result<(), HoldError> {
         let Self {
             context,
-            name,
+            entry_name,
             previous,
             progress,
             ..
         } = self;
         // This fails before any download if the revision is larger than the cache can pin.
-        self.client.add_to_total(revision.bytes(), progress)?;
-        let resumption = Resumption::load(context, name, progress, previous, record).await?;
+        self.client
+            .add_to_total(revision.total_known_bytes(), progress)?;
+        let resumption = Resumption::load(context, entry_name, progress, previous, record).await?;
         // This fetches only the files that no earlier attempt has left in the cache.
         record.files = resumption.reuse_or_fetch_all(revision, &self).await?;
         let files = record
@@ -86,8 +87,8 @@ impl ModelFetch<'_> {
             return Err(cached::uncacheable_error());
         }
         downloads.extend(self.model.cache_documents().await?);
-        context.preheats.ensure_cached(&downloads).await?;
-        record.cached = cached::pin_and_write(context, name, downloads).await?;
+        context.preheats.check_still_cached(&downloads).await?;
+        record.cached = cached::pin_and_write(context, entry_name, downloads).await?;
         Ok(())
     }
 }
@@ -96,7 +97,7 @@ impl Destination for ModelFetch<'_> {
     /// Returns whether `file`, which was complete earlier, is still in the cache.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
         let pulls = &self.context.preheats.pulls;
-        let is_cached = |task| pulls.cached_tasks(task, file.length).is_some();
+        let is_cached = |task| pulls.tasks_if_fully_cached(task, file.length).is_some();
         // The cache keeps nothing of a file without a task, such as an empty one, so such a file
         // cannot have been evicted.
         Ok(!file.is_stored_for_folder() && file.task.is_none_or(is_cached))

@@ -26,7 +26,7 @@ pub(super) struct MountTable(pub(super) Option<PathBuf>);
 pub(super) struct Mounts {
     /// Their IDs, which are the names of their directories.
     pub(super) revisions: BTreeSet<String>,
-    pub(super) visibility: MountCoverage,
+    pub(super) coverage: MountCoverage,
 }
 
 /// The kind of mounts of which the agent is sure to have seen every one.
@@ -55,7 +55,7 @@ impl MountTable {
             table.contains(POD_VOLUME) && table.lines().all(|line| line.contains(" - "));
         Mounts {
             revisions: mounted_revisions(&table),
-            visibility: if shows_claims {
+            coverage: if shows_claims {
                 MountCoverage::Claims
             } else {
                 MountCoverage::Nothing
@@ -76,7 +76,7 @@ impl Mounts {
             init.is_ok_and(|init| fs::read("/proc/self/comm").is_ok_and(|own| own != init));
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
-            visibility: if sees_host {
+            coverage: if sees_host {
                 MountCoverage::Containers
             } else {
                 MountCoverage::Nothing
@@ -144,7 +144,7 @@ mod tests {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, &text).unwrap();
             let mounts = MountTable(Some(file.path().to_owned())).read();
-            assert_eq!(mounts.visibility, expected, "{text}");
+            assert_eq!(mounts.coverage, expected, "{text}");
         }
     }
 }

@@ -63,7 +63,7 @@ impl<'a> Resumption<'a> {
         };
         let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
         let name = name.to_owned();
-        let resumed = context.on_disk(move |disk| Ok(disk.resume(&name, &revision_id)?));
+        let resumed = context.run_disk_work(move |disk| Ok(disk.resume(&name, &revision_id)?));
         let is_same_revision =
             previous.content_id == next.content_id && previous.commit == next.commit;
         let held = previous.files.iter().filter(|_| is_same_revision).cloned();
@@ -123,7 +123,7 @@ impl<'a> Resumption<'a> {
             let held = held.clone();
             let record = self
                 .context
-                .on_disk(move |disk| Ok(disk.record_progress(&name, &held)?));
+                .run_disk_work(move |disk| Ok(disk.record_progress(&name, &held)?));
             record.await?;
         }
         Ok(held)

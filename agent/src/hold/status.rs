@@ -2,8 +2,8 @@
 //!
 //! An *entry* is an image, a model or a file that chosen nodes must always have, and a *revision*
 //! is one version of its content. An *attempt* checks the upstream for the entry's newest revision,
-//! and fetches it. A *wait* is a run of `darter hold --wait`. Only its queries have an `age_max`,
-//! which is how long ago the entry's last attempt may have begun.
+//! and fetches it. A *wait* is a run of `darter hold --wait`. Only its queries have an
+//! `upstream_check_age_max`, which is how long ago the entry's last attempt may have begun.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,7 @@ const REASON_CHARS_MAX: usize = 400;
 
 /// The shortest delay after an upstream has refused an entry. Repeated wrong passwords can lock an
 /// account.
-pub(super) const REFUSED_RETRY_MIN: Duration = Duration::from_secs(30);
+pub(super) const REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
 
 /// The shortest delay between the attempts with which a wait looks for the end of a rate limit.
 const RATE_LIMITED_RETRY_MIN: Duration = Duration::from_secs(5);
@@ -67,11 +67,11 @@ pub(super) struct EntryState {
     /// Whether the node has a complete revision.
     pub(super) is_ready: bool,
     /// That revision: a model's commit, or the hex digits of an image's digest.
-    pub(super) commit: Option<String>,
+    pub(super) commit_or_digest: Option<String>,
     /// The reason of the last failure, until an attempt succeeds.
     pub(super) problem: Option<String>,
     /// How the entry could take less space.
-    pub(super) advice: Option<String>,
+    pub(super) space_saving_advice: Option<String>,
     /// The end of the last rate limit, before which an attempt would fail.
     pub(super) rate_limited_until: Option<Instant>,
     /// The attempt that is running.
@@ -112,13 +112,14 @@ impl EntryState {
         let age = self.last_attempt_at.map(|at| at.elapsed());
         // A rate limit ends within minutes, unlike an outage. So a wait does not accept the last
         // known revision.
-        let awaits_rate_limit = query.age_max.is_some() && self.is_check_rate_limited;
+        let awaits_rate_limit =
+            query.upstream_check_age_max.is_some() && self.is_check_rate_limited;
         let needs_attempt = awaits_rate_limit
             || query
-                .age_max
+                .upstream_check_age_max
                 .is_some_and(|max| age.is_none_or(|age| age > max));
         let delay = if self.is_refused {
-            REFUSED_RETRY_MIN
+            REFUSAL_RETRY_DELAY_MIN
         } else if awaits_rate_limit {
             RATE_LIMITED_RETRY_MIN
         } else {
@@ -151,14 +152,14 @@ impl EntryState {
             _ if self.is_ready => {
                 // The commit is abbreviated as in git.
                 let commit = self
-                    .commit
+                    .commit_or_digest
                     .as_ref()
                     .map(|commit| commit.chars().take(7).collect());
                 let outage_note = || {
                     "its source is down or rate-limited, and may have a newer revision".to_owned()
                 };
                 let problem = problem.or_else(|| self.got_stale_response.then(outage_note));
-                let problem = problem.or_else(|| self.advice.as_ref().map(truncated));
+                let problem = problem.or_else(|| self.space_saving_advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
             }
             Some(problem) if done == 0 => HoldState::Failed(problem),
@@ -184,7 +185,7 @@ impl HoldStatus {
     }
 
     /// Makes the node hold another list. The entries that stay the same are not interrupted.
-    pub fn request_list(&self, list: HoldList) {
+    pub fn set_wanted_list(&self, list: HoldList) {
         *lock(&self.rejection) = None;
         self.wanted.send_replace(list);
     }
@@ -245,11 +246,13 @@ impl HoldStatus {
     /// this node's list may not have the entry yet.
     async fn state(&self, query: &HoldQuery) -> HoldState {
         let entries = self.entries();
-        let entry = entries.iter().find(|entry| entry_id(entry) == query.entry);
+        let entry = entries
+            .iter()
+            .find(|entry| entry_id(entry) == query.entry_id);
         let reported =
             entry.and_then(|entry| Some(lock(&self.states).get(&entry.name)?.report(query)));
-        let is_selected = match query.nodes.parse::<LabelSelector>() {
-            Ok(selector) => self.labels.is_selected(&selector).await,
+        let is_selected = match query.node_selector.parse::<LabelSelector>() {
+            Ok(selector) => self.labels.is_node_selected(&selector).await,
             Err(error) => Err(format!("nodes: {error}")),
         };
         match (is_selected, reported) {
@@ -258,7 +261,7 @@ impl HoldStatus {
             (Err(error), None) => HoldState::Failed(error.chars().take(REASON_CHARS_MAX).collect()),
             // The entry is in this node's list, but has not begun yet.
             (Ok(true), None) if entry.is_some() => HoldState::Working { done: 0, bytes: 0 },
-            (Ok(true), None) => HoldState::Unlisted,
+            (Ok(true), None) => HoldState::EntryNotConfigured,
         }
     }
 

@@ -30,7 +30,7 @@ const READ_BYTES: u64 = 1 << 20;
 /// Deletes the old revisions that are due, and updates the held folders' disk usage in the node's
 /// status.
 pub(super) async fn sweep_old_revisions(context: &HoldContext) {
-    let space = match context.on_disk(|disk| Ok(disk.sweep()?)).await {
+    let space = match context.run_disk_work(|disk| Ok(disk.sweep()?)).await {
         Ok(space) => space,
         Err(error) => return tracing::warn!(%error, "old revisions cannot be deleted"),
     };
@@ -72,7 +72,7 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
 }
 
 async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError> {
-    let by_key = context.on_disk(|disk| {
+    let by_key = context.run_disk_work(|disk| {
         let mut by_key = BTreeMap::<String, Vec<HeldFile>>::new();
         for record in disk
             .entry_names()?
@@ -93,7 +93,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
             continue;
         }
         let pulls = context.preheats.pulls.clone();
-        let discard = context.on_disk(move |disk| {
+        let discard = context.run_disk_work(move |disk| {
             // The file may have been deleted or written anew while it was read. So `is_intact`
             // hashes it once more.
             if !disk.is_complete(&key) || disk.is_intact(&key) {
@@ -123,11 +123,13 @@ async fn hash_matches(
     limit: &RateLimit,
 ) -> Result<bool, DiskError> {
     let path = context.disk.stored_file_path(key);
-    let mut file = context.on_disk(move |_| Ok(File::open(path)?)).await?;
+    let mut file = context
+        .run_disk_work(move |_| Ok(File::open(path)?))
+        .await?;
     let mut hasher = blake3::Hasher::new();
     loop {
         limit.wait_for_capacity().await;
-        let step = context.on_disk(move |_| {
+        let step = context.run_disk_work(move |_| {
             let read = io::copy(&mut (&file).take(READ_BYTES), &mut hasher)?;
             Ok((file, hasher, read))
         });
@@ -137,7 +139,7 @@ async fn hash_matches(
         if read < READ_BYTES {
             let key = key.to_owned();
             return context
-                .on_disk(move |disk| Ok(disk.has_hash(&key, &hasher.finalize())))
+                .run_disk_work(move |disk| Ok(disk.has_hash(&key, &hasher.finalize())))
                 .await;
         }
     }

@@ -136,7 +136,7 @@ fn describe(state: &HoldState, working: &str) -> String {
         HoldState::Working { .. } => working.to_owned(),
         HoldState::Failed(reason) => reason.clone(),
         // `Unselected` does not occur, because the caller leaves those nodes out.
-        HoldState::Unlisted | HoldState::Unselected => {
+        HoldState::EntryNotConfigured | HoldState::Unselected => {
             "its configuration does not have this entry yet".to_owned()
         }
     }
@@ -153,9 +153,9 @@ pub(crate) async fn views(
     age_max: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<EntryView> {
     let query = |entry: &HoldEntry| HoldQuery {
-        entry: entry_id(entry),
-        nodes: entry.node_selector.clone(),
-        age_max: age_max(&entry.name),
+        entry_id: entry_id(entry),
+        node_selector: entry.node_selector.clone(),
+        upstream_check_age_max: age_max(&entry.name),
     };
     let entries = status.entries();
     let queries = Vec::from_iter(entries.iter().map(query));

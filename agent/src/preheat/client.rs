@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use darter_common::headers::STALE_RESPONSE_HEADER;
-use darter_common::image::accept_any_manifest;
+use darter_common::image::manifest_accept_header;
 use darter_common::metrics::MissReason;
 use darter_common::server::Server;
 use darter_common::url::redact;
@@ -18,7 +18,9 @@ use darter_proxy::{Failure, HubDocuments, Proxy, Reply, ResponseBody, ServedFrom
 use darter_tools::hub;
 use darter_tools::revision::{ApiResponse, RESPONSE_BYTES_MAX};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{content_range, is_redirect, rate_limit_reset, resolve, strip_credentials};
+use darter_upstream::{
+    content_range, is_redirect, resolve_location, strip_credentials, time_until_rate_limit_reset,
+};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use http::header::{ACCEPT, LOCATION, RANGE, VIA};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
@@ -72,7 +74,7 @@ pub(crate) struct PreheatClient {
     delegates: AtomicBool,
     /// Whether this client has got stale responses, which the agent builds from stored content
     /// while the upstream is down or rate-limited.
-    pub(crate) stale_responses: Arc<StaleResponses>,
+    pub(crate) stale_responses: Arc<StaleResponseFlags>,
     /// The most bytes to download, or `u64::MAX` for no limit. A download of known length that
     /// would exceed this is refused before it starts.
     pub(crate) download_bytes_max: u64,
@@ -81,7 +83,7 @@ pub(crate) struct PreheatClient {
     pub(crate) cached: BTreeSet<TaskId>,
     /// Whether the downloads are meant to fill this node's cache. They then wait for a slow disk,
     /// and do not become stream-only.
-    pub(crate) keeps_copy: bool,
+    pub(crate) waits_for_slow_disk: bool,
 }
 
 impl PreheatClient {
@@ -93,12 +95,12 @@ impl PreheatClient {
             stale_responses: Arc::default(),
             download_bytes_max: u64::MAX,
             cached: BTreeSet::new(),
-            keeps_copy: false,
+            waits_for_slow_disk: false,
         }
     }
 
     /// Fetches a body of the accepted media types, such as a manifest, of up to `bytes_max`.
-    pub(crate) async fn read(
+    pub(crate) async fn fetch_body(
         &self,
         url: &Uri,
         accept: String,
@@ -143,7 +145,7 @@ impl PreheatClient {
         );
         let response = match sent.await {
             Ok(reply) => reply.response,
-            Err(failure) => self.proxy.response_to(url, failure),
+            Err(failure) => self.proxy.response_for_failure(url, failure),
         };
         self.note_stale(&response);
         response
@@ -192,7 +194,7 @@ impl PreheatClient {
             .collect())
     }
 
-    /// Adds `bytes` to the total to download, and fails if that exceeds `room`.
+    /// Adds `bytes` to the total to download, and fails if that exceeds `download_bytes_max`.
     pub(crate) fn add_to_total(
         &self,
         bytes: u64,
@@ -266,7 +268,8 @@ impl PreheatClient {
         url: &Uri,
     ) -> Result<Option<Digest>, FetchError> {
         let mut headers = self.headers.clone();
-        headers.extend(HeaderValue::try_from(accept_any_manifest()).map(|value| (ACCEPT, value)));
+        headers
+            .extend(HeaderValue::try_from(manifest_accept_header()).map(|value| (ACCEPT, value)));
         let response = match self.send(Method::HEAD, url, headers).await {
             Err(FetchError::Status { status, .. }) if HEAD_UNSUPPORTED.contains(&status) => {
                 return Ok(None);
@@ -297,7 +300,7 @@ impl PreheatClient {
         };
         if !status.is_success() || !is_file {
             let path = redact(url);
-            return Err(FetchError::OtherContent { path, status });
+            return Err(FetchError::NotTheRequestedFile { path, status });
         }
         Ok(())
     }
@@ -311,7 +314,7 @@ impl PreheatClient {
                     // A redirect to an HTML page is taken for a sign-in page.
                     let path = redact(&url);
                     let status = response.status();
-                    return Err(FetchError::OtherContent { path, status });
+                    return Err(FetchError::NotTheRequestedFile { path, status });
                 }
                 Ok(reply) => match redirect_target(&url, &reply.response) {
                     Some(next) => next,
@@ -360,7 +363,7 @@ impl PreheatClient {
                     method.clone(),
                     url.clone(),
                     headers.clone(),
-                    self.keeps_copy,
+                    self.waits_for_slow_disk,
                     false,
                 )
                 .await;
@@ -371,7 +374,7 @@ impl PreheatClient {
         }
         let outcome = self
             .proxy
-            .fetch_for_preheat(method, url.clone(), headers, self.keeps_copy, true)
+            .fetch_for_preheat(method, url.clone(), headers, self.waits_for_slow_disk, true)
             .await;
         self.reply(url, outcome).await
     }
@@ -383,7 +386,9 @@ impl PreheatClient {
                 self.note_stale(&reply.response);
                 Ok(reply)
             }
-            Err(failure) => Err(status_error(url, self.proxy.response_to(url, failure)).await),
+            Err(failure) => {
+                Err(status_error(url, self.proxy.response_for_failure(url, failure)).await)
+            }
         }
     }
 
@@ -407,7 +412,7 @@ impl PreheatClient {
 
 /// Whether a `PreheatClient` has got stale responses.
 #[derive(Default)]
-pub(crate) struct StaleResponses {
+pub(crate) struct StaleResponseFlags {
     pub(crate) has_any: AtomicBool,
     /// Whether the reason for any of them was a rate limit.
     pub(crate) has_rate_limit: AtomicBool,
@@ -426,7 +431,7 @@ async fn api_response(
 /// Returns the URL that the response for `url` redirects to.
 fn redirect_target(url: &Uri, response: &Response<ResponseBody>) -> Option<Uri> {
     let location = response.headers().get(LOCATION)?.to_str().ok()?;
-    resolve(url, location)
+    resolve_location(url, location)
         .ok()
         .filter(|_| is_redirect(response.status()))
 }
@@ -457,7 +462,7 @@ async fn collect(
             path: path(),
             bytes_max: bytes_max as u64,
         }),
-        Err(_) => Err(FetchError::Broken { path: path() }),
+        Err(_) => Err(FetchError::ResponseEndedEarly { path: path() }),
     }
 }
 
@@ -470,7 +475,7 @@ pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) ->
         };
     }
     let status = response.status();
-    let reset = rate_limit_reset(&response);
+    let reset = time_until_rate_limit_reset(&response);
     // The error quotes the reason that a hub gives in a header, or else the start of the body.
     let explanation = hub::error_explanation(response.headers());
     let text = collect(url, response, MESSAGE_BYTES_MAX).await;

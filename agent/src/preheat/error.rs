@@ -25,14 +25,14 @@ pub(crate) enum FetchError {
     },
     /// The response ended early.
     #[error("{path} broke off")]
-    Broken { path: String },
+    ResponseEndedEarly { path: String },
     /// A response that is read into memory, such as a manifest, exceeds its size limit.
     #[error("{path} is longer than the limit of {}", ByteSize(*bytes_max))]
     ResponseTooLong { path: String, bytes_max: u64 },
     /// The response is no error, but is not the requested file either. It may be a gateway's
     /// sign-in page.
     #[error("{path} returned {status}, but not the file")]
-    OtherContent { path: String, status: StatusCode },
+    NotTheRequestedFile { path: String, status: StatusCode },
     /// The target of a redirect has failed, or is not followed.
     #[error("{path} redirects to {}, where the agent cannot read it", redact(next))]
     UnusableRedirect { path: String, next: Uri },
@@ -41,7 +41,7 @@ pub(crate) enum FetchError {
     TooManyRedirects { path: String },
     /// The manifest cannot be parsed.
     #[error("{path} is not a supported manifest")]
-    Manifest { path: String },
+    UnsupportedManifest { path: String },
     /// The hub's listing cannot be used.
     #[error(transparent)]
     Revision(#[from] RevisionError),
@@ -82,7 +82,7 @@ pub(crate) enum FetchError {
     Unpack(String),
     /// The index has no image for the platform.
     #[error("{path} has no image for {platform}")]
-    Platform { path: String, platform: String },
+    NoImageForPlatform { path: String, platform: String },
 }
 
 impl FetchError {
@@ -90,7 +90,7 @@ impl FetchError {
     pub(crate) fn is_outage_or_rate_limit(&self) -> bool {
         match self {
             Self::Status { status, .. } => darter_tools::revision::is_outage(*status),
-            error => matches!(error, Self::Broken { .. }),
+            error => matches!(error, Self::ResponseEndedEarly { .. }),
         }
     }
 }

@@ -57,7 +57,8 @@ impl FileBody {
     pub(crate) async fn next(&mut self, done: &AtomicU64) -> Result<Option<Bytes>, FetchError> {
         let path = || redact(&self.url);
         let chunk = self.chunks.try_next().await;
-        let Some(chunk) = chunk.map_err(|_| FetchError::Broken { path: path() })? else {
+        let Some(chunk) = chunk.map_err(|_| FetchError::ResponseEndedEarly { path: path() })?
+        else {
             return Ok(None);
         };
         // Some servers label every unknown file as HTML, so the content type alone proves nothing.
@@ -67,7 +68,7 @@ impl FileBody {
             && std::mem::take(&mut self.may_be_sign_in_page)
             && *first == b'<'
         {
-            return Err(FetchError::OtherContent {
+            return Err(FetchError::NotTheRequestedFile {
                 path: path(),
                 status: StatusCode::OK,
             });

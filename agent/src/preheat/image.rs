@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use darter_common::image::{MANIFEST_BYTES_MAX, Manifest, ManifestEntry, accept_any_manifest};
+use darter_common::image::{MANIFEST_BYTES_MAX, Manifest, ManifestEntry, manifest_accept_header};
 use darter_common::registry::{Resource, sibling_url};
 use darter_common::url::redact;
 use darter_images::own_architecture;
@@ -86,14 +86,14 @@ pub(super) async fn fetch(
     mut visit: impl FnMut(Manifest),
 ) -> Result<Vec<(TaskId, u64)>, FetchError> {
     let path = || redact(url);
-    let invalid_manifest = || FetchError::Manifest { path: path() };
+    let invalid_manifest = || FetchError::UnsupportedManifest { path: path() };
     let mut manifests = vec![url.clone()];
     let mut next_index = 0;
     let mut blobs: BTreeSet<(Digest, Option<u64>)> = BTreeSet::new();
     while let Some(next) = manifests.get(next_index).cloned() {
         next_index += 1;
         let manifest = client
-            .read(&next, accept_any_manifest(), MANIFEST_BYTES_MAX)
+            .fetch_body(&next, manifest_accept_header(), MANIFEST_BYTES_MAX)
             .await?;
         let manifest = Manifest::parse(&manifest).map_err(|_| invalid_manifest())?;
         let before = manifests.len();
@@ -115,7 +115,7 @@ pub(super) async fn fetch(
             return Err(invalid_manifest());
         }
         if !manifest.manifests.is_empty() && manifests.len() == before {
-            return Err(FetchError::Platform {
+            return Err(FetchError::NoImageForPlatform {
                 path: path(),
                 platform: platform.to_string(),
             });

@@ -157,7 +157,10 @@ pub struct PreheatContext {
 impl PreheatContext {
     /// Fails unless the cache has all of these downloads. It may have evicted early ones to make
     /// room for later ones.
-    pub(crate) async fn ensure_cached(&self, tasks: &[(TaskId, u64)]) -> Result<(), FetchError> {
+    pub(crate) async fn check_still_cached(
+        &self,
+        tasks: &[(TaskId, u64)],
+    ) -> Result<(), FetchError> {
         let mut cached = 0;
         let mut all = 0;
         for &(task, length) in BTreeSet::from_iter(tasks) {
@@ -210,7 +213,7 @@ impl PreheatSource {
 pub(crate) struct PreheatQueues {
     /// Held while other members are told to fetch the content.
     fetch: Mutex<()>,
-    unpack: unpack::NodeQueues,
+    unpack: unpack::UnpackLocksByNode,
 }
 
 /// A validated request.
@@ -328,7 +331,9 @@ impl PreheatJob {
 
     /// Returns the digest that the image's tag has now, if its registry reports it. The job then
     /// fetches that digest, even if the tag moves. Content that is no image has no such digest.
-    pub(crate) async fn resolve_image(&mut self) -> Result<Option<Digest>, FetchError> {
+    pub(crate) async fn resolve_and_lock_image_digest(
+        &mut self,
+    ) -> Result<Option<Digest>, FetchError> {
         let PreheatSource::Image(url, _) = &mut self.source else {
             return Ok(None);
         };
@@ -354,7 +359,7 @@ impl PreheatJob {
         // from the upstream what its peers have.
         context.cancelled_once_ready.cancelled().await;
         // The downloads are meant for the cache, so they must wait even for a slow disk.
-        self.client.keeps_copy = true;
+        self.client.waits_for_slow_disk = true;
         let reports = context.reports.as_deref();
         let mut manifests = Vec::new();
         let tasks = match &self.source {
@@ -377,7 +382,7 @@ impl PreheatJob {
                 model.preheat(progress).await?
             }
         };
-        context.ensure_cached(&tasks).await?;
+        context.check_still_cached(&tasks).await?;
         progress.nodes_done.store(1, Ordering::Relaxed);
         if let Some((name, copies)) = &self.keep {
             members::keep(&context.images, reports, name, *copies).await?;
@@ -461,7 +466,11 @@ impl PreheatJob {
         let name = self.source.image_name();
         let mut tasks = tasks.to_vec();
         if let Some(name) = &name {
-            tasks.extend(images.manifests(name, &*context.proxy).await);
+            tasks.extend(
+                images
+                    .manifest_tasks_and_lengths(name, &*context.proxy)
+                    .await,
+            );
         }
         let report =
             members::command_to_fetch(commander, reports, &mut members, &tasks, done).await;

@@ -36,7 +36,7 @@ pub(super) async fn command_to_fetch(
         for member in members.iter_mut() {
             if let Some(successor) = successors
                 .iter()
-                .find(|successor| successor.gossip == member.gossip)
+                .find(|successor| successor.gossip_address == member.gossip_address)
             {
                 report.failed.retain(|peer| *peer != member.peer_address);
                 report

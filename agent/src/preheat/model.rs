@@ -24,7 +24,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{StatusCode, Uri};
 use tokio::time::sleep;
 
-use self::api::{SharedApi, is_commit};
+use self::api::{ClusterCachedHubApi, is_commit};
 use super::client::{CONCURRENT_DOWNLOADS, PreheatClient, PreheatProgress, status_error};
 use super::error::FetchError;
 
@@ -38,7 +38,7 @@ const USUAL_FILE: &str = ".gitattributes";
 
 /// A model on the agent's hub, as one set of credentials sees it.
 pub(crate) struct HubModel<'a> {
-    api: SharedApi<'a>,
+    api: ClusterCachedHubApi<'a>,
     /// `None` if the cluster saves no documents of this hub.
     document_tasks: Option<HubDocuments>,
     hub: String,
@@ -59,7 +59,7 @@ impl<'a> HubModel<'a> {
             .refs_url(&hub)
             .and_then(|url| client.hub_documents(url));
         Self {
-            api: SharedApi::new(client, pulls),
+            api: ClusterCachedHubApi::new(client, pulls),
             document_tasks,
             hub,
             model,
@@ -67,7 +67,7 @@ impl<'a> HubModel<'a> {
         }
     }
 
-    fn repository(&self) -> HubRepository<'_, SharedApi<'a>> {
+    fn repository(&self) -> HubRepository<'_, ClusterCachedHubApi<'a>> {
         HubRepository {
             api: &self.api,
             hub: &self.hub,
@@ -162,7 +162,7 @@ impl<'a> HubModel<'a> {
             .await?;
         // The first download of a file makes the proxy fetch the documents that the cluster lacks,
         // and each node would do that by itself. So they are fetched before any download, through
-        // `SharedApi`, which asks the hub once for the whole cluster.
+        // `ClusterCachedHubApi`, which asks the hub once for the whole cluster.
         if let Some(commit) = &revision.commit {
             self.read_other_documents(commit).await;
         }
@@ -176,7 +176,7 @@ impl<'a> HubModel<'a> {
     /// Returns advice if the selected files have the weights in several formats, or have no weights
     /// at all.
     pub(crate) fn weight_format_advice(&self, revision: &Revision) -> Option<String> {
-        let advice = self.repository().format_advice(revision)?;
+        let advice = self.repository().weight_format_advice(revision)?;
         Some(advice.to_string())
     }
 
@@ -238,7 +238,7 @@ impl<'a> HubModel<'a> {
 
     /// Returns whether a document is missing because the hub was down or rate-limited, so that a
     /// later attempt may get it.
-    pub(crate) fn lacks_documents(&self) -> bool {
+    pub(crate) fn lacks_documents_temporarily(&self) -> bool {
         self.api.has_met_outage()
     }
 
@@ -304,7 +304,9 @@ impl<'a> HubModel<'a> {
         let revision = despite_rate_limit(resolve, progress).await?;
         *lock(&progress.notice) = self.weight_format_advice(&revision);
         // This fails if the total exceeds the client's limit on the bytes to download.
-        self.api.client.add_to_total(revision.bytes(), progress)?;
+        self.api
+            .client
+            .add_to_total(revision.total_known_bytes(), progress)?;
         // The hub's list of branches and tags (its refs) names the newest commit of `main`. The
         // proxy saves the list when it is requested. Only a preheat of `main` requests it, because
         // a preheat of another revision may not bring that commit's files into the cluster.
@@ -334,7 +336,7 @@ async fn despite_rate_limit<T, F: Future<Output = Result<T, FetchError>>>(
     let mut waits = RateLimitWaits::default();
     loop {
         let result = attempt().await;
-        let Some(pause) = waits.pause_after(&result) else {
+        let Some(pause) = waits.next_retry_pause(&result) else {
             return result;
         };
         *lock(&progress.notice) = Some("it has had to wait for the hub's rate limit".to_owned());

@@ -29,7 +29,7 @@ use super::status::NodeUnpack;
 pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
 
 /// A lock for each node, so that a slow node holds up no other. `None` stands for this node.
-pub(super) type NodeQueues = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
+pub(super) type UnpackLocksByNode = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
 
 /// Makes the plan for unpacking each manifest of an image. Only the `tasks` that the preheat has
 /// fetched with its own credentials can become layers. The outer error means that an image's config
@@ -49,12 +49,12 @@ pub(super) async fn plan(
     let mut first_error = None;
     for manifest in manifests {
         // An index, or a manifest that is no container image, has nothing to unpack.
-        let config = UnpackPlan::config_of(manifest).ok();
+        let config = UnpackPlan::config_digest_and_length(manifest).ok();
         let Some(url) = config.and_then(|(digest, _)| sibling_url(url, Resource::Blob(digest)))
         else {
             continue;
         };
-        let config = client.read(&url, "*/*".to_owned(), MANIFEST_BYTES_MAX);
+        let config = client.fetch_body(&url, "*/*".to_owned(), MANIFEST_BYTES_MAX);
         match UnpackPlan::new(name.clone(), manifest, &config.await?, task) {
             Ok(plan) => plans.push(plan),
             Err(error) => first_error = first_error.or(Some(error)),
@@ -103,7 +103,7 @@ pub(super) async fn run(
     reports: Option<&MemberReports>,
     nodes: Vec<Option<Member>>,
     plans: &ImagePlans,
-    queues: &NodeQueues,
+    queues: &UnpackLocksByNode,
     deadline: Instant,
     progress: &PreheatProgress,
 ) -> Result<(), FetchError> {

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use darter_discovery::kubernetes::{ApiError, Pod, PodState};
 use tokio::time::sleep;
 
-use super::{all_pods, is_on_lost_node, unscheduled_pods};
+use super::{all_agent_pods, is_on_lost_node, unscheduled_agent_pods};
 use crate::admin::AdminState;
 
 /// How long the agent must have been without a client's transfer before it makes room.
@@ -56,12 +56,16 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
 async fn check_pods(own_name: &str, node: &str) -> Result<bool, ApiError> {
     // The list of all pods is large, so only a node that holds up a rollout asks for it.
     // An unscheduled pod's `node` is the one that it is meant for.
-    if unscheduled_pods().await?.iter().all(|pod| pod.node != node) {
+    if unscheduled_agent_pods()
+        .await?
+        .iter()
+        .all(|pod| pod.node != node)
+    {
         return Ok(false);
     }
     Ok(should_make_room(
         own_name,
-        &all_pods().await?,
+        &all_agent_pods().await?,
         SystemTime::now(),
     ))
 }

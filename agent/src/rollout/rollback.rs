@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::pods_of_node;
+use super::agent_pods_of_node;
 use crate::admin::AdminState;
 
 /// The time between two checks. Only the few nodes with a failed successor ask the API server.
@@ -19,7 +19,7 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
         // A *container successor* ran in another container, which here means another pod. That pod
         // is gone if this agent's pod is the only one on its node. `admin.name` names the node.
         if admin.degradations.has_failed_container_successor()
-            && let Ok(pods) = pods_of_node(&admin.name).await
+            && let Ok(pods) = agent_pods_of_node(&admin.name).await
             && let [only] = pods.as_slice()
             && only.name == own_name
         {

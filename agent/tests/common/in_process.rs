@@ -26,7 +26,7 @@ pub(crate) fn config(config: &str, sizes: Sizes) -> Config {
     let mut config = config.unwrap_or_else(|problems| panic!("{problems}"));
     // Tests use hundreds of passwords.
     config.sizes = Sizes {
-        credentials_hash_kib: 8,
+        credentials_hash_memory_kib: 8,
         ..sizes
     };
     config

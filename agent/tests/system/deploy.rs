@@ -381,7 +381,7 @@ fn the_cache_is_chowned_to_the_agent_user() {
     let elsewhere = top.path().join("elsewhere");
     fs::create_dir(&cache).unwrap();
     fs::write(&elsewhere, "").unwrap();
-    let settings = wiring::store(
+    let settings = wiring::store_settings(
         &Config::parse(
             "",
             &format!("cache: {{dir: {}, min_free: 0}}", cache.display()),

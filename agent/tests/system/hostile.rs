@@ -150,7 +150,7 @@ async fn a_peer_that_signs_corrupt_data_is_named() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_vouches_for_corrupt_data_is_named() {
-    if darter_sha256::is_fast() {
+    if darter_sha256::is_fast_on_this_cpu() {
         is_named_in_the_end(LiarBehaviour::VouchesForWrongBytes).await;
     }
 }

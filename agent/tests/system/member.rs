@@ -107,14 +107,14 @@ impl TestMember {
         let cache = tempfile::tempdir().unwrap();
         let settings = store::StoreSettings {
             dir: cache.path().join("cache"),
-            runtime_blobs: None,
+            runtime_blob_dir: None,
             max_size: store::DiskSpace::Bytes(homes.map_or(MIB, |_| 64 * MIB)),
             min_free: store::DiskSpace::Bytes(0),
             relay_allowance_bytes: 0,
             idle_timeout: wait::PATIENCE,
             verify_before_stream: false,
-            memory_bytes: 0,
-            write_buffer: 0,
+            piece_cache_bytes: 0,
+            write_buffer_bytes: 0,
             buffered_blob_bytes_min: 1 << 20,
             write_delay: std::time::Duration::ZERO,
         };
@@ -229,7 +229,7 @@ impl TestMember {
 
     /// Returns whether this member is the home of a tag.
     pub(crate) fn is_home(&self, tag: TagId) -> bool {
-        self.tracker.homes(&tag.task()).first() == Some(&self.id)
+        self.tracker.homes(&tag.home_key()).first() == Some(&self.id)
     }
 
     /// Registers with the task's home, holding either all pieces or none.
@@ -469,13 +469,13 @@ impl Liar {
             None
             | Some(
                 OpeningFrame::Search { .. }
-                | OpeningFrame::Report
+                | OpeningFrame::RequestNodeReport
                 | OpeningFrame::Note(..)
                 | OpeningFrame::Hold(_),
             ) => {}
             Some(
                 OpeningFrame::Command(_)
-                | OpeningFrame::Name
+                | OpeningFrame::RequestMemberName
                 | OpeningFrame::Images
                 | OpeningFrame::WrongBytesNotice(_),
             ) => {}

@@ -2,7 +2,7 @@
 //! and only for tasks that it holds.
 
 use darter_sha256::Midstates;
-use darter_swarm::identity::verify_piece;
+use darter_swarm::identity::verify_proof_signature;
 use darter_swarm::voucher::PieceClaim;
 use darter_swarm::wire::{OpeningFrame, PieceReply};
 use darter_tracker::{Added, Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
@@ -37,12 +37,13 @@ async fn a_peer_gets_each_piece_with_its_proof_and_nothing_else() {
         assert!(bytes == blob.read(cut[at as usize].clone()), "piece {at}");
         assert_eq!(proof.digest, PieceDigest::of(&bytes), "piece {at}");
         assert!(
-            verify_piece(&keys, &task, &geometry, PieceIndex(at), &proof).is_ok(),
+            verify_proof_signature(&keys, &task, &geometry, PieceIndex(at), &proof).is_ok(),
             "piece {at}"
         );
         // The proof is valid for this piece only.
         assert!(
-            verify_piece(&keys, &task, &geometry, PieceIndex((at + 1) % 7), &proof).is_err(),
+            verify_proof_signature(&keys, &task, &geometry, PieceIndex((at + 1) % 7), &proof)
+                .is_err(),
             "piece {at}"
         );
     }
@@ -162,7 +163,7 @@ async fn one_signature_covers_a_batch_and_travels_on_with_it() {
             let states = shortcuts
                 .midstates
                 .and_then(|it| Midstates::from_start_states(&it, &bytes.unwrap()));
-            assert_eq!(states.is_some(), darter_sha256::is_fast());
+            assert_eq!(states.is_some(), darter_sha256::is_fast_on_this_cpu());
             let borders = states.map(|it| [it.starts[0], it.end]);
             claims.push(PieceClaim::new(&task, &geometry, piece, &proof, borders));
             vouchers.extend(shortcuts.vouchers);

@@ -577,11 +577,11 @@ impl Eavesdropper {
                         | OpeningFrame::Piece { .. }
                         | OpeningFrame::Batch { .. } => stream.send(&TurnReply::NotHeld).await?,
                         OpeningFrame::Search { .. }
-                        | OpeningFrame::Report
+                        | OpeningFrame::RequestNodeReport
                         | OpeningFrame::Note(..)
                         | OpeningFrame::Hold(_) => {}
                         OpeningFrame::Command(_)
-                        | OpeningFrame::Name
+                        | OpeningFrame::RequestMemberName
                         | OpeningFrame::Images
                         | OpeningFrame::WrongBytesNotice(_) => {}
                         OpeningFrame::Why(_) | OpeningFrame::CrossZoneBytes => {}

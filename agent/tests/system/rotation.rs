@@ -4,7 +4,7 @@ use std::fs;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_swarm::identity::verify_piece;
+use darter_swarm::identity::verify_proof_signature;
 use darter_testing::serve;
 use darter_tools::demo::image::DemoBlob;
 use darter_tracker::{PieceIndex, TaskId};
@@ -127,7 +127,7 @@ async fn a_node_that_is_a_step_behind_serves_and_the_retired_secret_is_out() {
     let task = TaskId::blob(blob.digest());
     let holder = stage.agent(0).addresses().peer;
     let (proof, _) = member.take(holder, task, 0).await.unwrap();
-    verify_piece(
+    verify_proof_signature(
         &member.keys,
         &task,
         &stage.geometry(blob),

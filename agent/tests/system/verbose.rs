@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use darter_common::runtime::{TEST_DIGEST, TEST_REPOSITORY};
+use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY};
 use darter_tools::client::{RegistryClient, TransferProgress};
 use darter_tools::demo::image::DemoBlob;
 use http::header::USER_AGENT;
@@ -277,7 +277,7 @@ async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
     let expected = format!("[-]runtime docker is not connected yet for {registry}: it is old.");
     assert!(checks(&stage).await.contains(&expected));
 
-    let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
+    let path = format!("/v2/{CONNECTION_TEST_REPOSITORY}/manifests/{CONNECTION_TEST_DIGEST}");
     for (client, is_connected) in [
         ("curl/8", false),
         ("containerd/2", false),

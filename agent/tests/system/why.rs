@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use darter_common::runtime::{TEST_DIGEST, TEST_REPOSITORY};
+use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY};
 use darter_swarm::wire::OpeningFrame;
 use darter_testing::{ScriptedReply, reply, serve};
 use futures_util::future::join;
@@ -206,7 +206,7 @@ async fn the_probe_and_the_connection_test_are_not_taken_for_a_client_without_cr
         ..StagePlan::default()
     })
     .await;
-    let test_image = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
+    let test_image = format!("/v2/{CONNECTION_TEST_REPOSITORY}/manifests/{CONNECTION_TEST_DIGEST}");
     for (path, headers, is_blamed) in [
         ("/v2/", &[][..], false),
         ("/v2/", &[DOCKER], true),

@@ -32,9 +32,9 @@ pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> Sizes {
         unsplit_file_bytes_max: SHARED_BYTES_MIN as u64,
         part_bytes: *[24 << 10, 28 << 10, 48 << 10].choose(rng).unwrap(),
         short_tail_bytes_max: *[24 << 10, 48 << 10].choose(rng).unwrap(),
-        excerpt_bytes_max: 1 << 20,
+        excerpt_range_bytes_max: 1 << 20,
         withheld_bytes: 1 << 10,
-        buffered_bytes_min: 4 << 10,
+        buffered_blob_bytes_min: 4 << 10,
         access_results_max: entries(rng.random_range(4..=8)),
         hub_grants_max: entries(rng.random_range(1..=2)),
         ..Sizes::DEFAULT
@@ -42,7 +42,7 @@ pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> Sizes {
     // A node that forgets facts cannot cover every outage, and neither can a small cache.
     if has_small_cache {
         sizes.facts_bytes_max = rng.random_range(24 << 10..32 << 10);
-        sizes.repository_grants_max = rng.random_range(3..=4);
+        sizes.grants_per_repository_max = rng.random_range(3..=4);
     }
     sizes
 }

@@ -80,7 +80,7 @@ impl SimWorld {
             };
             let stakes = PullConditions {
                 has_client_received_bytes: pull.downloader.have().contains(PieceIndex(0)),
-                has_neighbours: pull.downloader.neighbours().next().is_some(),
+                has_neighbours_or_exporters: pull.downloader.neighbours().next().is_some(),
             };
             if core.poll_give_up(&layer.id, stakes, now).is_some() {
                 self.peer_traffic.given_up.insert((node, layer.id));
@@ -194,10 +194,10 @@ impl SimWorld {
                 let layer = self.layer_of(&task);
                 self.gossip[layer as usize].push((self.now + GOSSIP, node, quarters));
             }
-            NodeOutput::Upstream(task, action) => {
+            NodeOutput::UpstreamAction(task, action) => {
                 let layer = self.layer_of(&task);
                 match action {
-                    Action::Fetch { run, pieces } => {
+                    Action::StartRun { run, pieces } => {
                         let fetched = SimRun {
                             pieces,
                             credit: 0,
@@ -320,7 +320,7 @@ impl SimWorld {
         if character == Character::Lying {
             self.peer_traffic.wasted_bytes += bytes;
             return self.with(node, |core, view| {
-                core.handle_piece_failed(
+                core.handle_batch_failed(
                     peer,
                     &task,
                     pieces.first,
@@ -332,7 +332,7 @@ impl SimWorld {
         }
         self.peer_traffic.peer_bytes += bytes;
         self.peer_traffic.peer_pieces += u64::from(pieces.count);
-        if self.cores[node as usize].awaits_piece(peer, &task, pieces.first) {
+        if self.cores[node as usize].awaits_batch_starting_at(peer, &task, pieces.first) {
             self.with(node, |core, _| core.handle_pieces(peer, &task, pieces, now));
         } else {
             self.peer_traffic.wasted_bytes += bytes;
@@ -351,7 +351,7 @@ impl SimWorld {
         let stored = &mut self.nodes[node as usize].stored;
         stored.insert(layer, pull.downloader.have().clone());
         self.with(node, |core, view| {
-            core.end_pull(&task, PullEnding::Whole, view, now)
+            core.end_pull(&task, PullEnding::Complete, view, now)
         });
     }
 

@@ -323,8 +323,10 @@ fn ranks(scenario: &Scenario, plan: &SimPlan, layers: &[LayerContent], names: &[
             let ranks: Vec<Vec<NodeId>> = layers
                 .iter()
                 .map(|layer| {
-                    let mut order =
-                        rendezvous::order(&layer.id, members.iter().map(|id| (*id, Role::Node)));
+                    let mut order = rendezvous::rank_as_homes(
+                        &layer.id,
+                        members.iter().map(|id| (*id, Role::Node)),
+                    );
                     order.truncate(kept);
                     order
                 })

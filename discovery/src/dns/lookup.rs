@@ -67,7 +67,7 @@ pub(super) struct LookupRound {
     pub(super) ttl: Duration,
     /// Whether every A and AAAA query was answered. The last round's addresses fill in for those
     /// that were not.
-    pub(super) complete: bool,
+    pub(super) all_queries_answered: bool,
 }
 
 /// The result of one query.
@@ -195,7 +195,7 @@ impl DnsClient {
             let nothing = LookupRound {
                 seeds: BTreeSet::new(),
                 ttl,
-                complete: true,
+                all_queries_answered: true,
             };
             return if answered {
                 Ok(nothing)
@@ -271,11 +271,11 @@ impl DnsClient {
         let mut round = LookupRound {
             seeds: BTreeSet::new(),
             ttl,
-            complete: true,
+            all_queries_answered: true,
         };
         for mut target in targets {
             if !target.complete {
-                round.complete = false;
+                round.all_queries_answered = false;
                 // Earlier addresses fill in only for an address family that has none in this round.
                 let families = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
                 let earlier = self.last_addresses.get(&target.name).into_iter().flatten();

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::index::SEEDS_PER_SOURCE_MAX;
-use crate::testing::{self, DEADLINE, first_round, until, wait_until};
+use crate::testing::{self, DEADLINE, wait_for_first_round, wait_for_seeds, wait_until};
 use crate::{Discovery, SeedSource};
 use server::{FakeDnsServer, ServerMode};
 
@@ -44,12 +44,12 @@ fn the_port_specific_name_is_queried_first() {
 
 #[test]
 fn delays_follow_the_ttl_and_incomplete_rounds_retry_sooner() {
-    let round = |seeds: &[&str], ttl, complete| {
+    let round = |seeds: &[&str], ttl, all_queries_answered| {
         let ttl = Duration::from_secs(ttl);
         LookupRound {
             seeds: testing::seeds(seeds),
             ttl,
-            complete,
+            all_queries_answered,
         }
     };
     let mut backoff = Backoff::up_to(DELAY_MAX);
@@ -118,7 +118,7 @@ async fn srv_records_give_ports_and_changes_apply_promptly() {
         }
         let discovery = start(&server);
         let mut seeds = discovery.seeds.clone();
-        until(
+        wait_for_seeds(
             &mut seeds,
             &["10.0.0.1:9001", "10.0.0.2:9002", "[fd00::2]:9002"],
         )
@@ -135,7 +135,7 @@ async fn srv_records_give_ports_and_changes_apply_promptly() {
         let limit = Duration::from_secs(u64::from(TTL) + 1);
         server.zone().addresses("a.lab.", TTL, &["10.0.0.3"]);
         assert!(
-            until(
+            wait_for_seeds(
                 &mut seeds,
                 &["10.0.0.3:9001", "10.0.0.2:9002", "[fd00::2]:9002"]
             )
@@ -145,7 +145,7 @@ async fn srv_records_give_ports_and_changes_apply_promptly() {
         server
             .zone()
             .services(&format!("_gossip._udp.{NAME}."), TTL, &[("a.lab.", 9007)]);
-        assert!(until(&mut seeds, &["10.0.0.3:9007"]).await < limit);
+        assert!(wait_for_seeds(&mut seeds, &["10.0.0.3:9007"]).await < limit);
         discovery.shutdown().await;
     }
 }
@@ -163,23 +163,23 @@ async fn addresses_of_both_families_get_the_gossip_port() {
     );
     let discovery = start(&server);
     let mut seeds = discovery.seeds.clone();
-    until(&mut seeds, &["10.0.0.1:8002", "[fd00::1]:8002"]).await;
+    wait_for_seeds(&mut seeds, &["10.0.0.1:8002", "[fd00::1]:8002"]).await;
     server
         .zone()
         .addresses(&format!("{NAME}."), TTL, &["10.0.0.4"]);
-    let took = until(&mut seeds, &["10.0.0.4:8002"]).await;
+    let took = wait_for_seeds(&mut seeds, &["10.0.0.4:8002"]).await;
     assert!(took < Duration::from_secs(u64::from(TTL) + 1), "{took:?}");
     // SRV records take precedence once they appear.
     server
         .zone()
         .services(&format!("{NAME}."), TTL, &[("c.lab.", 9003)]);
     server.zone().addresses("c.lab.", TTL, &["10.0.0.5"]);
-    until(&mut seeds, &["10.0.0.5:9003"]).await;
+    wait_for_seeds(&mut seeds, &["10.0.0.5:9003"]).await;
     // An empty result is also a result.
     server
         .zone()
         .services(&format!("{NAME}."), TTL, &[(".", 0)]);
-    until(&mut seeds, &[]).await;
+    wait_for_seeds(&mut seeds, &[]).await;
     discovery.shutdown().await;
 }
 
@@ -265,7 +265,7 @@ async fn the_last_good_answer_outlives_the_server() {
             .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
         let discovery = start(&server);
         let mut seeds = discovery.seeds.clone();
-        until(&mut seeds, &["10.0.0.1:8002"]).await;
+        wait_for_seeds(&mut seeds, &["10.0.0.1:8002"]).await;
         seeds.mark_unchanged();
         server.zone().mode = mode;
         let before = server.zone().asked.len();
@@ -280,7 +280,7 @@ async fn the_last_good_answer_outlives_the_server() {
             .zone()
             .addresses(&format!("{NAME}."), TTL, &["10.0.0.2"]);
         server.zone().mode = ServerMode::Answers;
-        until(&mut seeds, &["10.0.0.2:8002"]).await;
+        wait_for_seeds(&mut seeds, &["10.0.0.2:8002"]).await;
         discovery.shutdown().await;
     }
 }
@@ -301,10 +301,10 @@ async fn a_failing_target_keeps_its_addresses() {
     }
     let discovery = start(&server);
     let mut seeds = discovery.seeds.clone();
-    until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9002"]).await;
+    wait_for_seeds(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9002"]).await;
     server.zone().refused = Some("a.lab".to_owned());
     server.zone().addresses("b.lab.", TTL, &["10.0.0.3"]);
-    until(&mut seeds, &["10.0.0.1:9001", "10.0.0.3:9002"]).await;
+    wait_for_seeds(&mut seeds, &["10.0.0.1:9001", "10.0.0.3:9002"]).await;
     discovery.shutdown().await;
 }
 
@@ -342,13 +342,13 @@ async fn the_first_round_ends_without_a_server() {
     let server = FakeDnsServer::start().await;
     server.zone().mode = ServerMode::Silent;
     let discovery = start(&server);
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     assert_eq!(*discovery.seeds.borrow(), testing::seeds(&[]));
     server.zone().mode = ServerMode::Answers;
     server
         .zone()
         .addresses(&format!("{NAME}."), TTL, &["10.0.0.1"]);
-    until(&mut discovery.seeds.clone(), &["10.0.0.1:8002"]).await;
+    wait_for_seeds(&mut discovery.seeds.clone(), &["10.0.0.1:8002"]).await;
     discovery.shutdown().await;
 }
 

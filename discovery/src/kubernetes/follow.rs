@@ -198,7 +198,7 @@ impl<K: SeedObject> Follower<K> {
         let mut token: Option<String> = None;
         let mut version = String::new();
         for pages in 1..=PAGES_MAX {
-            let page = timeout(RESPONSE_TIMEOUT, self.server.page(token))
+            let page = timeout(RESPONSE_TIMEOUT, self.server.fetch_page(token))
                 .await
                 .unwrap_or(Err(RequestError::Timeout))?;
             for object in &page.items {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::api::classify_error;
 use super::*;
 use crate::fixed::SeedAddress;
-use crate::testing::{self, DEADLINE, first_round, wait_until};
+use crate::testing::{self, DEADLINE, wait_for_first_round, wait_until};
 use crate::{Discovery, SeedSource};
 use server::{FakeApiServer, InjectedFault};
 
@@ -59,7 +59,7 @@ fn service() -> WatchedKind {
 /// Waits for the `expected` seeds in addition to the other source's, and returns the time that it
 /// took.
 async fn until(seeds: &mut watch::Receiver<BTreeSet<SocketAddr>>, expected: &[&str]) -> Duration {
-    testing::until(seeds, &[expected, &[OTHER]].concat()).await
+    testing::wait_for_seeds(seeds, &[expected, &[OTHER]].concat()).await
 }
 
 /// A server with one slice that an agent is watching.
@@ -218,7 +218,7 @@ async fn nodes_are_seeds_and_lists_come_in_pages() {
         ],
     )
     .await;
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     let pages: Vec<_> = server
         .state()
         .asked
@@ -530,7 +530,7 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
         Vec::new(),
     );
     until(&mut discovery.seeds.clone(), &[]).await;
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     discovery.shutdown().await;
 }
 
@@ -541,7 +541,7 @@ async fn a_slow_server_times_out_and_is_retried() {
     server.put("darter-a", endpoints(&["10.0.0.1"]));
     server.state().list_faults.push_back(InjectedFault::Hangs);
     let discovery = start(&server, service());
-    first_round(&discovery).await;
+    wait_for_first_round(&discovery).await;
     let took = until(&mut discovery.seeds.clone(), &["10.0.0.1:9001"]).await;
     assert!(took < api::RESPONSE_TIMEOUT + REACTION_MAX, "{took:?}");
     discovery.shutdown().await;

@@ -37,7 +37,13 @@ fn view(holdings: &Holdings) -> Vec<HoldingsView> {
     holdings
         .tasks
         .iter()
-        .map(|(task, _)| (*task, holdings.holders(task), holdings.geometry(task)))
+        .map(|(task, _)| {
+            (
+                *task,
+                holdings.announced_quarters_by_member(task),
+                holdings.geometry(task),
+            )
+        })
         .collect()
 }
 
@@ -46,16 +52,16 @@ fn a_task_is_started_held_and_removed() {
     let mut holdings = Holdings::default();
     let task = task(1);
     assert!(holdings.apply(&event(1, 1, 1, EventBody::Start { task })));
-    assert_eq!(holdings.holders(&task), [(node(1), 0)]);
+    assert_eq!(holdings.announced_quarters_by_member(&task), [(node(1), 0)]);
     assert!(holdings.apply(&event(1, 1, 3, EventBody::Progress { task, quarters: 4 })));
     assert!(
         !holdings.apply(&event(1, 1, 2, EventBody::Progress { task, quarters: 2 })),
         "overtaken"
     );
-    assert_eq!(holdings.holders(&task), [(node(1), 4)]);
+    assert_eq!(holdings.announced_quarters_by_member(&task), [(node(1), 4)]);
     assert!(holdings.apply(&event(1, 1, 4, EventBody::Remove { task })));
     assert!(!holdings.apply(&event(1, 1, 3, EventBody::Progress { task, quarters: 4 })));
-    assert_eq!(holdings.holders(&task), []);
+    assert_eq!(holdings.announced_quarters_by_member(&task), []);
     assert!(
         holdings.apply(&event(1, 2, 1, EventBody::Start { task })),
         "a new epoch begins anew"
@@ -98,7 +104,7 @@ fn a_lone_liar_cannot_change_the_piece_layout() {
     }
     assert_eq!(holdings.geometry(&task), Some(cut(1 << 20)));
     assert_eq!(
-        holdings.holders(&task),
+        holdings.announced_quarters_by_member(&task),
         [],
         "to know the length is not to hold"
     );
@@ -130,14 +136,14 @@ fn down_members_are_hidden_until_they_return() {
         },
     ));
     holdings.member_down(node(1));
-    assert_eq!(holdings.holders(&task), []);
+    assert_eq!(holdings.announced_quarters_by_member(&task), []);
     assert_eq!(
         holdings.geometry(&task),
         Some(cut(9)),
         "a length outlives its author"
     );
     holdings.member_up(node(1));
-    assert_eq!(holdings.holders(&task), [(node(1), 4)]);
+    assert_eq!(holdings.announced_quarters_by_member(&task), [(node(1), 4)]);
 }
 
 #[test]
@@ -152,7 +158,11 @@ fn bounds_hold() {
         ));
     }
     assert_eq!(holdings.tasks.len(), TASKS_MAX);
-    assert_eq!(holdings.holders(&task(0)), [], "the oldest went");
+    assert_eq!(
+        holdings.announced_quarters_by_member(&task(0)),
+        [],
+        "the oldest went"
+    );
 
     let crowded = task(1);
     holdings.apply(&event(1, 2, 1, EventBody::Remove { task: crowded }));
@@ -160,13 +170,20 @@ fn bounds_hold() {
         holdings.apply(&event(author, 1, 1, EventBody::Start { task: crowded }));
     }
     assert_eq!(
-        holdings.holders(&crowded).len(),
+        holdings.announced_quarters_by_member(&crowded).len(),
         AUTHORS_PER_TASK_MAX,
         "an author without holdings is evicted first"
     );
     holdings.apply(&event(100, 1, 1, EventBody::Start { task: crowded }));
-    assert_eq!(holdings.holders(&crowded).len(), AUTHORS_PER_TASK_MAX);
-    assert!(!holdings.holders(&crowded).contains(&(node(2), 0)));
+    assert_eq!(
+        holdings.announced_quarters_by_member(&crowded).len(),
+        AUTHORS_PER_TASK_MAX
+    );
+    assert!(
+        !holdings
+            .announced_quarters_by_member(&crowded)
+            .contains(&(node(2), 0))
+    );
 
     for author in 2..DOWN_MAX as u16 + 3 {
         holdings.member_down(node(author));
@@ -174,7 +191,9 @@ fn bounds_hold() {
     assert_eq!(holdings.down.len(), DOWN_MAX);
     holdings.member_up(node(2));
     assert!(
-        !holdings.holders(&crowded).contains(&(node(2), 0)),
+        !holdings
+            .announced_quarters_by_member(&crowded)
+            .contains(&(node(2), 0)),
         "forgotten for good"
     );
 }

@@ -21,7 +21,7 @@ pub const DEGREE: usize = 20;
 /// Neighbours that a newcomer to a large swarm gets immediately. It gains the rest as later members
 /// are introduced to it. If it got all at once, only the most recent members would have free
 /// capacity. The graph would become a chain, and a piece would need many hops to cross it.
-pub const DEGREE_NEW: usize = DEGREE / 2;
+pub const NEWCOMER_DEGREE: usize = DEGREE / 2;
 
 /// A member with this many neighbours is not introduced further. Otherwise the first member would
 /// be everyone's neighbour.

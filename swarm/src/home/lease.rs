@@ -24,7 +24,7 @@ pub const READ_AHEAD_PIECES: u32 = 2;
 
 /// Concurrent runs allowed for a member that is the only one to download a task. It opens that many
 /// only if they raise throughput.
-pub const RUNS_ALONE_MAX: usize = 16;
+pub const SOLE_DOWNLOADER_RUNS_MAX: usize = 16;
 
 /// The number of runs for a large blob in a single-member cluster: few requests, but enough to read
 /// several concurrently.
@@ -170,7 +170,7 @@ impl Leases {
     pub fn mark_alive(&mut self, node: NodeId, now: Instant) {
         // `last` becomes the previous sign of life. The estimator has it if `node` has timed out,
         // and its leases have it otherwise. The estimator adapts its timeouts to such gaps.
-        let mut last = self.silence.revive(node);
+        let mut last = self.silence.take_last_seen_if_timed_out(node);
         for lease in self
             .active
             .values_mut()
@@ -253,7 +253,7 @@ impl Leases {
     /// Counts the runs that `node` is reading, except those that are about to end (see
     /// `READ_AHEAD_PIECES`).
     #[must_use]
-    pub fn active_runs(&self, node: NodeId) -> usize {
+    pub fn count_runs_not_ending(&self, node: NodeId) -> usize {
         self.active
             .values()
             .filter(|lease| lease.fetcher == node && lease.open.count() > READ_AHEAD_PIECES)
@@ -309,7 +309,7 @@ impl Leases {
 
     /// Leases `pieces` to `node`, which is already fetching them, under another home's lease or
     /// without one.
-    pub fn adopt(
+    pub fn grant_for_run_in_progress(
         &mut self,
         id: LeaseId,
         node: NodeId,
@@ -326,7 +326,7 @@ impl Leases {
 
     /// Leases the pieces in `missing` to `node`, to be read in one response. Returns `None` while
     /// another such lease exists.
-    pub fn grant_whole(
+    pub fn grant_all_missing_pieces(
         &mut self,
         id: LeaseId,
         node: NodeId,
@@ -374,16 +374,16 @@ impl Leases {
             let elapsed = lease
                 .last_piece_at
                 .saturating_duration_since(lease.granted_at);
-            speedup::run_rate(lease.delivered, elapsed)
+            speedup::pieces_per_second(lease.delivered, elapsed)
         }));
         self.remove_finished();
     }
 
     /// A task has several homes while members disagree about which is its home. This removes from
     /// the leases the pieces that another such home newly `claims`, as held or leased by its
-    /// members, so that they are not fetched twice. A lease from [`Self::adopt`] continues until
-    /// that home's members `have` its pieces, because the run probably started under that home,
-    /// which relies on it.
+    /// members, so that they are not fetched twice. A lease from
+    /// [`Self::grant_for_run_in_progress`] continues until that home's members `have` its pieces,
+    /// because the run probably started under that home, which relies on it.
     pub fn cede_to_other_home(&mut self, claims: &Bitmap, have: &Bitmap) {
         for lease in self.active.values_mut() {
             lease

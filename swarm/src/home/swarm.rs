@@ -272,7 +272,7 @@ impl Swarm {
         // This flag in the list says that the registry serves the blob only in a single response.
         if Mark::Whole.is_on(runs) {
             return self
-                .lease_whole(node, runs, next_lease, now)
+                .lease_for_rangeless_upstream(node, runs, next_lease, now)
                 .into_iter()
                 .collect();
         }
@@ -290,10 +290,13 @@ impl Swarm {
                     first: run.first,
                     count,
                 };
-                leases.push(
-                    self.leases
-                        .adopt(LeaseId(*next_lease), node, pieces, total, now),
-                );
+                leases.push(self.leases.grant_for_run_in_progress(
+                    LeaseId(*next_lease),
+                    node,
+                    pieces,
+                    total,
+                    now,
+                ));
             }
         }
         leases
@@ -327,7 +330,7 @@ impl Swarm {
             return Ok(PullPieceResponse::Finish { geometry });
         }
         self.detect_withholding(from, request, now);
-        let distrusted = self.distrusted(from, now);
+        let distrusted = self.members_hidden_from(from, now);
         if let Some(member) = self.members.get_mut(&from) {
             member.may_pull_partially =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
@@ -355,7 +358,7 @@ impl Swarm {
         let may_fetch = request.can_fetch && paused.is_none();
         let mut trial = None;
         if may_fetch && let Some(run) = upstream_trial::requested_run(&request.lacking) {
-            trial = self.grant_trial(from, run, now);
+            trial = self.allow_upstream_trial(from, run, now);
         }
         // The urgent piece is the one that the caller's reader waits for. If it has no holder, the
         // caller needs a lease, and holders of other pieces do not help.
@@ -525,7 +528,7 @@ impl Swarm {
     /// Whether `node` can get every piece that it lacks from a member that has not failed it.
     #[must_use]
     pub fn has_all_pieces_for(&self, node: NodeId, now: Instant) -> bool {
-        let distrusted = self.distrusted(node, now);
+        let distrusted = self.members_hidden_from(node, now);
         let mut pieces = (0..self.holder_counts.len() as u32).map(PieceIndex);
         self.geometry.is_some()
             && pieces.all(|piece| {
@@ -534,7 +537,7 @@ impl Swarm {
     }
 
     /// Whether `node` had registered by `then`.
-    pub(super) fn was_registered(&self, node: NodeId, then: Instant) -> bool {
+    pub(super) fn had_registered_by(&self, node: NodeId, then: Instant) -> bool {
         let at = self
             .members
             .get(&node)
@@ -573,7 +576,7 @@ impl Swarm {
         self.leases.release_all(node);
         self.advertisers.remove(&node);
         if let Some(member) = self.members.remove(&node) {
-            self.zones.remove(node, member.zone);
+            self.zones.remove_member(node, member.zone);
         }
         self.introductions.remove(node);
         self.blamed.remove(&node);

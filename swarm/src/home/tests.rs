@@ -8,7 +8,7 @@ mod hostile;
 mod zones;
 
 use super::*;
-use crate::home::lease::RUNS_ALONE_MAX;
+use crate::home::lease::SOLE_DOWNLOADER_RUNS_MAX;
 use darter_tracker::{
     Added, Bitmap, Digest, ErrorKind, Geometry, Lease, LeaseState, Mark, Pause, PieceIndex,
     PieceRange, PieceSize, UpstreamKey,
@@ -234,7 +234,7 @@ fn a_herd_gets_more_runs_only_if_they_gain_something() {
 
 #[test]
 fn all_open_runs_move_to_a_new_home() {
-    let runs: Vec<PieceRange> = (0..RUNS_ALONE_MAX as u32)
+    let runs: Vec<PieceRange> = (0..SOLE_DOWNLOADER_RUNS_MAX as u32)
         .map(|run| PieceRange {
             first: PieceIndex(run * 10),
             count: 10,
@@ -310,7 +310,7 @@ fn a_departed_member_is_delisted_and_its_lease_freed() {
     rig.report(1, Some(lease), 0, 1);
     assert_eq!(rig.register(2).neighbours, vec![node(1)]);
     rig.home
-        .service_down(node(1), ServiceDownRequest { task: task() });
+        .handle_member_left_task(node(1), ServiceDownRequest { task: task() });
     assert_eq!(rig.register(3).neighbours, vec![node(2)]);
     assert_eq!(
         rig.lease(2).pieces.first,
@@ -453,7 +453,7 @@ fn the_length_is_forgotten_when_the_last_member_leaves() {
     let request = RegisterRequest::new(task(), Some(wrong), None);
     rig.home.register(node(2), request, rig.now).unwrap();
     rig.home
-        .service_down(node(2), ServiceDownRequest { task: task() });
+        .handle_member_left_task(node(2), ServiceDownRequest { task: task() });
     assert_eq!(rig.register(1).geometry, Some(geometry()));
     assert_eq!(rig.lease(1).pieces.first, PieceIndex(0));
 }

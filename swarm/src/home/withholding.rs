@@ -34,8 +34,8 @@ impl Swarm {
         // later member, the wait counts from its first call that lists the piece as lacking, by
         // which time its reader has already waited for `SILENCE`. `since` is that call's time.
         let timeout = self.withhold_timeout();
-        let has_waited =
-            self.was_registered(requester, fetched_at) || now + times::SILENCE >= since + timeout;
+        let has_waited = self.had_registered_by(requester, fetched_at)
+            || now + times::SILENCE >= since + timeout;
         if !has_waited || now < fetched_at + timeout {
             return;
         }

@@ -154,7 +154,7 @@ pub(super) fn differing_member_lists(
 }
 
 /// Builds a list with a single member.
-pub(super) fn singleton(member: &foca::Member<SwimIdentity>) -> Option<Comparison> {
+pub(super) fn single_member_list(member: &foca::Member<SwimIdentity>) -> Option<Comparison> {
     let mut list = Vec::new();
     PostcardCodec.encode_member(member, &mut list).ok()?;
     Some(Comparison::Members(list))
@@ -187,12 +187,12 @@ mod tests {
 
     fn identity(rng: &mut StdRng) -> SwimIdentity {
         let [b, c, d] = rng.random();
-        let gossip = SocketAddr::from(([10, b, c, d], 8002));
+        let gossip_address = SocketAddr::from(([10, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
         SwimIdentity::from_member(&Member {
             id,
-            gossip,
-            peer_address: gossip,
+            gossip_address,
+            peer_address: gossip_address,
             epoch: rng.random(),
             role: Role::Node,
             zone: 0,

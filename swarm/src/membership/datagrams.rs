@@ -61,16 +61,22 @@ impl Datagrams {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
-    /// Seals a plaintext and queues it. Unlike a `request`, it is never repeated. It goes over both
-    /// UDP and TCP if the receiver has not been heard from, and UDP seems to be dropped.
+    /// Seals a plaintext and queues it. Unlike a `send_with_tcp_retry`, it is never repeated. It
+    /// goes over both UDP and TCP if the receiver has not been heard from, and UDP seems to be
+    /// dropped.
     pub(super) fn send(&mut self, to: SocketAddr, plaintext: &[u8]) {
-        for transport in self.fallback.transports(to).into_iter().flatten() {
+        for transport in self
+            .fallback
+            .transports_for_non_request(to)
+            .into_iter()
+            .flatten()
+        {
             self.send_by(transport, to, plaintext);
         }
     }
 
     /// Sends a request over UDP, and later over TCP unless it is answered.
-    pub(super) fn request(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
+    pub(super) fn send_with_tcp_retry(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
         self.send_by(Transport::Udp, to, &plaintext);
         self.fallback.record_request(to, plaintext, now);
     }
@@ -85,13 +91,13 @@ impl Datagrams {
 
     fn send_by(&mut self, transport: Transport, to: SocketAddr, plaintext: &[u8]) {
         match self.sealer.seal(plaintext) {
-            Ok(datagram) => self.transmit(transport, to, datagram),
+            Ok(datagram) => self.queue_sealed(transport, to, datagram),
             Err(error) => tracing::warn!(%error, "cannot seal a datagram"),
         }
     }
 
     /// Queues a sealed datagram.
-    pub(super) fn transmit(&mut self, transport: Transport, to: SocketAddr, datagram: Vec<u8>) {
+    pub(super) fn queue_sealed(&mut self, transport: Transport, to: SocketAddr, datagram: Vec<u8>) {
         match transport {
             Transport::Udp if self.queue.len() < QUEUED_MAX => self.queue.push_back((to, datagram)),
             Transport::Tcp(connection_address) if self.tcp_queue.len() < QUEUED_MAX => {

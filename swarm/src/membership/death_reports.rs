@@ -51,7 +51,7 @@ impl DeathReports {
     }
 
     /// Whether `member` was ever lost, even if it has returned.
-    pub(super) fn was_lost(&self, member: NodeId) -> bool {
+    pub(super) fn was_ever_reported_dead(&self, member: NodeId) -> bool {
         self.lost.peek(&member).is_some()
     }
 

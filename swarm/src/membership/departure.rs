@@ -28,7 +28,7 @@ impl Departure {
         self.remaining.is_some()
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn next_announcement_at(&self) -> Option<Instant> {
         self.due
     }
 

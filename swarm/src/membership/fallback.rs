@@ -83,7 +83,7 @@ impl GossipTcpFallback {
     }
 
     /// Whether the last authentic datagram came over UDP.
-    pub(super) fn arrived_over_udp(&self) -> bool {
+    pub(super) fn last_datagram_came_over_udp(&self) -> bool {
         matches!(self.arrival, Some((_, Transport::Udp)))
     }
 
@@ -143,7 +143,7 @@ impl GossipTcpFallback {
 
     /// Returns the transports for a message that is not a request. A member that has never been
     /// heard from gets it on both while UDP is suspect.
-    pub(super) fn transports(&self, to: SocketAddr) -> [Option<Transport>; 2] {
+    pub(super) fn transports_for_non_request(&self, to: SocketAddr) -> [Option<Transport>; 2] {
         let reply = self.arrival.filter(|(from, _)| *from == to);
         match reply
             .map(|(_, transport)| transport)

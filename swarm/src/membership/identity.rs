@@ -17,8 +17,8 @@ pub struct Member {
     /// The hash of its public key. It changes when the agent restarts.
     pub id: NodeId,
     /// Its gossip address.
-    pub gossip: SocketAddr,
-    /// Its address for peer connections, on the same host as `gossip`.
+    pub gossip_address: SocketAddr,
+    /// Its address for peer connections, on the same host as `gossip_address`.
     pub peer_address: SocketAddr,
     /// A number that grows when the agent starts or rejoins. If two identities claim one gossip
     /// address, the higher epoch wins.
@@ -56,8 +56,8 @@ type WireIdentity = (IpAddr, u16, u16, u64, Role, u16, NodeId);
 impl SwimIdentity {
     pub(super) fn from_member(member: &Member) -> Self {
         Self {
-            ip: member.gossip.ip().to_canonical(),
-            gossip_port: member.gossip.port(),
+            ip: member.gossip_address.ip().to_canonical(),
+            gossip_port: member.gossip_address.port(),
             peer_port: member.peer_address.port(),
             epoch: member.epoch,
             role: member.role,
@@ -91,7 +91,7 @@ impl SwimIdentity {
     pub(super) fn member(&self) -> Member {
         Member {
             id: self.node,
-            gossip: SocketAddr::new(self.ip, self.gossip_port),
+            gossip_address: SocketAddr::new(self.ip, self.gossip_port),
             peer_address: SocketAddr::new(self.ip, self.peer_port),
             epoch: self.epoch,
             role: self.role,
@@ -175,7 +175,7 @@ mod tests {
     fn member() -> Member {
         Member {
             id: NodeId::from_bytes([7; 16]),
-            gossip: "10.1.2.3:8002".parse().unwrap(),
+            gossip_address: "10.1.2.3:8002".parse().unwrap(),
             peer_address: "10.1.2.3:15001".parse().unwrap(),
             epoch: 1_800_000_000,
             role: Role::Seed,

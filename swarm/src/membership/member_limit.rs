@@ -32,10 +32,10 @@ impl Membership {
                 .map(|member| *member.id())
             else {
                 if self
-                    .warned_at
+                    .member_limit_warned_at
                     .is_none_or(|at| now.saturating_duration_since(at) >= WARNING_INTERVAL)
                 {
-                    self.warned_at = Some(now);
+                    self.member_limit_warned_at = Some(now);
                     tracing::warn!(
                         known = MEMBERS_MAX,
                         "the member limit is reached, so newcomers are ignored: the cluster is \
@@ -46,8 +46,8 @@ impl Membership {
             };
             let result = self
                 .foca
-                .handle_timer(Timer::RemoveDown(dead), &mut self.runtime);
-            self.drain_output(now, result);
+                .handle_timer(Timer::RemoveDown(dead), &mut self.foca_output);
+            self.drain_foca_output(now, result);
         }
         false
     }
@@ -55,7 +55,7 @@ impl Membership {
     /// Whether the address of `member` is already known, so that it is no newcomer.
     pub(super) fn knows(&self, member: &SwimIdentity) -> bool {
         let address = foca::Identity::addr(member);
-        address == self.me.gossip
+        address == self.me.gossip_address
             || self
                 .foca
                 .iter_membership_state()

@@ -30,20 +30,20 @@ impl AddressFamilies {
 
     /// Whether `ip` belongs to one of these families.
     #[must_use]
-    pub fn include(self, ip: IpAddr) -> bool {
+    pub fn contains(self, ip: IpAddr) -> bool {
         if ip.is_ipv4() { self.v4 } else { self.v6 }
     }
 }
 
 /// The addresses at which this host can contact members.
-pub(super) struct Paths {
+pub(super) struct ReachableAddresses {
     pub(super) families: AddressFamilies,
     /// Maps an advertised address, of a family that this host lacks, to the source address of that
     /// member's datagrams.
     source_addresses: BTreeMap<SocketAddr, SocketAddr>,
 }
 
-impl Paths {
+impl ReachableAddresses {
     pub(super) fn new() -> Self {
         Self {
             families: AddressFamilies::BOTH,
@@ -53,7 +53,7 @@ impl Paths {
 
     /// Records that the member advertising `address` sent a datagram from `from`.
     pub(super) fn record_source(&mut self, address: SocketAddr, from: SocketAddr) {
-        if !self.families.include(address.ip()) {
+        if !self.families.contains(address.ip()) {
             if self.source_addresses.len() >= MEMBERS_MAX {
                 // Live members are soon seen again.
                 self.source_addresses.clear();
@@ -64,13 +64,13 @@ impl Paths {
 
     /// Whether the member advertising `address` can be contacted.
     pub(super) fn can_reach(&self, address: SocketAddr) -> bool {
-        self.families.include(address.ip()) || self.source_addresses.contains_key(&address)
+        self.families.contains(address.ip()) || self.source_addresses.contains_key(&address)
     }
 
     /// The destination for datagrams to the member advertising `address`.
     pub(super) fn destination(&self, address: SocketAddr) -> SocketAddr {
         match self.source_addresses.get(&address) {
-            Some(source) if !self.families.include(address.ip()) => *source,
+            Some(source) if !self.families.contains(address.ip()) => *source,
             _ => address,
         }
     }
@@ -78,9 +78,9 @@ impl Paths {
     /// Returns `member` with the addresses at which this host reaches it: `gossip` for datagrams,
     /// and `peer_address` for connections.
     pub(super) fn with_reachable_addresses(&self, member: &Member) -> Member {
-        let gossip = self.destination(member.gossip);
+        let gossip = self.destination(member.gossip_address);
         Member {
-            gossip,
+            gossip_address: gossip,
             peer_address: SocketAddr::new(gossip.ip(), member.peer_address.port()),
             ..*member
         }

@@ -12,7 +12,7 @@ use super::identity::SwimIdentity;
 use super::limits::MESSAGE_BYTES_MAX;
 use super::paths::{self, AddressFamilies};
 use super::seal::{DropReason, OpenOutcome};
-use super::{COMPARISON, Membership, SWIM};
+use super::{COMPARISON_PROTOCOL_BYTE, Membership, SWIM_PROTOCOL_BYTE};
 
 /// The number of events waiting to be gossiped at which other members' events are no longer
 /// forwarded.
@@ -65,10 +65,10 @@ impl Membership {
                 result
             }
             OpenOutcome::Reply(datagram) => {
-                self.datagrams.transmit(transport, from, datagram);
+                self.datagrams.queue_sealed(transport, from, datagram);
                 Ok(())
             }
-            OpenOutcome::Held => Ok(()),
+            OpenOutcome::QueuedUntilSenderProven => Ok(()),
             OpenOutcome::Drop(reason) => Err(reason),
         }
     }
@@ -81,12 +81,14 @@ impl Membership {
     ) -> Result<(), DropReason> {
         // At the member limit, foca must not see newcomers, since it would add them.
         let handled = match plaintext.split_first() {
-            Some((&SWIM, message)) if self.is_full_after_evicting(now) => {
+            Some((&SWIM_PROTOCOL_BYTE, message)) if self.is_full_after_evicting(now) => {
                 let message = self.without_newcomers(message)?;
                 self.handle_swim(from, &message, now)
             }
-            Some((&SWIM, message)) => self.handle_swim(from, message, now),
-            Some((&COMPARISON, message)) => self.handle_comparison(from, message, now),
+            Some((&SWIM_PROTOCOL_BYTE, message)) => self.handle_swim(from, message, now),
+            Some((&COMPARISON_PROTOCOL_BYTE, message)) => {
+                self.handle_comparison(from, message, now)
+            }
             _ => None,
         };
         handled.ok_or(DropReason::Malformed)
@@ -95,13 +97,13 @@ impl Membership {
     /// Passes a message to foca. Returns `None` if it is malformed or foca rejects it.
     fn handle_swim(&mut self, from: SocketAddr, plaintext: &[u8], now: Instant) -> Option<()> {
         let congested = self.foca.custom_broadcast_backlog() >= RELAY_BACKLOG_MAX;
-        self.accepted.set_congested(congested);
+        self.accepted_events.set_congested(congested);
         let mut rest = plaintext;
         let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut rest).ok()?;
         let sender = foca::Identity::addr(&header.src);
         let fallback = &mut self.datagrams.fallback;
         fallback.record_message(sender, &header.message, now);
-        if fallback.arrived_over_udp() {
+        if fallback.last_datagram_came_over_udp() {
             self.paths.record_source(sender, from);
         }
         // foca would probe a member of an unusable address family, and then declare it dead. It
@@ -128,11 +130,11 @@ impl Membership {
         };
         let result = self.foca.handle_data(
             redirected.as_deref().unwrap_or(plaintext),
-            &mut self.runtime,
+            &mut self.foca_output,
         );
         let is_accepted = result.is_ok();
-        self.drain_output(now, result);
-        self.defend_address(now);
+        self.drain_foca_output(now, result);
+        self.plan_rejoin_if_address_claimed(now);
         is_accepted.then_some(())
     }
 
@@ -162,18 +164,18 @@ impl Membership {
                     members.retain(|member| self.knows(member.id()));
                 }
                 // `false` keeps foca from gossiping what it learns from the list.
-                let result = self
-                    .foca
-                    .apply_many(members.into_iter(), false, &mut self.runtime);
-                self.drain_output(now, result);
-                self.defend_address(now);
+                let result =
+                    self.foca
+                        .apply_many(members.into_iter(), false, &mut self.foca_output);
+                self.drain_foca_output(now, result);
+                self.plan_rejoin_if_address_claimed(now);
             }
         }
         Some(())
     }
 
     pub(super) fn send_comparison(&mut self, to: SocketAddr, comparison: &Comparison) {
-        match postcard::to_extend(comparison, vec![COMPARISON]) {
+        match postcard::to_extend(comparison, vec![COMPARISON_PROTOCOL_BYTE]) {
             Ok(plaintext) => self.datagrams.send(to, &plaintext),
             Err(error) => tracing::warn!(%error, "cannot encode a comparison"),
         }
@@ -213,7 +215,7 @@ impl Membership {
         let ignored = |known: &&foca::Member<SwimIdentity>| {
             known.id().node != sender.node && foca::Identity::win_addr_conflict(known.id(), sender)
         };
-        if let Some(list) = known.filter(ignored).and_then(compare::singleton) {
+        if let Some(list) = known.filter(ignored).and_then(compare::single_member_list) {
             self.send_comparison(to, &list);
         }
     }

@@ -29,7 +29,7 @@ pub(super) struct Rejoin {
 }
 
 impl Rejoin {
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self) -> Option<Instant> {
         self.due
     }
 
@@ -38,7 +38,7 @@ impl Rejoin {
     }
 
     /// Schedules a change as early as the rate limit allows.
-    pub(super) fn plan(&mut self, now: Instant) {
+    pub(super) fn schedule(&mut self, now: Instant) {
         if self.due.is_none() {
             self.due = Some(
                 self.changed_at
@@ -92,8 +92,8 @@ mod tests {
         let mut rejoin = Rejoin::default();
         let mut epoch = 1_000_000;
         while epoch < 1_000_000 + 3600 {
-            rejoin.plan(now);
-            now = rejoin.due().unwrap_or(now);
+            rejoin.schedule(now);
+            now = rejoin.due_at().unwrap_or(now);
             assert!(rejoin.is_due(now));
             epoch = rejoin.advance_epoch(now, epoch, None);
         }

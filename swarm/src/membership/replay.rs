@@ -47,7 +47,7 @@ impl ReplayWindow {
 
     /// Marks `counter` as seen and returns whether it was fresh. Call this only for authenticated
     /// datagrams.
-    pub fn mark(&mut self, counter: u64) -> bool {
+    pub fn accept_if_fresh(&mut self, counter: u64) -> bool {
         if !self.is_fresh(counter) {
             return false;
         }
@@ -98,10 +98,10 @@ mod tests {
         assert!(!window.is_fresh(5000));
         assert!(window.is_fresh(5000 - WINDOW + 1));
         assert!(!window.is_fresh(5000 - WINDOW));
-        assert!(window.mark(u64::MAX));
-        assert!(!window.mark(u64::MAX));
-        assert!(window.mark(u64::MAX - WINDOW + 1));
-        assert!(!window.mark(5001));
+        assert!(window.accept_if_fresh(u64::MAX));
+        assert!(!window.accept_if_fresh(u64::MAX));
+        assert!(window.accept_if_fresh(u64::MAX - WINDOW + 1));
+        assert!(!window.accept_if_fresh(5001));
     }
 
     proptest! {
@@ -121,7 +121,7 @@ mod tests {
                 let expected =
                     !seen.contains(&counter) && (counter > head || head - counter < WINDOW);
                 prop_assert_eq!(window.is_fresh(counter), expected);
-                prop_assert_eq!(window.mark(counter), expected);
+                prop_assert_eq!(window.accept_if_fresh(counter), expected);
                 seen.insert(counter);
                 head = head.max(counter);
             }

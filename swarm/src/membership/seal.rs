@@ -99,7 +99,7 @@ pub enum OpenOutcome {
     /// Send this datagram back to the source address.
     Reply(Vec<u8>),
     /// The datagram is held until its sender answers the pending challenge.
-    Held,
+    QueuedUntilSenderProven,
     /// The datagram was dropped.
     Drop(DropReason),
 }
@@ -290,7 +290,7 @@ impl Opener {
             let Some(plaintext) = header.open(&known.key, sealed) else {
                 return OpenOutcome::Drop(DropReason::Forged);
             };
-            known.window.mark(header.counter);
+            known.window.accept_if_fresh(header.counter);
             return match header.kind {
                 DatagramKind::Data => OpenOutcome::Deliver(vec![plaintext]),
                 DatagramKind::Challenge => answer(&plaintext, sealer),
@@ -388,7 +388,7 @@ impl Opener {
         if full {
             OpenOutcome::Drop(DropReason::Full)
         } else {
-            OpenOutcome::Held
+            OpenOutcome::QueuedUntilSenderProven
         }
     }
 
@@ -407,7 +407,7 @@ impl Opener {
         };
         let mut window = ReplayWindow::starting_at(header.counter);
         held.sort_by_key(|(counter, _)| *counter);
-        held.retain(|(counter, _)| window.mark(*counter));
+        held.retain(|(counter, _)| window.accept_if_fresh(*counter));
         // This node may have accepted any earlier datagram before its own restart.
         window.refuse_earlier_counters();
         self.known

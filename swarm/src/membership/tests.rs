@@ -150,7 +150,7 @@ fn members_of_an_unreachable_family_are_not_judged() {
     assert!(
         reached
             .values()
-            .all(|member| member.gossip.is_ipv6() && member.peer_address.is_ipv6()),
+            .all(|member| member.gossip_address.is_ipv6() && member.peer_address.is_ipv6()),
         "{reached:?}"
     );
 }
@@ -167,7 +167,10 @@ fn a_late_zone_spreads_without_a_false_death() {
     assert!(took.is_some(), "{:?}", network.views());
     let moved = *network.member(3).me();
     let id = network.id(3);
-    assert_eq!((moved.zone, network.member(5).members()[&id]), (7, moved));
+    assert_eq!(
+        (moved.zone, network.member(5).other_members()[&id]),
+        (7, moved)
+    );
     network.run_for(secs(30));
     for number in 0..20 {
         let news = network.news(number);
@@ -287,7 +290,7 @@ fn clusters_do_not_mix() {
     for number in 0..10 {
         // The odd members' only bootstrap address belongs to the other cluster, so they stay alone.
         assert_eq!(
-            network.member(number).members().len(),
+            network.member(number).other_members().len(),
             if number % 2 == 0 { 4 } else { 0 }
         );
     }
@@ -309,8 +312,8 @@ fn a_network_partition_heals() {
         .unwrap();
     network.split = Some(10);
     network.run_for(secs(60));
-    assert_eq!(network.member(0).members().len(), 9);
-    assert_eq!(network.member(15).members().len(), 9);
+    assert_eq!(network.member(0).other_members().len(), 9);
+    assert_eq!(network.member(15).other_members().len(), 9);
     network.split = None;
     let took = network.run_until(secs(40), VirtualNetwork::is_complete);
     assert!(took.is_some(), "{:?}", network.views());

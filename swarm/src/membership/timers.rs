@@ -34,7 +34,7 @@ impl Timers {
     }
 
     /// The next timer that is due.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<Timer<SwimIdentity>> {
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<Timer<SwimIdentity>> {
         if self.next_deadline()? > now {
             return None;
         }

@@ -24,7 +24,11 @@ impl Node {
         // `first` is the first piece that `from` has chosen on its turn, or `None` if it has not
         // chosen yet.
         let is_requesters_turn = |turn: &UploadTurn, first| {
-            (turn.to, turn.task, turn.pieces.map(|pieces| pieces.first)) == (from, task, first)
+            (
+                turn.to,
+                turn.task,
+                turn.chosen_pieces.map(|pieces| pieces.first),
+            ) == (from, task, first)
         };
         match message {
             NodeMessage::Call(number, call) => {
@@ -43,8 +47,8 @@ impl Node {
             }
             NodeMessage::OfferAnswer(number, answer) => match *answer {
                 SessionAnswer::Open(theirs) => {
-                    // `handle_offer_accepted` returns whether this node has opened the session.
-                    if !self.handle_offer_accepted(number, theirs, now) {
+                    // `handle_session_accepted` returns whether this node has opened the session.
+                    if !self.handle_session_accepted(number, theirs, now) {
                         self.send(from, task, NodeMessage::SessionEnded { serving: false });
                     }
                 }
@@ -52,11 +56,11 @@ impl Node {
                     // The peer is not pulling the task, so the session ends with its offer. It
                     // goes on serving any stored pieces that it has offered.
                     let serving = theirs.have.is_some();
-                    if self.handle_offer_accepted(number, theirs, now) {
+                    if self.handle_session_accepted(number, theirs, now) {
                         self.handle_session_ended(from, &task, serving, now);
                     }
                 }
-                SessionAnswer::Declined => self.handle_offer_declined(number, now),
+                SessionAnswer::Declined => self.handle_session_declined(number, now),
             },
             NodeMessage::SessionEnded { serving } => {
                 self.handle_session_ended(from, &task, serving, now);
@@ -87,7 +91,7 @@ impl Node {
                 self.end_turns(|turn| is_requesters_turn(turn, Some(piece)), view, now);
             }
             NodeMessage::NoPiece(piece, refusal) => {
-                self.handle_piece_failed(from, &task, piece, refusal, view, now);
+                self.handle_batch_failed(from, &task, piece, refusal, view, now);
             }
         }
     }

@@ -39,8 +39,8 @@ impl Node {
         };
         self.record_member_responded(from);
         let pull = &mut self.pulls[at].pull;
-        let answer = if pull.handle_offer(from, theirs, now) {
-            SessionAnswer::Open(pull.offer())
+        let answer = if pull.handle_session_offer(from, theirs, now) {
+            SessionAnswer::Open(pull.session_offer())
         } else {
             SessionAnswer::Declined
         };
@@ -50,13 +50,13 @@ impl Node {
 
     /// Handles the response to this node's offer of a session, and returns whether the session is
     /// open.
-    pub fn handle_offer_accepted(
+    pub fn handle_session_accepted(
         &mut self,
         number: RequestNumber,
         theirs: Offer,
         now: Instant,
     ) -> bool {
-        let Some((peer, task)) = self.close_offer(number) else {
+        let Some((peer, task)) = self.take_pending_session_offer(number) else {
             return false;
         };
         self.record_member_responded(peer);
@@ -64,7 +64,7 @@ impl Node {
             return false;
         };
         let pull = &mut self.pulls[at].pull;
-        let is_open = pull.handle_offer_accepted(peer, theirs, now);
+        let is_open = pull.handle_session_accepted(peer, theirs, now);
         // Pieces that arrived after the offer was sent were announced only to older sessions.
         if is_open && !pull.downloader.have().is_empty() {
             self.outputs.push_back(NodeOutput::Have {
@@ -78,9 +78,9 @@ impl Node {
     }
 
     /// Handles a peer's refusal of this node's offer.
-    pub fn handle_offer_declined(&mut self, number: RequestNumber, now: Instant) {
-        if let Some((peer, task)) = self.close_offer(number) {
-            self.with_pull_of(&task, now, |pull| pull.handle_offer_declined(peer, now));
+    pub fn handle_session_declined(&mut self, number: RequestNumber, now: Instant) {
+        if let Some((peer, task)) = self.take_pending_session_offer(number) {
+            self.with_pull_of(&task, now, |pull| pull.handle_session_declined(peer, now));
         }
     }
 
@@ -127,10 +127,10 @@ impl Node {
             // The batch may grow by as many pieces as fit within the limit on bytes in flight.
             let further = (self.download_slots.free_bytes() / u64::from(piece_bytes)) as u32;
             let count_max = 1 + if ticket.allows_batch() { further } else { 0 };
-            let pieces = downloader.extend_request(from, first, count_max, now);
+            let pieces = downloader.extend_to_batch(from, first, count_max, now);
             let bytes = pieces.count * piece_bytes;
             self.download_slots.grow(bytes - piece_bytes);
-            if let Some(replaced) = active.in_flight.insert((from, first), bytes) {
+            if let Some(replaced) = active.bytes_in_flight.insert((from, first), bytes) {
                 self.download_slots.release(replaced);
             }
             NodeMessage::TakeTurn(ticket, pieces)
@@ -163,9 +163,9 @@ impl Node {
 
     /// Whether a batch that starts at `piece` has been requested from `peer` and not cancelled.
     #[must_use]
-    pub fn awaits_piece(&self, peer: NodeId, task: &TaskId, piece: PieceIndex) -> bool {
+    pub fn awaits_batch_starting_at(&self, peer: NodeId, task: &TaskId, piece: PieceIndex) -> bool {
         self.pull_index(task)
-            .is_some_and(|at| self.pulls[at].in_flight.contains_key(&(peer, piece)))
+            .is_some_and(|at| self.pulls[at].bytes_in_flight.contains_key(&(peer, piece)))
     }
 
     /// Handles a batch from a peer, after it has been stored.
@@ -189,7 +189,7 @@ impl Node {
         };
         let length = batch::length_in_bytes(&self.pulls[at].pull.downloader.geometry(), pieces);
         self.download_slots.record_arrival(length, now);
-        self.download_rate.from_peers += u64::from(length);
+        self.download_rate.window_bytes_from_peers += u64::from(length);
         // At the next periodic tick, this tells the node's other pulls that they may only be
         // queued behind this one.
         self.senders_since_pulse.insert((from, *task));
@@ -214,7 +214,7 @@ impl Node {
     }
 
     /// Handles a batch, starting at `piece`, that a peer did not deliver or delivered corrupt.
-    pub fn handle_piece_failed(
+    pub fn handle_batch_failed(
         &mut self,
         from: NodeId,
         task: &TaskId,
@@ -232,7 +232,7 @@ impl Node {
         self.release_slot(at, from, piece);
         self.with_pull(at, now, |pull| {
             pull.downloader
-                .handle_piece_failed(from, piece, refusal, now);
+                .handle_batch_failed(from, piece, refusal, now);
         });
     }
 
@@ -248,7 +248,7 @@ impl Node {
     /// Releases the download slot of a batch, where `at` is the index of its pull.
     pub(super) fn release_slot(&mut self, at: usize, peer: NodeId, piece: PieceIndex) {
         let active = &mut self.pulls[at];
-        if let Some(bytes) = active.in_flight.remove(&(peer, piece)) {
+        if let Some(bytes) = active.bytes_in_flight.remove(&(peer, piece)) {
             self.download_slots.release(bytes);
         }
     }

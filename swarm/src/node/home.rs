@@ -45,7 +45,7 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) -> Option<Reply> {
-        self.mark_active(now);
+        self.resume_pulses(now);
         // Answer the member's delayed calls first. A ServiceDown withdraws the member from the
         // task, and a Register that ran after it would add the member again.
         if let Call::ServiceDown(request) = &call {
@@ -62,12 +62,12 @@ impl Node {
             // wait for the search. The search is still needed, because the member may have started
             // without a lease, and so without a search.
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
-                self.home.searches.record_fetch(task, now);
+                self.home.searches.record_upstream_fetch(task, now);
             }
             if self.home.searches.must_leases_wait(&task, now)
-                && self.home.delayed.len() < DELAYED_MAX
+                && self.home.calls_awaiting_search.len() < DELAYED_MAX
             {
-                self.home.delayed.push(DelayedCall {
+                self.home.calls_awaiting_search.push(DelayedCall {
                     from,
                     number,
                     task,
@@ -102,11 +102,11 @@ impl Node {
         let HomeRole { home, searches, .. } = &mut self.home;
         // The home is about to forget this member's pieces. The member may return with them, so the
         // earlier searches are outdated for each task of which it has some pieces, but not all.
-        searches.record_partial_holders(|task| {
+        searches.invalidate_results_where(|task| {
             home.swarm(task)
                 .is_some_and(|swarm| swarm.is_partial_at(member))
         });
-        home.member_down(member);
+        home.handle_member_down(member);
     }
 
     /// Starts a search if `from` lacks a piece that no known member can supply.
@@ -157,7 +157,7 @@ impl Node {
             {
                 // The member has ended its pull with only some pieces. Only a new search tells
                 // whether it has kept them.
-                searches.record_partial_holder(&request.task);
+                searches.invalidate_result(&request.task);
             }
             Call::PullPiece(request) if searches.must_leases_wait(&request.task, now) => {
                 request.can_fetch = false;
@@ -169,7 +169,7 @@ impl Node {
                     // The member gives back the rest of its lease, which suggests that the upstream
                     // fails. Leases then wait longer for the search.
                     Some(_) if request.release => searches.record_unfinished_lease(&request.task),
-                    Some(_) => searches.record_fetch(request.task, now),
+                    Some(_) => searches.record_upstream_fetch(request.task, now),
                     None => {}
                 }
             }
@@ -208,7 +208,7 @@ impl Node {
     ) {
         let due: Vec<_> = self
             .home
-            .delayed
+            .calls_awaiting_search
             .extract_if(.., |call| is_due(call))
             .collect();
         for call in due {
@@ -224,15 +224,19 @@ impl Node {
         // A member whose call waited longer would conclude that this home is silent.
         self.answer_delayed(|call| now >= call.since + times::PULSE, view, now);
         self.home.searches.expire(now);
-        let HomeRole { home, packets, .. } = &mut self.home;
+        let HomeRole {
+            home,
+            packet_counts,
+            ..
+        } = &mut self.home;
         let watched = home.members_to_watch(now);
         let watches_members = !watched.is_empty();
         home.handle_pulse(
-            packets.active_since_last_poll(watched, |node| view.received(node)),
+            packet_counts.poll_active_members(watched, |node| view.received(node)),
             now,
         );
         self.send_updates(view, now);
-        watches_members || !self.home.delayed.is_empty()
+        watches_members || !self.home.calls_awaiting_search.is_empty()
     }
 
     /// Tells the home that this node holds all of `task`, if it does and the home knows no holder.
@@ -261,7 +265,7 @@ impl Node {
             ranked.retain(|node| *node != me);
             ranked
         };
-        let updates = self.home().poll_updates(now, others);
+        let updates = self.home().poll_updates_for_other_homes(now, others);
         if updates.is_empty() {
             return;
         }

@@ -18,10 +18,10 @@ pub(super) struct HomeRole {
     pub(super) home: Home,
     /// The number of packets received from each member that the home watches for silence, such as
     /// those with a lease. A rising count shows that the member is alive.
-    pub(super) packets: PacketCounts,
+    pub(super) packet_counts: PacketCounts,
     pub(super) searches: Searches,
     /// The calls that wait for a search, oldest first.
-    pub(super) delayed: Vec<DelayedCall>,
+    pub(super) calls_awaiting_search: Vec<DelayedCall>,
 }
 
 /// A call that waits for a search (`node::search`), so that its reply can name the holders found.
@@ -40,9 +40,9 @@ impl HomeRole {
         home.set_tuning(tuning);
         Self {
             home,
-            packets: PacketCounts::default(),
+            packet_counts: PacketCounts::default(),
             searches: Searches::default(),
-            delayed: Vec::new(),
+            calls_awaiting_search: Vec::new(),
         }
     }
 

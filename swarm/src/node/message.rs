@@ -85,7 +85,7 @@ pub enum NodeOutput {
     MemberCompleted(TaskId, Geometry),
     /// An action that concerns the upstream. Pass its result, if it has one, to the task's
     /// downloader with `Node::with_downloader`.
-    Upstream(TaskId, Action),
+    UpstreamAction(TaskId, Action),
     /// Send pieces, then call `Node::handle_uploaded` or `Node::handle_upload_failed`.
     Serve {
         /// Identifies the upload.
@@ -99,7 +99,7 @@ pub enum NodeOutput {
     },
     /// A turn is over. Abort its upload, if it has one.
     StopUpload(TurnTicket),
-    /// The result of a call that `Node::expect_reply` tracks.
+    /// The result of a call that `Node::track_call_outside_pull` tracks.
     Replied(RequestNumber, Box<Reply>),
 }
 

@@ -16,9 +16,9 @@ pub(super) struct OpenRequest {
     /// sent.
     pub(super) packets_at_send: u64,
     /// The time of the next check for signs of life, which are any packets from the recipient.
-    pub(super) check_at: Instant,
+    pub(super) next_check_at: Instant,
     /// The recipient's packet count at the previous check.
-    pub(super) packets_at_check: u64,
+    pub(super) packets_at_last_check: u64,
 }
 
 /// The purpose of a request, which decides where its response goes.
@@ -33,6 +33,7 @@ pub(super) enum RequestKind {
     HomeUpdate,
     /// A call for whose reply no pull waits. The reply only shows that the home responds.
     UnawaitedCall,
-    /// A call that the node's caller sends to a home, outside any pull (`Node::expect_reply`).
+    /// A call that the node's caller sends to a home, outside any pull
+    /// (`Node::track_call_outside_pull`).
     CallOutsidePull,
 }

@@ -43,20 +43,20 @@ pub struct PullStart {
     pub is_scattered: bool,
     /// The length of the whole file, if the task is one *part* of a large file, which is shared as
     /// a task of its own.
-    pub file_length: Option<u64>,
+    pub parent_file_length: Option<u64>,
     /// The pull's upstream. The pulls of one upstream share a limit on their runs.
     pub upstream: UpstreamKey,
     /// Identifies the upstream together with the client's credentials there.
-    pub credentials: UpstreamKey,
+    pub upstream_and_credentials: UpstreamKey,
     /// The random seed with which the downloader breaks ties.
-    pub seed: u64,
+    pub random_seed: u64,
 }
 
 impl PullStart {
     /// Describes a pull of a whole blob, for tests and the simulator. All such pulls have the same
     /// upstream and credentials.
     #[must_use]
-    pub fn whole(task: TaskId, geometry: Geometry, have: Bitmap, seed: u64) -> Self {
+    pub fn whole(task: TaskId, geometry: Geometry, have: Bitmap, random_seed: u64) -> Self {
         Self {
             task,
             geometry,
@@ -64,11 +64,11 @@ impl PullStart {
             wanted_pieces: None,
             avoids_peers: false,
             is_scattered: false,
-            file_length: None,
+            parent_file_length: None,
             upstream: UpstreamKey::default(),
             // Any key will do that differs from the upstream's.
-            credentials: UpstreamKey(1),
-            seed,
+            upstream_and_credentials: UpstreamKey(1),
+            random_seed,
         }
     }
 }
@@ -77,7 +77,7 @@ impl PullStart {
 #[derive(Clone, Copy, Debug)]
 pub enum PullEnding {
     /// The blob is complete and matches its digest.
-    Whole,
+    Complete,
     /// The pull has failed, or has no reader any more.
     Incomplete,
 }
@@ -88,9 +88,9 @@ pub(super) struct ActivePull {
     pub(super) pull: Pull,
     /// The size in bytes of each transfer from a peer, by the sender and the first piece of its
     /// batch. Each transfer takes one of the node's *download slots*, which all pulls share.
-    pub(super) in_flight: BTreeMap<(NodeId, PieceIndex), u32>,
+    pub(super) bytes_in_flight: BTreeMap<(NodeId, PieceIndex), u32>,
     /// The pieces that no neighbour is known to have. This node suggests them with its turns.
-    pub(super) unshared: UnsharedPieces,
+    pub(super) pieces_no_neighbour_has: UnsharedPieces,
     /// The downloader's next deadline.
     pub(super) wake_at: Instant,
     /// The time of the first membership change that the pull's list of homes does not reflect.
@@ -100,10 +100,10 @@ pub(super) struct ActivePull {
     /// The keys from [`PullStart`]. One of the two selects the controller of the pull's runs
     /// (`node::upstreams`).
     pub(super) upstream: UpstreamKey,
-    pub(super) credentials: UpstreamKey,
+    pub(super) upstream_and_credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
     /// upstream share a limit on their runs.
-    pub(super) shared_run_count: usize,
+    pub(super) last_reported_run_count: usize,
     /// Whether the pull has no homes because the node is isolated, which means that it reaches no
     /// peer (`isolation`). Such a pull still accepts sessions.
     isolated: bool,
@@ -136,7 +136,7 @@ impl Node {
         if self.pull_index(&start.task).is_some() {
             return;
         }
-        self.mark_active(now);
+        self.resume_pulses(now);
         let isolated = !start.avoids_peers && self.reachability.isolation.is_isolated(now);
         let homes = if start.avoids_peers {
             Vec::new()
@@ -148,33 +148,33 @@ impl Node {
             start.geometry,
             start.have,
             homes,
-            start.seed,
+            start.random_seed,
             now,
         );
         downloader.set_tuning(self.tuning);
         downloader.set_scattered(start.is_scattered);
-        if let Some(length) = start.file_length {
-            downloader.set_file_length(length);
+        if let Some(length) = start.parent_file_length {
+            downloader.set_whole_file_length(length);
         }
-        downloader.set_has_zones(self.home().has_several_zones());
+        downloader.set_has_several_zones(self.home().has_several_zones());
         downloader.set_wanted_pieces(start.wanted_pieces, now);
         self.pulls.push(ActivePull {
             pull: Pull::new(downloader, start.avoids_peers),
-            in_flight: BTreeMap::new(),
-            unshared: UnsharedPieces::default(),
+            bytes_in_flight: BTreeMap::new(),
+            pieces_no_neighbour_has: UnsharedPieces::default(),
             wake_at: now,
             homes_stale_since: None,
             packets: PacketCounts::default(),
             upstream: start.upstream,
-            credentials: start.credentials,
-            shared_run_count: 0,
+            upstream_and_credentials: start.upstream_and_credentials,
+            last_reported_run_count: 0,
             isolated,
             private_home: None,
         });
         if isolated {
             self.count_isolation(start.task);
         }
-        let mut changed = self.share_run_counts(now);
+        let mut changed = self.sync_run_counts_and_resume(now);
         changed.push(self.pulls.len() - 1);
         self.execute_pull_actions(changed, now);
     }
@@ -217,7 +217,7 @@ impl Node {
         // Replies that are still to come must not reach a later pull of the same task.
         self.detach_requests(task);
         self.download_slots.leave_queue(task);
-        for ((peer, piece), bytes) in &ended.in_flight {
+        for ((peer, piece), bytes) in &ended.bytes_in_flight {
             self.download_slots.release(*bytes);
             self.send(*peer, *task, NodeMessage::CancelBatch(*piece));
         }
@@ -226,7 +226,7 @@ impl Node {
         match (ending, ended.pull.downloader.home()) {
             // A pull that keeps no pieces (`node::transient`) has already left its home.
             _ if ended.private_home.is_some() => {}
-            (PullEnding::Whole, _) => self.report_whole(&mut ended.pull, view, now),
+            (PullEnding::Complete, _) => self.report_whole(&mut ended.pull, view, now),
             (PullEnding::Incomplete, Some(home)) => {
                 // A ServiceDown withdraws this node from the task.
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
@@ -237,7 +237,7 @@ impl Node {
         for peer in ended.pull.session_peers() {
             self.send(peer, *task, NodeMessage::SessionEnded { serving: true });
         }
-        let resumed = self.share_run_counts(now);
+        let resumed = self.sync_run_counts_and_resume(now);
         self.execute_pull_actions(resumed, now);
     }
 
@@ -298,14 +298,17 @@ impl Node {
             // wait in a queue.
             let alive = |members: Vec<NodeId>| {
                 let own = members.contains(&self.id).then_some(self.id);
-                let others = packets.active_since_last_poll(members, |node| view.received(node));
+                let others = packets.poll_active_members(members, |node| view.received(node));
                 others.into_iter().chain(own)
             };
             active.pull.handle_pulse(alive, now);
             let id = active.pull.downloader.id();
             let others = deliveries.iter().filter(|(_, task)| *task != id);
             let senders = others.map(|(sender, _)| *sender);
-            active.pull.downloader.handle_other_deliveries(senders, now);
+            active
+                .pull
+                .downloader
+                .handle_deliveries_to_other_pulls(senders, now);
             if active.isolated != isolated && !active.pull.avoids_peers() {
                 active.isolated = isolated;
                 if isolated {
@@ -322,7 +325,8 @@ impl Node {
     /// isolated.
     fn count_isolation(&mut self, task: TaskId) {
         let action = Action::CountFallback(UpstreamFallbackReason::Isolated);
-        self.outputs.push_back(NodeOutput::Upstream(task, action));
+        self.outputs
+            .push_back(NodeOutput::UpstreamAction(task, action));
     }
 
     /// Recomputes the lists of homes that have been out of date for longest.
@@ -401,20 +405,20 @@ impl Node {
                 self.download_slots.leave_queue(&task);
             }
             let runs = active.pull.downloader.run_count_towards_limit();
-            let runs_changed = active.shared_run_count != runs;
-            active.shared_run_count = runs;
+            let runs_changed = active.last_reported_run_count != runs;
+            active.last_reported_run_count = runs;
             // Only `report_whole` announces the last quarter, once the digest has matched.
             let progress = active.pull.poll_quarters_to_gossip(false);
             self.announce(task, geometry, progress);
             if self.record_upstream_sample(at, now) || runs_changed {
-                resumed.extend(self.share_run_counts(now));
+                resumed.extend(self.sync_run_counts_and_resume(now));
             }
         }
     }
 
     /// Offers a free download slot to the pull that has waited longest, and returns that pull.
     fn offer_free_slot(&mut self, now: Instant) -> Option<usize> {
-        let task = self.download_slots.poll_capacity()?;
+        let task = self.download_slots.poll_next_waiting_pull()?;
         let at = self.pull_index(&task)?;
         if !self.pulls[at]
             .pull
@@ -474,10 +478,10 @@ impl Node {
             }
             // A transient pull keeps no pieces, so it must not offer any in a new session.
             Action::OpenSession { peer } if active.private_home.is_some() => {
-                active.pull.handle_offer_declined(peer, now)
+                active.pull.handle_session_declined(peer, now)
             }
             Action::OpenSession { peer } => {
-                let offer = Box::new(active.pull.offer());
+                let offer = Box::new(active.pull.session_offer());
                 let number = self.open_request(peer, RequestKind::Session(task), now);
                 self.send(peer, task, NodeMessage::OfferSession(number, offer));
             }
@@ -505,11 +509,12 @@ impl Node {
                 task,
                 pieces,
             }),
-            Action::Fetch { .. }
+            Action::StartRun { .. }
             | Action::ReadBatch { .. }
             | Action::StopRun { .. }
             | Action::CountFallback(_) => {
-                self.outputs.push_back(NodeOutput::Upstream(task, action));
+                self.outputs
+                    .push_back(NodeOutput::UpstreamAction(task, action));
             }
         }
     }

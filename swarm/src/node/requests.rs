@@ -15,7 +15,7 @@ use crate::wire::{Call, Reply};
 impl Node {
     /// Tracks a call that the caller sends to `home` for a purpose other than a pull. Its result
     /// is a [`NodeOutput::Replied`].
-    pub fn expect_reply(
+    pub fn track_call_outside_pull(
         &mut self,
         home: NodeId,
         view: &dyn NodeView,
@@ -31,7 +31,7 @@ impl Node {
         if let Some(request) = self.requests.get_mut(&number) {
             // `received` counts the packets from the recipient. Any further one is a sign of life.
             request.packets_at_send = view.received(request.to);
-            request.packets_at_check = request.packets_at_send;
+            request.packets_at_last_check = request.packets_at_send;
         }
     }
 
@@ -68,9 +68,9 @@ impl Node {
         self.deliver_reply(number, request.to, request.kind, failure, now);
     }
 
-    /// Handles a call from `expect_reply` whose reply is no longer awaited. A home that has sent no
-    /// packet since the call, for at least [`times::SILENCE`], counts as failed, so that the next
-    /// call does not wait for it too.
+    /// Handles a call from `track_call_outside_pull` whose reply is no longer awaited. A home that
+    /// has sent no packet since the call, for at least [`times::SILENCE`], counts as failed, so
+    /// that the next call does not wait for it too.
     pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
@@ -101,7 +101,7 @@ impl Node {
                 });
             }
             (RequestKind::HomeUpdate, Reply::HomeState(Some(update))) => {
-                self.home().handle_update(from, update, now);
+                self.home().handle_update_reply(from, update, now);
             }
             (RequestKind::HomeUpdate, _) => {}
             (RequestKind::UnawaitedCall, Reply::Failed(error)) => {
@@ -121,13 +121,13 @@ impl Node {
     pub(super) fn expire_requests(&mut self, view: &dyn NodeView, now: Instant) {
         let mut expired = Vec::new();
         for (number, request) in &mut self.requests {
-            if now < request.check_at {
+            if now < request.next_check_at {
                 continue;
             }
             let packets = view.received(request.to);
-            let is_silent = packets == request.packets_at_check;
-            request.check_at = now + times::GONE;
-            request.packets_at_check = packets;
+            let is_silent = packets == request.packets_at_last_check;
+            request.next_check_at = now + times::GONE;
+            request.packets_at_last_check = packets;
             if is_silent || now >= request.sent_at + times::TIMEOUT {
                 expired.push(*number);
             }
@@ -158,7 +158,7 @@ impl Node {
         now: Instant,
     ) -> RequestNumber {
         // An idle node checks its timeouts less often.
-        self.mark_active(now);
+        self.resume_pulses(now);
         self.last_request.0 += 1;
         // An offer of a session gets more time, because opening a connection to the peer may take
         // two handshakes (see `Transport::open`).
@@ -171,15 +171,18 @@ impl Node {
             kind,
             sent_at: now,
             packets_at_send: 0,
-            check_at: now + timeout,
-            packets_at_check: 0,
+            next_check_at: now + timeout,
+            packets_at_last_check: 0,
         };
         self.requests.insert(self.last_request, request);
         self.last_request
     }
 
     /// Stops tracking the offer `number`, and returns its recipient and task.
-    pub(super) fn close_offer(&mut self, number: RequestNumber) -> Option<(NodeId, TaskId)> {
+    pub(super) fn take_pending_session_offer(
+        &mut self,
+        number: RequestNumber,
+    ) -> Option<(NodeId, TaskId)> {
         let request = self.requests.get(&number)?;
         let peer = request.to;
         let RequestKind::Session(task) = request.kind else {
@@ -223,7 +226,7 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        if member != self.id && view.is_member(member) && !self.has_stalled(now) {
+        if member != self.id && view.is_member(member) && !self.detect_own_stall(now) {
             let others = view.members().saturating_sub(1);
             self.reachability
                 .isolation
@@ -240,7 +243,7 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        if member != self.id && !self.has_stalled(now) {
+        if member != self.id && !self.detect_own_stall(now) {
             // If no packet has arrived since the call, the next one shows that the member was only
             // slow, and ends its silence.
             let unchanged = (view.received(member) == packets_at_send).then_some(packets_at_send);

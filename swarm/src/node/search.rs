@@ -110,15 +110,15 @@ impl Searches {
 
     /// Records that a member has ended its pull with some of the pieces. Only a new search tells
     /// whether it has kept them, so the last result is no longer trusted.
-    pub(super) fn record_partial_holder(&mut self, task: &TaskId) {
+    pub(super) fn invalidate_result(&mut self, task: &TaskId) {
         if let Some(recent) = self.recent.get_mut(task) {
             recent.is_outdated = true;
         }
     }
 
-    /// Like [`Self::record_partial_holder`], for each task of which a departed member held some
-    /// pieces. The member may return with them under another id.
-    pub(super) fn record_partial_holders(&mut self, is_held: impl Fn(&TaskId) -> bool) {
+    /// Like [`Self::invalidate_result`], for each task of which a departed member held some pieces.
+    /// The member may return with them under another id.
+    pub(super) fn invalidate_results_where(&mut self, is_held: impl Fn(&TaskId) -> bool) {
         for (task, recent) in &mut self.recent {
             recent.is_outdated |= is_held(task);
         }
@@ -162,7 +162,7 @@ impl Searches {
     }
 
     /// Records that a member is fetching pieces of `task` from the registry.
-    pub(super) fn record_fetch(&mut self, task: TaskId, now: Instant) {
+    pub(super) fn record_upstream_fetch(&mut self, task: TaskId, now: Instant) {
         if let Some(recent) = self.recent(task, now) {
             recent.fetched_until = now + times::GONE;
         }

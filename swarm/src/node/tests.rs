@@ -240,7 +240,7 @@ fn a_node_that_reaches_no_home_isolates_its_pulls_until_a_member_appears() {
     let is_isolation = |output: &&NodeOutput| {
         matches!(
             output,
-            NodeOutput::Upstream(_, Action::CountFallback(UpstreamFallbackReason::Isolated))
+            NodeOutput::UpstreamAction(_, Action::CountFallback(UpstreamFallbackReason::Isolated))
         )
     };
     assert_eq!(outputs.iter().filter(is_isolation).count(), 1);
@@ -256,7 +256,7 @@ fn a_node_that_has_stalled_blames_no_home() {
     for home in [1, 2] {
         bench
             .node
-            .expect_reply(member(home), &bench.view, bench.now);
+            .track_call_outside_pull(member(home), &bench.view, bench.now);
     }
     bench.wait(times::PULSE, false);
     bench.now += times::STALE;
@@ -269,7 +269,9 @@ fn a_node_that_has_stalled_blames_no_home() {
 fn a_call_lasts_longer_while_its_home_sends_packets() {
     for (alive, lifetime) in [(false, times::GONE), (true, times::GONE * 3)] {
         let mut bench = NodeBench::new(2);
-        bench.node.expect_reply(member(1), &bench.view, bench.now);
+        bench
+            .node
+            .track_call_outside_pull(member(1), &bench.view, bench.now);
         assert!(bench.wait(lifetime - times::PULSE, alive).is_empty());
         let outputs = bench.wait(times::PULSE, alive);
         assert!(matches!(
@@ -289,7 +291,9 @@ fn an_abandoned_call_counts_only_against_a_silent_home() {
         (times::SILENCE, false, 2),
     ] {
         let mut bench = NodeBench::new(2);
-        let number = bench.node.expect_reply(member(1), &bench.view, bench.now);
+        let number = bench
+            .node
+            .track_call_outside_pull(member(1), &bench.view, bench.now);
         bench.wait(waited, alive);
         bench.node.handle_abandoned(number, &bench.view, bench.now);
         assert_eq!(bench.homes()[0], member(first));
@@ -408,7 +412,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
         });
         let facts = PullConditions {
             has_client_received_bytes: false,
-            has_neighbours: true,
+            has_neighbours_or_exporters: true,
         };
         let mut is_dropped = false;
         let mut has_ended = false;
@@ -441,7 +445,7 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
     for (number, login) in [(1, 7), (2, 7), (3, 8), (4, 9)] {
         let start = PullStart {
             avoids_peers: true,
-            credentials: UpstreamKey(login),
+            upstream_and_credentials: UpstreamKey(login),
             ..PullStart::whole(task(number), geometry(), Bitmap::new(PIECES), 1)
         };
         node.start_pull(start, &view, now);
@@ -453,7 +457,9 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
     for (refused, are_all_limited) in [(task(1), false), (task(3), true)] {
         outputs.extend(std::iter::from_fn(|| node.poll_output(&view)));
         let run = outputs.iter().find_map(|it| match it {
-            NodeOutput::Upstream(of, Action::Fetch { run, .. }) if *of == refused => Some(*run),
+            NodeOutput::UpstreamAction(of, Action::StartRun { run, .. }) if *of == refused => {
+                Some(*run)
+            }
             _ => None,
         });
         let refusal = ErrorClass::Limited(times::FORGET_AFTER);

@@ -34,7 +34,7 @@ pub(super) struct UploadTurn {
     pub(super) task: TaskId,
     geometry: Geometry,
     /// The pieces that the peer has chosen.
-    pub(super) pieces: Option<PieceRange>,
+    pub(super) chosen_pieces: Option<PieceRange>,
     phase: TurnPhase,
     /// The time of the offer, and later the time of the peer's choice.
     since: Instant,
@@ -98,12 +98,12 @@ impl Node {
             return Err(None);
         };
         // An idle node resumes its frequent checks for silent peers.
-        self.mark_active(now);
+        self.resume_pulses(now);
         let turn = UploadTurn {
             to: from,
             task,
             geometry,
-            pieces: None,
+            chosen_pieces: None,
             phase: TurnPhase::Queued,
             since: now,
             packets: 0,
@@ -131,7 +131,7 @@ impl Node {
         if self
             .turns
             .get(&ticket)
-            .is_some_and(|turn| turn.pieces.is_none())
+            .is_some_and(|turn| turn.chosen_pieces.is_none())
         {
             self.end_turn(ticket, view, now);
         }
@@ -185,9 +185,9 @@ impl Node {
         });
         // The batch's further pieces count as suggested, so later turns prefer other pieces.
         if let Some(active) = active {
-            active.unshared.record_batch(pieces);
+            active.pieces_no_neighbour_has.record_batch(pieces);
         }
-        turn.pieces = Some(pieces);
+        turn.chosen_pieces = Some(pieces);
         turn.phase = TurnPhase::Taken;
         turn.since = now;
         let bytes = turn.geometry.piece_size().bytes();
@@ -207,10 +207,10 @@ impl Node {
         let Some(turn) = self.turns.remove(&ticket) else {
             return;
         };
-        if let Some(pieces) = turn.pieces {
+        if let Some(pieces) = turn.chosen_pieces {
             let length = batch::length_in_bytes(&turn.geometry, pieces);
             self.uploads
-                .record_upload(length, duration, self.download_slots.rate(now));
+                .record_upload(length, duration, self.download_slots.bytes_per_second(now));
             // Most members both send and receive, so the latency of uploads also sets the number of
             // download slots.
             self.download_slots
@@ -295,7 +295,7 @@ impl Node {
     /// Offers the turns and starts the uploads that the scheduler has chosen.
     fn run_steps(&mut self, steps: Vec<UploadStep>, view: &dyn NodeView, now: Instant) {
         for step in steps {
-            let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
+            let (UploadStep::GiveTurn(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(turn) = self.turns.get_mut(&ticket) else {
                 continue;
             };
@@ -303,7 +303,7 @@ impl Node {
             let task = turn.task;
             turn.packets = view.received(to);
             turn.last_seen = now;
-            if let Some(pieces) = turn.pieces {
+            if let Some(pieces) = turn.chosen_pieces {
                 turn.phase = TurnPhase::Serving;
                 self.outputs.push_back(NodeOutput::Serve {
                     ticket,
@@ -343,7 +343,9 @@ impl Node {
             return self.uploads.suggest(ticket, &view.stored(task)?.have);
         };
         let active = &mut self.pulls[at];
-        active.unshared.set(active.pull.downloader.unshared());
-        active.unshared.suggest()
+        active
+            .pieces_no_neighbour_has
+            .set(active.pull.downloader.pieces_only_this_node_has());
+        active.pieces_no_neighbour_has.suggest()
     }
 }

@@ -24,8 +24,8 @@ pub(super) fn controller_key(
     controllers: &BTreeMap<UpstreamKey, Concurrency>,
     pull: &ActivePull,
 ) -> UpstreamKey {
-    if controllers.contains_key(&pull.credentials) {
-        pull.credentials
+    if controllers.contains_key(&pull.upstream_and_credentials) {
+        pull.upstream_and_credentials
     } else {
         pull.upstream
     }
@@ -36,12 +36,12 @@ impl Node {
     pub(super) fn record_upstream_sample(&mut self, at: usize, now: Instant) -> bool {
         let active = &mut self.pulls[at];
         let key = controller_key(&self.concurrency_controllers, active);
-        let credentials = active.credentials;
+        let credentials = active.upstream_and_credentials;
         let sample = active.pull.downloader.take_upstream_sample();
         if sample == UpstreamSample::default() {
             return false;
         }
-        self.download_rate.from_upstreams += sample.bytes;
+        self.download_rate.window_bytes_from_upstreams += sample.bytes;
         let pulls = self
             .pulls
             .iter()
@@ -68,12 +68,12 @@ impl Node {
     /// Tells each pull how many runs the others have at its upstream, and returns the indices of
     /// the pulls that were waiting for a free run and now resume. If the limit allows one more run,
     /// the oldest waiting pull gets it.
-    pub(super) fn share_run_counts(&mut self, now: Instant) -> Vec<usize> {
+    pub(super) fn sync_run_counts_and_resume(&mut self, now: Instant) -> Vec<usize> {
         let mut totals: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
             *totals
                 .entry(controller_key(&self.concurrency_controllers, active))
-                .or_default() += active.shared_run_count;
+                .or_default() += active.last_reported_run_count;
         }
         let mut resumed = Vec::new();
         for (at, active) in self.pulls.iter_mut().enumerate() {
@@ -88,7 +88,7 @@ impl Node {
             active.pull.downloader.set_upstream_advice(advice);
             let total = totals.entry(key).or_default();
             let downloader = &mut active.pull.downloader;
-            let others = *total - active.shared_run_count;
+            let others = *total - active.last_reported_run_count;
             if downloader.handle_runs_of_other_pulls(others, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would take the same free
                 // run.

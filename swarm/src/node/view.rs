@@ -10,9 +10,9 @@ pub trait NodeView {
     /// Whether `node` is this node or a live member.
     fn is_member(&self, node: NodeId) -> bool;
 
-    /// The live members in their order as homes of `task` ([`crate::rendezvous::order`]). The list
-    /// may be cut short. It must still have the members that a node would call as the task's home,
-    /// and those with which a home compares its state (`wire::HomeUpdate`).
+    /// The live members in their order as homes of `task` ([`crate::rendezvous::rank_as_homes`]).
+    /// The list may be cut short. It must still have the members that a node would call as the
+    /// task's home, and those with which a home compares its state (`wire::HomeUpdate`).
     fn ranked(&self, task: &TaskId) -> Vec<NodeId>;
 
     /// The number of packets received from `node`, including acknowledgements.

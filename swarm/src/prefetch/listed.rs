@@ -11,7 +11,7 @@ use std::time::Instant;
 use darter_tracker::TaskId;
 
 use super::{
-    AHEAD_BYTES_MAX, CONSECUTIVE_MIN, LAYERS_MAX, LOW_WATER_BYTES, LayerRequest, PrefetchId,
+    AHEAD_BYTES_MAX, CONSECUTIVE_LAYERS_MIN, LAYERS_MAX, LOW_WATER_BYTES, LayerRequest, PrefetchId,
     RequestOrder, SKIP_GRACE,
 };
 use crate::times;
@@ -32,10 +32,10 @@ pub(super) struct ListedManifest<C, T> {
     pub(super) order: RequestOrder,
     pub(super) layers: Vec<ListedLayer>,
     /// The parameters of the client's latest layer request. Prefetches reuse them.
-    pub(super) template: Option<T>,
+    pub(super) request_template: Option<T>,
     pub(super) last_used: Instant,
     /// The client's peak number of concurrent requests.
-    pub(super) peak_requests: usize,
+    pub(super) peak_open_requests: usize,
     /// The time since which the client could have sent another request ([`Self::has_free_slot`]).
     pub(super) slot_free_since: Option<Instant>,
 }
@@ -55,13 +55,13 @@ pub(super) struct ListedLayer {
     /// The layer's prefetch, until the client requests the layer or the prefetch is cancelled.
     pub(super) prefetch: Option<StartedPrefetch>,
     /// Whether `next_to_stop` has returned the prefetch, which has not ended yet.
-    pub(super) stopping: bool,
+    pub(super) is_prefetch_stopping: bool,
     /// Whether a prefetch has been started. This prevents a restart until the client requests a new
     /// layer.
-    pub(super) tried: bool,
+    pub(super) has_tried_prefetch: bool,
     /// The bytes that cancelled prefetches of the layer have fetched, and the time of the last
     /// cancellation.
-    pub(super) wasted: Option<(u64, Instant)>,
+    pub(super) wasted_bytes_and_time: Option<(u64, Instant)>,
 }
 
 /// The work in progress for one client's image.
@@ -100,7 +100,7 @@ impl<C, T> ListedManifest<C, T> {
     /// client that leaves a slot free has no more layers to request.
     pub(super) fn has_free_slot(&self) -> bool {
         match self.order {
-            RequestOrder::Manifest => self.open_requests() < self.peak_requests,
+            RequestOrder::Manifest => self.open_requests() < self.peak_open_requests,
             // containerd 2 may read a layer in ranges, whose requests overlap and inflate the peak:
             // <https://github.com/containerd/containerd/blob/024775dab150/core/remotes/docker/fetcher.go>
             RequestOrder::Any => self.open_requests() == 0,
@@ -125,8 +125,8 @@ impl<C, T> ListedManifest<C, T> {
         let new = !self.layers[at].requested;
         self.layers[at].requested = true;
         self.layers[at].open_requests += 1;
-        self.layers[at].wasted = None;
-        self.template = Some(template);
+        self.layers[at].wasted_bytes_and_time = None;
+        self.request_template = Some(template);
         self.last_used = now;
         if new {
             let skipped = match self.order {
@@ -138,10 +138,10 @@ impl<C, T> ListedManifest<C, T> {
                 layer.skipped_at.get_or_insert(now);
             }
             for layer in expected {
-                layer.tried = false;
+                layer.has_tried_prefetch = false;
             }
         }
-        self.peak_requests = self.peak_requests.max(self.open_requests());
+        self.peak_open_requests = self.peak_open_requests.max(self.open_requests());
         if !self.has_free_slot() {
             self.slot_free_since = None;
         }
@@ -168,11 +168,11 @@ impl<C, T> ListedManifest<C, T> {
             let started = layer.prefetch.as_mut()?;
             let id = started.id;
             if started.running {
-                layer.stopping = true;
+                layer.is_prefetch_stopping = true;
             } else if layer.requested {
                 layer.prefetch = None;
             } else {
-                layer.cancel(now);
+                layer.cancel_prefetch(now);
             }
             return Some(id);
         }
@@ -187,7 +187,7 @@ impl<C, T> ListedManifest<C, T> {
             RequestOrder::Manifest => {
                 let has_consecutive = self
                     .layers
-                    .windows(CONSECUTIVE_MIN)
+                    .windows(CONSECUTIVE_LAYERS_MIN)
                     .any(|row| row.iter().all(requested));
                 if has_consecutive {
                     self.layers.iter().rposition(requested)
@@ -198,7 +198,7 @@ impl<C, T> ListedManifest<C, T> {
             RequestOrder::Any => {
                 let count = self.layers.iter().filter(|layer| layer.requested).count();
                 let first = self.layers.iter().position(requested);
-                if count >= CONSECUTIVE_MIN {
+                if count >= CONSECUTIVE_LAYERS_MIN {
                     first
                 } else {
                     None
@@ -223,7 +223,7 @@ impl<C, T> ListedManifest<C, T> {
         // is full.
         range
             .filter(|at| !self.layers[*at].requested && self.layers[*at].prefetch.is_none())
-            .take_while(|at| !self.layers[*at].tried)
+            .take_while(|at| !self.layers[*at].has_tried_prefetch)
     }
 
     /// Whether a layer may become due without an event from the client.
@@ -334,24 +334,24 @@ impl ListedLayer {
             streaming: false,
             skipped_at: None,
             prefetch: None,
-            stopping: false,
-            tried: false,
-            wasted: None,
+            is_prefetch_stopping: false,
+            has_tried_prefetch: false,
+            wasted_bytes_and_time: None,
         }
     }
 
     /// Whether the layer has a prefetch, running or complete, that is not being stopped.
     pub(super) fn is_prefetched(&self) -> bool {
-        self.prefetch.is_some() && !self.stopping
+        self.prefetch.is_some() && !self.is_prefetch_stopping
     }
 
     /// Ends the layer's prefetch, and counts its bytes as wasted.
-    pub(super) fn cancel(&mut self, now: Instant) {
-        self.stopping = false;
+    pub(super) fn cancel_prefetch(&mut self, now: Instant) {
+        self.is_prefetch_stopping = false;
         if let Some(started) = self.prefetch.take() {
-            let before = self.wasted.map_or(0, |(bytes, _)| bytes);
+            let before = self.wasted_bytes_and_time.map_or(0, |(bytes, _)| bytes);
             let bytes = before + started.bytes;
-            self.wasted = (bytes > 0).then_some((bytes, now));
+            self.wasted_bytes_and_time = (bytes > 0).then_some((bytes, now));
         }
     }
 }

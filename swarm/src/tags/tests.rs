@@ -241,7 +241,7 @@ fn a_push_invalidates_all_variants_of_its_tag_only() {
 #[test]
 fn invalid_results_are_not_cached() {
     let mut home = TagRig::new();
-    home.tell(1, means(1, TTL_MAX));
+    home.tell(1, means(1, TAG_TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
     for length in [0, MANIFEST_LENGTH_MAX + 1, u64::MAX] {
         let meaning = ResolvedTag {
@@ -265,7 +265,7 @@ fn invalid_results_are_not_cached() {
     );
     assert_eq!(home.tags.tags.len(), 0);
     // A result that is a day old is never returned, whatever age the caller accepts.
-    home.tell(1, means(1, TTL_MAX - SECOND));
+    home.tell(1, means(1, TAG_TTL_MAX - SECOND));
     let ask = |home: &mut TagRig| {
         home.tags
             .look_up(node(1), tag(1), accepts(0), Duration::MAX, home.now)

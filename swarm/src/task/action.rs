@@ -46,8 +46,8 @@ pub enum Action {
         request: ClientErrorRequest,
     },
     /// Open a session, in which both sides tell each other their pieces. Then call
-    /// `handle_neighbour_up`, or for a failure `handle_unreachable`, `handle_unknown_task` or
-    /// `handle_neighbour_gone`.
+    /// `handle_session_opened`, or for a failure `handle_unreachable`, `handle_unknown_task` or
+    /// `handle_session_ended`.
     OpenSession {
         /// The peer.
         peer: NodeId,
@@ -78,9 +78,9 @@ pub enum Action {
         pieces: Vec<PieceRange>,
     },
     /// Send a range request to the upstream, but read nothing before [`Action::ReadBatch`]. Only a
-    /// run of many separate ranges (`scattered_run`) is read without that action. Call
+    /// run of many separate ranges (`ranges_of_scattered_run`) is read without that action. Call
     /// `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
-    Fetch {
+    StartRun {
         /// Identifies the response.
         run: RunId,
         /// The pieces to request.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::liveness::WakeMonitor;
+use crate::liveness::OwnStallDetector;
 
 /// The minimum sleep, so that a wrong deadline cannot cause a busy loop.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
@@ -11,7 +11,7 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(super) struct Alarm {
     /// Notices a wake-up that comes much later than planned, as after this process was frozen.
-    monitor: WakeMonitor,
+    monitor: OwnStallDetector,
     /// The time of the last full pass over the task's state (`Downloader::advance`).
     last_pass: Instant,
     /// The cached deadline, or `None` if it must be recomputed.
@@ -21,7 +21,7 @@ pub(super) struct Alarm {
 impl Alarm {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            monitor: WakeMonitor::default(),
+            monitor: OwnStallDetector::default(),
             last_pass: now,
             deadline: None,
         }
@@ -29,13 +29,13 @@ impl Alarm {
 
     /// Records a full pass over the task's state.
     pub(super) fn record_advance(&mut self, now: Instant) {
-        self.monitor.wake(now);
+        self.monitor.record_wake(now);
         self.last_pass = now;
         self.deadline = None;
     }
 
     /// Invalidates the cached deadline.
-    pub(super) fn reset(&mut self) {
+    pub(super) fn invalidate_deadline(&mut self) {
         self.deadline = None;
     }
 

@@ -33,7 +33,7 @@ impl Downloader {
     /// for one of these senders, or for a download slot, it is only queued and no peer is at fault.
     /// So the timers of its readers' waits restart. Otherwise the node would blame healthy peers
     /// whenever the layers of one image wait for each other.
-    pub(crate) fn handle_other_deliveries(
+    pub(crate) fn handle_deliveries_to_other_pulls(
         &mut self,
         mut senders: impl Iterator<Item = NodeId>,
         now: Instant,
@@ -49,7 +49,7 @@ impl Downloader {
             .any(|sender| lacks_slot || self.neighbours.get(&sender).is_some_and(is_waited_for))
         {
             self.stalled.waited_for_other_pulls_at = Some(now);
-            for since in self.stalled.since.values_mut() {
+            for since in self.stalled.awaited_since.values_mut() {
                 *since = now;
             }
         }
@@ -63,7 +63,7 @@ impl Downloader {
             neighbour.extend_deadlines(now + times::TIMEOUT);
         }
         self.handle_alive(peer, now);
-        self.handle_other_deliveries(std::iter::once(peer), now);
+        self.handle_deliveries_to_other_pulls(std::iter::once(peer), now);
     }
 
     /// Decides which fallback a waiting reader needs. Every reader first waits for as long as it
@@ -82,7 +82,9 @@ impl Downloader {
         }
         // A pull that is only queued behind this node's other pulls has working peers, so it has no
         // reason to fetch without a lease.
-        if self.link.is_silent(&self.timeouts, now) && !self.stalled.is_behind_other_pulls(now) {
+        if self.link.is_silent_or_homeless(&self.timeouts, now)
+            && !self.stalled.is_behind_other_pulls(now)
+        {
             ReaderNeed::Unleased
         } else {
             ReaderNeed::Urgent
@@ -93,10 +95,11 @@ impl Downloader {
     /// usable peer, because that peer needs time to deliver.
     pub(super) fn urgent_piece(&self, now: Instant) -> Option<PieceIndex> {
         let has_listed_holder = |piece: PieceIndex| {
-            self.link
-                .pull_calls
-                .has_recent_sources(piece, self.tuning.urgent_retry_delay, now)
-                && self.has_usable_offer(piece, now)
+            self.link.pull_piece_calls.has_recent_sources(
+                piece,
+                self.tuning.urgent_retry_delay,
+                now,
+            ) && self.has_usable_offer(piece, now)
         };
         let urgent = |waiting: &&WaitingReader| {
             self.reader_need(waiting, now) == ReaderNeed::Urgent
@@ -187,7 +190,7 @@ impl Downloader {
                 continue;
             };
             // `Unreachable` also stands for a peer that responds but has timed out.
-            if neighbour.fail_turn(Some(ErrorKind::Unreachable), now, &mut self.rng) {
+            if neighbour.record_turn_failure(Some(ErrorKind::Unreachable), now, &mut self.rng) {
                 self.turn_requests.failed_since_advance += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
             }
@@ -226,7 +229,9 @@ impl Downloader {
     /// leased a reader's `piece` in spite of those offers. Otherwise the reader would wait for the
     /// whole stall timeout again at each further piece.
     pub(super) fn forget_withheld_offers(&mut self, piece: PieceIndex, now: Instant) {
-        if self.link.pull_calls.urgent != Some(piece) || self.stalled.is_behind_other_pulls(now) {
+        if self.link.pull_piece_calls.last_urgent_piece != Some(piece)
+            || self.stalled.is_behind_other_pulls(now)
+        {
             return;
         }
         let is_long_ago = |since: Instant| now >= since + self.tuning.withheld;
@@ -281,8 +286,8 @@ impl Downloader {
     /// wait, so that a frozen home does not make every member fetch everything. This state is
     /// brief, since a node that reaches no other home becomes its own.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
-        // An upstream that ignores ranges (`whole_only`) cannot serve a single piece.
-        if !self.upstream.may_request(now) || self.upstream.whole_only() {
+        // An upstream that ignores ranges (`ignores_ranges`) cannot serve a single piece.
+        if !self.upstream.may_start_any_run(now) || self.upstream.ignores_ranges() {
             return;
         }
         let reason = if self.is_offered(piece) {
@@ -305,10 +310,10 @@ impl Downloader {
     /// Fetches the missing pieces run by run when there is no home, starting at a reader's piece or
     /// the first gap.
     fn fetch_all(&mut self, now: Instant) {
-        if !self.upstream.is_idle() || !self.upstream.may_request(now) {
+        if !self.upstream.is_idle() || !self.upstream.may_start_any_run(now) {
             return;
         }
-        if self.upstream.whole_only() {
+        if self.upstream.ignores_ranges() {
             return self.fetch_whole(now);
         }
         let awaited = self.awaited_pieces().first().map(|waiting| waiting.piece);

@@ -9,7 +9,7 @@ use super::Downloader;
 
 impl Downloader {
     /// Sets whether the cluster has several zones.
-    pub(crate) fn set_has_zones(&mut self, has_zones: bool) {
+    pub(crate) fn set_has_several_zones(&mut self, has_zones: bool) {
         self.has_zones = has_zones;
     }
 
@@ -32,8 +32,8 @@ impl Downloader {
     /// Opens sessions with the exporters while the home is silent and assigns no imports. This node
     /// thus learns all their pieces, and can take any of them. Such traffic between zones costs
     /// less than every node fetching from the upstream.
-    pub(super) fn drive_imports(&mut self, now: Instant) {
-        if !self.has_zones || !self.link.is_silent(&self.timeouts, now) {
+    pub(super) fn drive_exporter_sessions(&mut self, now: Instant) {
+        if !self.has_zones || !self.link.is_silent_or_homeless(&self.timeouts, now) {
             return;
         }
         let exporters = self
@@ -57,6 +57,6 @@ impl Downloader {
         }
         // The home assigns further imports as it learns that earlier ones have arrived, so the next
         // PullPiece call does not wait.
-        self.link.pull_calls.is_due_at_once = true;
+        self.link.pull_piece_calls.is_due_at_once = true;
     }
 }

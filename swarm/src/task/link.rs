@@ -51,7 +51,7 @@ pub(super) struct HomeLink {
     has_ever_registered: bool,
     /// The Register state of each home that was tried.
     register_states: BTreeMap<NodeId, RegisterState>,
-    pub(super) pull_calls: PullPieceCalls,
+    pub(super) pull_piece_calls: PullPieceCalls,
     reports: ReportPieceCalls,
     /// The current home's last observed sign of life.
     last_seen: Option<Instant>,
@@ -92,7 +92,7 @@ impl HomeLink {
             registered: false,
             has_ever_registered: false,
             register_states: BTreeMap::new(),
-            pull_calls: PullPieceCalls::new(now),
+            pull_piece_calls: PullPieceCalls::new(now),
             reports: ReportPieceCalls::default(),
             last_seen: None,
             failing_over_since: None,
@@ -153,27 +153,27 @@ impl HomeLink {
         if at < self.current {
             self.current = at;
             self.last_seen = None;
-            self.pull_calls.sent_at = None;
-            self.reports.sent_at = None;
+            self.pull_piece_calls.pending_since = None;
+            self.reports.pending_since = None;
             // The Register may be old, so report all pieces again to bring the home up to date.
-            self.reports.pieces = have.iter().collect();
-            self.reports.due = true;
+            self.reports.unreported_pieces = have.iter().collect();
+            self.reports.is_due_without_renewal = true;
         }
         self.registered = true;
         self.has_ever_registered = true;
         self.failing_over_since = None;
-        self.pull_calls.next_at = now;
+        self.pull_piece_calls.next_at = now;
         true
     }
 
     /// Records a response to a PullPiece, and returns whether it came from the current home.
     pub(super) fn record_pull_piece_response(&mut self, home: NodeId, now: Instant) -> bool {
-        self.record_answered(home, now, |link| link.pull_calls.sent_at = None)
+        self.record_answered(home, now, |link| link.pull_piece_calls.pending_since = None)
     }
 
     /// Records a response to a ReportPiece, and returns whether it came from the current home.
     pub(super) fn record_report_piece_response(&mut self, home: NodeId, now: Instant) -> bool {
-        self.record_answered(home, now, |link| link.reports.sent_at = None)
+        self.record_answered(home, now, |link| link.reports.pending_since = None)
     }
 
     /// Records a response. If it came from the current home, runs `clear` and returns true.
@@ -223,17 +223,17 @@ impl HomeLink {
             self.register_states.insert(home, RegisterState::default());
         }
         self.registered = false;
-        self.pull_calls.sent_at = None;
-        self.reports.sent_at = None;
+        self.pull_piece_calls.pending_since = None;
+        self.reports.pending_since = None;
     }
 
     /// Schedules the next PullPiece.
     pub(super) fn schedule_pull_piece(&mut self, at: Instant) {
-        self.pull_calls.next_at = at;
+        self.pull_piece_calls.next_at = at;
     }
 
     pub(super) fn queue_report(&mut self, piece: PieceIndex) {
-        self.reports.pieces.push(piece);
+        self.reports.unreported_pieces.push(piece);
     }
 
     /// The current home, if a response is pending.
@@ -268,10 +268,14 @@ impl HomeLink {
             .current_state()
             .and_then(|state| state.sent_at)
             .filter(|_| !self.registered);
-        [register, self.pull_calls.sent_at, self.reports.sent_at]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            register,
+            self.pull_piece_calls.pending_since,
+            self.reports.pending_since,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn current_state(&self) -> Option<&RegisterState> {
@@ -314,11 +318,11 @@ impl HomeLink {
 
     /// Whether readers have waited long enough for a home. They are then served from the registry,
     /// piece by piece.
-    pub(super) fn is_silent(&self, timeouts: &SilenceEstimator, now: Instant) -> bool {
+    pub(super) fn is_silent_or_homeless(&self, timeouts: &SilenceEstimator, now: Instant) -> bool {
         self.is_homeless() || self.silent_at(timeouts).is_some_and(|at| now >= at)
     }
 
-    /// When [`Self::is_silent`] becomes true, unless a home responds.
+    /// When [`Self::is_silent_or_homeless`] becomes true, unless a home responds.
     fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
         let silence = self.home().map_or(times::SILENCE, |home| {
             timeouts.timeout(home, times::SILENCE)
@@ -339,8 +343,8 @@ impl HomeLink {
         self.current = if at < self.order.len() { at } else { 0 };
         self.registered = false;
         self.last_seen = None;
-        self.reports.sent_at = None;
-        self.pull_calls.reset();
+        self.reports.pending_since = None;
+        self.pull_piece_calls.reset_for_new_home();
     }
 
     /// Returns the homes to register with now: the current one and any higher-ranked ones that are
@@ -368,8 +372,8 @@ impl HomeLink {
         timeouts: &SilenceEstimator,
         now: Instant,
     ) -> impl Iterator<Item = Instant> {
-        let pull = (self.registered && self.pull_calls.sent_at.is_none())
-            .then_some(self.pull_calls.next_at);
+        let pull = (self.registered && self.pull_piece_calls.pending_since.is_none())
+            .then_some(self.pull_piece_calls.next_at);
         let retry_at: Vec<Instant> = self
             .order
             .iter()
@@ -448,7 +452,7 @@ impl Downloader {
             };
             if self.link.home() == Some(home) {
                 // The request carries the whole bitmap.
-                self.link.reports.pieces.clear();
+                self.link.reports.unreported_pieces.clear();
             }
             self.actions.push_back(Action::Register { home, request });
         }
@@ -461,12 +465,12 @@ impl Downloader {
     /// Sends a ReportPiece if one is due. Only one is pending at a time. Pieces from peers wait for
     /// the next report or the end of the task, which saves the home a call per piece.
     fn send_report_if_due(&mut self, home: NodeId, now: Instant) {
-        if self.link.reports.sent_at.is_some() {
+        if self.link.reports.pending_since.is_some() {
             return;
         }
         let next_report = self.upstream.take_due_report(home, now);
-        let is_final_report = self.is_complete() && !self.link.reports.pieces.is_empty();
-        if next_report.is_none() && !self.link.reports.due && !is_final_report {
+        let is_final_report = self.is_complete() && !self.link.reports.unreported_pieces.is_empty();
+        if next_report.is_none() && !self.link.reports.is_due_without_renewal && !is_final_report {
             return;
         }
         let RunReport {
@@ -474,10 +478,10 @@ impl Downloader {
             release,
             pause,
         } = next_report.unwrap_or_default();
-        self.link.reports.pieces.sort_unstable();
-        let pieces = PieceRange::gather(self.link.reports.pieces.drain(..));
-        self.link.reports.due = false;
-        self.link.reports.sent_at = Some(now);
+        self.link.reports.unreported_pieces.sort_unstable();
+        let pieces = PieceRange::gather(self.link.reports.unreported_pieces.drain(..));
+        self.link.reports.is_due_without_renewal = false;
+        self.link.reports.pending_since = Some(now);
         let request = ReportPieceRequest {
             task: self.id,
             lease,
@@ -496,7 +500,10 @@ impl Downloader {
     #[must_use]
     pub fn run_count_towards_limit(&self) -> usize {
         self.upstream.open_count() - self.upstream.preparing_count()
-            + usize::from(self.link.pull_calls.sent_at.is_some() && self.link.pull_calls.may_lease)
+            + usize::from(
+                self.link.pull_piece_calls.pending_since.is_some()
+                    && self.link.pull_piece_calls.pending_call_may_lease,
+            )
     }
 
     /// Returns the measurements of the upstream since the last call.
@@ -507,7 +514,9 @@ impl Downloader {
     /// The rates of the open runs, in bytes per second.
     pub(crate) fn run_rates(&self) -> impl Iterator<Item = f64> {
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
-        self.upstream.rates().map(move |rate| rate * piece_bytes)
+        self.upstream
+            .pieces_per_second_by_run()
+            .map(move |rate| rate * piece_bytes)
     }
 
     pub(crate) fn set_upstream_advice(&mut self, advice: UpstreamAdvice) {
@@ -523,14 +532,14 @@ impl Downloader {
         runs_max: usize,
         now: Instant,
     ) -> bool {
-        let could_start = self.upstream.can_start(now);
+        let could_start = self.upstream.can_start_regular_run(now);
         let batch_bytes =
-            batch::count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
+            batch::piece_count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
         self.upstream.other_pulls_run_count = runs;
         self.upstream.upstream_runs_max = runs_max.min((RUNS_BYTES_MAX / batch_bytes) as usize);
-        let was_waiting =
-            self.link.pull_calls.is_at_run_limit || (!could_start && self.upstream.can_start(now));
-        let resumes = was_waiting && self.may_fetch_more();
+        let was_waiting = self.link.pull_piece_calls.is_at_run_limit
+            || (!could_start && self.upstream.can_start_regular_run(now));
+        let resumes = was_waiting && self.is_another_run_allowed();
         if resumes {
             self.link.schedule_pull_piece(now);
             self.advance(now);
@@ -548,10 +557,10 @@ impl Downloader {
     /// Whether the node's limit on runs at this upstream leaves room for another. It leaves none
     /// for a suspended prefetch. Without the limit, one slow node might take the leases for all
     /// layers of an image.
-    pub(super) fn may_fetch_more(&self) -> bool {
+    pub(super) fn is_another_run_allowed(&self) -> bool {
         let runs_max = self
             .upstream
-            .concurrency()
+            .concurrent_runs_max()
             .max(self.upstream.upstream_runs_max);
         !self.is_prefetch_suspended()
             && self.run_count_towards_limit() + self.upstream.other_pulls_run_count
@@ -569,7 +578,7 @@ impl Downloader {
 
     /// Sends a PullPiece if one is due and the home could help with it.
     fn send_pull_if_due(&mut self, home: NodeId, now: Instant) {
-        if self.link.pull_calls.sent_at.is_some() || self.is_complete() {
+        if self.link.pull_piece_calls.pending_since.is_some() || self.is_complete() {
             return;
         }
         // An upstream trial that is due takes the place of the usual call.
@@ -579,12 +588,12 @@ impl Downloader {
         // A piece that a reader has waited too long for is *urgent*. The home is then asked every
         // `PULSE`, regardless of the schedule.
         let urgent = self.urgent_piece(now);
-        let due = if std::mem::take(&mut self.link.pull_calls.is_due_at_once) {
+        let due = if std::mem::take(&mut self.link.pull_piece_calls.is_due_at_once) {
             now
         } else if urgent.is_some() {
-            self.link.pull_calls.last_sent_at + times::PULSE
+            self.link.pull_piece_calls.last_sent_at + times::PULSE
         } else {
-            self.link.pull_calls.next_at
+            self.link.pull_piece_calls.next_at
         };
         if now < due {
             return;
@@ -605,10 +614,11 @@ impl Downloader {
         let is_partial = self.is_partial_read();
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
         let overrides_run_limit = is_partial || self.reader_needs_unoffered(&unoffered, now);
-        self.link.pull_calls.is_at_run_limit = !overrides_run_limit && !self.may_fetch_more();
+        self.link.pull_piece_calls.is_at_run_limit =
+            !overrides_run_limit && !self.is_another_run_allowed();
         // With no neighbours and no room under the limit on runs, the call is pointless until a
         // reader has waited long enough to override the limit.
-        if self.link.pull_calls.is_at_run_limit
+        if self.link.pull_piece_calls.is_at_run_limit
             && self.neighbours.is_empty()
             && let Some(override_at) = self
                 .readers
@@ -618,13 +628,13 @@ impl Downloader {
                 .min()
                 .filter(|at| *at > now)
         {
-            self.link.pull_calls.next_at = override_at;
+            self.link.pull_piece_calls.next_at = override_at;
             return;
         }
         // A node whose neighbours are slow to download the pieces that it has fetched leaves
         // further leases to others. Otherwise pieces would pile up behind its uplink.
-        let can_fetch = self.upstream.can_start(now)
-            && !self.link.pull_calls.is_at_run_limit
+        let can_fetch = self.upstream.can_start_regular_run(now)
+            && !self.link.pull_piece_calls.is_at_run_limit
             && (overrides_run_limit
                 || self
                     .upstream
@@ -637,7 +647,7 @@ impl Downloader {
             && !self.has_zones
             && (unoffered.is_empty() || is_supplied && !can_fetch)
         {
-            self.link.pull_calls.next_at = now + times::PULSE;
+            self.link.pull_piece_calls.next_at = now + times::PULSE;
             return;
         }
         // A partial read names its first unoffered piece as urgent without any wait.
@@ -668,28 +678,31 @@ impl Downloader {
         }
         // Requests that the call has no field for are *marks*: empty ranges in `lacking`.
         // `scatter::append_flag` asks for one lease for all of the ranges, as a *scattered* pull
-        // needs, whose readers want many short ones. `run_length::append_request` asks for a lease
-        // of the given number of pieces. `Mark::Only` says that the listed pieces are all that this
-        // node wants.
+        // needs, whose readers want many short ones. `run_length::append_min_length_request` asks
+        // for a lease of the given number of pieces. `Mark::Only` says that the listed pieces are
+        // all that this node wants.
         if self.is_scattered {
             lacking.truncate(scatter::RUNS_MAX);
-            self.link.pull_calls.scattered_runs.clone_from(&lacking);
+            self.link
+                .pull_piece_calls
+                .scattered_runs
+                .clone_from(&lacking);
             scatter::append_flag(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
             // An upstream that limits requests gets one run at a time. No other run fills the wait
             // for each response, so the runs are longer.
             let UpstreamAdvice {
-                run_bytes,
+                desired_run_bytes,
                 is_limited_to_one_run,
             } = self.upstream.advice;
-            let bytes = run_bytes * if is_limited_to_one_run { 4 } else { 1 };
+            let bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
             let pieces = bytes / u64::from(self.geometry.piece_size().bytes());
-            run_length::append_request(&mut lacking, pieces as u32);
+            run_length::append_min_length_request(&mut lacking, pieces as u32);
         }
         if is_partial {
             Mark::Only.put(&mut lacking);
-        } else if self.readers.window.is_some() {
+        } else if self.readers.window_piece_count.is_some() {
             // This pull normally fetches only a *window*, a limited number of pieces ahead of its
             // readers, but now wants all pieces. `move_window` lifts the window only if the
             // upstream could not resume the download. So the next request may be the last, and the
@@ -713,10 +726,10 @@ impl Downloader {
         can_fetch: bool,
         now: Instant,
     ) {
-        self.link.pull_calls.sent_at = Some(now);
-        self.link.pull_calls.last_sent_at = now;
-        self.link.pull_calls.may_lease = can_fetch;
-        self.link.pull_calls.urgent = urgent;
+        self.link.pull_piece_calls.pending_since = Some(now);
+        self.link.pull_piece_calls.last_sent_at = now;
+        self.link.pull_piece_calls.pending_call_may_lease = can_fetch;
+        self.link.pull_piece_calls.last_urgent_piece = urgent;
         let request = PullPieceRequest {
             task: self.id,
             have: self.held_for_request(),

@@ -92,7 +92,7 @@ impl Neighbour {
 
     /// Returns whether to open a session, and records the attempt. A peer with all pieces has no
     /// updates and needs none.
-    pub(super) fn begin_connect(&mut self, now: Instant) -> bool {
+    pub(super) fn try_begin_session(&mut self, now: Instant) -> bool {
         let must_wait = self.is_backed_off(now) || self.reconnect_at.is_some_and(|at| now < at);
         if must_wait || self.offered.is_full() || self.is_open_or_opening {
             return false;
@@ -148,7 +148,7 @@ impl Neighbour {
     }
 
     /// The `wanted` pieces that the peer offers, in order.
-    pub(super) fn offers<'a>(
+    pub(super) fn offered_among<'a>(
         &'a self,
         wanted: &'a Bitmap,
     ) -> impl Iterator<Item = PieceIndex> + 'a {
@@ -351,7 +351,7 @@ impl Neighbour {
     }
 
     /// Records a failed turn request and returns whether it was still pending.
-    pub(super) fn fail_turn(
+    pub(super) fn record_turn_failure(
         &mut self,
         kind: Option<ErrorKind>,
         now: Instant,

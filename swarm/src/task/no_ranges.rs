@@ -15,7 +15,7 @@ use super::Downloader;
 impl Downloader {
     /// Requests a lease for the whole blob, unless this node is already reading it.
     pub(super) fn request_whole_blob_lease(&mut self) {
-        if self.upstream.reads_whole() {
+        if self.upstream.has_whole_blob_run() {
             return;
         }
         self.upstream.wants_whole_lease = true;
@@ -49,7 +49,7 @@ impl Downloader {
         } else {
             self.upstream.outstanding_ranges()
         };
-        if self.upstream.wants_whole_lease || self.upstream.reads_whole() {
+        if self.upstream.wants_whole_lease || self.upstream.has_whole_blob_run() {
             Mark::Whole.put(&mut runs);
         }
         runs

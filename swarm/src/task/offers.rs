@@ -12,7 +12,7 @@ use crate::{import_mark, times};
 
 impl Downloader {
     /// Handles a new session with a neighbour that holds `has`. Either side may have opened it.
-    pub(crate) fn handle_neighbour_up(&mut self, peer: NodeId, has: Bitmap, now: Instant) {
+    pub(crate) fn handle_session_opened(&mut self, peer: NodeId, has: Bitmap, now: Instant) {
         // A bitmap of another length belongs to another piece layout.
         if has.pieces() != self.geometry.pieces() {
             return;
@@ -53,13 +53,13 @@ impl Downloader {
         if self.upstream.has_awaiting_upload() {
             self.advance(now);
         } else {
-            self.drive_request(peer, now);
+            self.drive_turn_request(peer, now);
         }
     }
 
     /// Handles a session that ended or failed to open. `serving` means that the peer still serves
     /// the pieces it offered.
-    pub(crate) fn handle_neighbour_gone(&mut self, peer: NodeId, serving: bool, now: Instant) {
+    pub(crate) fn handle_session_ended(&mut self, peer: NodeId, serving: bool, now: Instant) {
         if !serving {
             self.forget_offers(peer);
         }
@@ -95,7 +95,7 @@ impl Downloader {
         for node in nodes {
             if self.add_neighbour(*node, NEIGHBOURS_MAX, now)
                 && let Some(neighbour) = self.neighbours.get_mut(node)
-                && neighbour.begin_connect(now)
+                && neighbour.try_begin_session(now)
             {
                 self.actions.push_back(Action::OpenSession { peer: *node });
             }
@@ -109,12 +109,12 @@ impl Downloader {
     /// An *exporter*, which is a holder in another zone, gets no session. So this node knows only
     /// those of its pieces that the home has told it to import. The home *marks* an exporter by
     /// listing it with an empty range.
-    pub(crate) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
+    pub(crate) fn add_holders_named_by_home(&mut self, sources: &[PieceSource], now: Instant) {
         // The home has only said that another zone pulls the task (`import_mark::without_pieces`).
         // That took the place of the reply that this node asked for, so the node asks again at
         // once.
         if matches!(sources, [mark] if mark.pieces.count == 0) {
-            self.link.pull_calls.is_due_at_once = true;
+            self.link.pull_piece_calls.is_due_at_once = true;
         }
         for source in sources {
             if !import_mark::is_exporter(sources, source.node) {

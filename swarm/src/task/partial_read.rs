@@ -16,7 +16,7 @@ impl Downloader {
     /// Sets the pieces that readers want. `None`, the default, means all. Transfers in flight run
     /// to completion. A pull with a window ignores this.
     pub fn set_wanted_pieces(&mut self, wanted: Option<Bitmap>, now: Instant) {
-        if self.readers.window.is_none() {
+        if self.readers.window_piece_count.is_none() {
             self.apply_wanted_pieces(wanted, now);
         }
     }
@@ -27,7 +27,7 @@ impl Downloader {
     pub(crate) fn set_private_home_and_window(&mut self, home: NodeId, window: u32, now: Instant) {
         self.link.set_ranked_homes(vec![home], now);
         self.link.register_again();
-        self.readers.window = Some(window);
+        self.readers.window_piece_count = Some(window);
         self.move_window(now);
         self.advance(now);
     }
@@ -49,7 +49,7 @@ impl Downloader {
             .values()
             .map(|reader| reader.piece.0)
             .max();
-        let Some((window, furthest)) = self.readers.window.zip(furthest) else {
+        let Some((window, furthest)) = self.readers.window_piece_count.zip(furthest) else {
             return;
         };
         let step = (window / WINDOW_STEPS).max(1);
@@ -57,7 +57,7 @@ impl Downloader {
             .geometry
             .pieces()
             .min((furthest / step + WINDOW_STEPS) * step);
-        let needs_one_response = (self.upstream.whole_only()
+        let needs_one_response = (self.upstream.ignores_ranges()
             || self.readers.next_request_may_be_last)
             && !self.is_offered(self.geometry.last());
         let end = (!needs_one_response).then_some(end);
@@ -86,7 +86,7 @@ impl Downloader {
         if self.pieces.unwanted != unwanted {
             self.pieces.unwanted = unwanted;
             self.link.schedule_pull_piece(now);
-            self.link.pull_calls.is_due_at_once |= self.is_partial_read();
+            self.link.pull_piece_calls.is_due_at_once |= self.is_partial_read();
             self.advance(now);
         }
     }
@@ -122,7 +122,7 @@ impl Downloader {
 
     /// Returns the first consecutive pieces of `run` that exist and are wanted. The run comes from
     /// a home's lease, so it may reach beyond the blob.
-    pub(super) fn wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
+    pub(super) fn first_wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
         let mut pieces = self
             .clamp_range(run)?
             .iter()

@@ -44,7 +44,7 @@ pub(super) struct TurnRequests {
 
 impl Downloader {
     /// Handles a turn from a peer. Returns the piece to take, or `None` to pass. Report the result
-    /// with [`Self::handle_pieces`] or [`Self::handle_piece_failed`].
+    /// with [`Self::handle_pieces`] or [`Self::handle_batch_failed`].
     ///
     /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the task
     /// requests no further turns until [`Self::handle_free_download_slot`], except in place of
@@ -64,13 +64,13 @@ impl Downloader {
             return None;
         }
         let piece = self.use_turn(peer, suggested, has_slot, now);
-        self.drive_request(peer, now);
+        self.drive_turn_request(peer, now);
         piece
     }
 
     /// Extends the request that [`Self::handle_turn`] has just returned to a batch of at most
     /// `count_max` pieces. Further pieces must be at least as rare as the first.
-    pub(crate) fn extend_request(
+    pub(crate) fn extend_to_batch(
         &mut self,
         peer: NodeId,
         first: PieceIndex,
@@ -106,9 +106,13 @@ impl Downloader {
         let mut count = neighbour.batch_size();
         // A neighbour that is new, slow or has just failed sends single pieces, which keeps every
         // request within its timeouts.
-        let count_min = if count > 1 { self.batch_count_min } else { 1 };
+        let count_min = if count > 1 {
+            self.pieces_per_batch_min
+        } else {
+            1
+        };
         if !self.is_scattered && self.neighbours().any(|(_, offered)| is_pulling(offered)) {
-            let remaining = self.pieces.unrequested().count();
+            let remaining = self.pieces.missing_and_unrequested().count();
             count = (count / 2).min(remaining / self.tuning.downloads as u32);
         }
         batch::allowed_piece_count(&self.geometry, count.max(count_min))
@@ -133,7 +137,7 @@ impl Downloader {
             return;
         };
         // A failure is ignored if the turn request is no longer pending.
-        if !neighbour.fail_turn(kind, now, &mut self.rng) {
+        if !neighbour.record_turn_failure(kind, now, &mut self.rng) {
             return;
         }
         self.turn_requests.failed_since_advance += 1;
@@ -194,7 +198,7 @@ impl Downloader {
                     self.requeue(pieces);
                 }
                 None => {
-                    neighbour.fail_turn(kind, now, &mut self.rng);
+                    neighbour.record_turn_failure(kind, now, &mut self.rng);
                     self.turn_requests.failed_since_advance += 1;
                     self.actions.push_back(Action::WithdrawTurnRequest { peer });
                 }
@@ -215,7 +219,7 @@ impl Downloader {
 
     /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
     /// download slot.
-    pub(super) fn drive_requests(&mut self, now: Instant) {
+    pub(super) fn drive_turn_requests(&mut self, now: Instant) {
         let unanswered = std::mem::take(&mut self.turn_requests.failed_since_advance);
         if self.is_complete() {
             return;
@@ -293,7 +297,7 @@ impl Downloader {
     }
 
     /// Requests a turn from one neighbour if it offers a wanted piece.
-    pub(super) fn drive_request(&mut self, peer: NodeId, now: Instant) {
+    pub(super) fn drive_turn_request(&mut self, peer: NodeId, now: Instant) {
         if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
             return;
         }
@@ -374,7 +378,7 @@ impl Downloader {
             // The readers want many short ranges, so the pieces are small, and are worth a turn
             // only as a batch. Taking the lowest one lets the batch cover the rest of its range.
             let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
-            return awaited.or_else(|| self.neighbours.get(&peer)?.offers(&wanted).next());
+            return awaited.or_else(|| self.neighbours.get(&peer)?.offered_among(&wanted).next());
         }
         if let Some(piece) = suggested.and_then(|at| self.next_of_stripe(peer, at, &wanted, now)) {
             return Some(piece);
@@ -399,9 +403,9 @@ impl Downloader {
     /// The pieces that this pull wants, and that are neither stored nor in flight.
     pub(super) fn pieces_to_request(&self) -> Cow<'_, Bitmap> {
         if self.upstream.is_idle() && self.pieces.unwanted().is_none() {
-            return Cow::Borrowed(self.pieces.unrequested());
+            return Cow::Borrowed(self.pieces.missing_and_unrequested());
         }
-        let mut wanted = self.pieces.unrequested().clone();
+        let mut wanted = self.pieces.missing_and_unrequested().clone();
         if let Some(unwanted) = self.pieces.unwanted() {
             wanted.remove_all(unwanted);
         }
@@ -474,7 +478,7 @@ impl Downloader {
         // This has the best piece's number of holders, its rank among equally rare pieces, and the
         // piece itself.
         let mut best: Option<(u32, u32, PieceIndex)> = None;
-        for piece in neighbour.offers(wanted) {
+        for piece in neighbour.offered_among(wanted) {
             let holders = self.pieces.offer_count(piece);
             if best.is_some_and(|(fewest, ..)| holders > fewest) {
                 continue;

@@ -35,7 +35,7 @@ impl Pieces {
         &self.held
     }
 
-    pub(super) fn unrequested(&self) -> &Bitmap {
+    pub(super) fn missing_and_unrequested(&self) -> &Bitmap {
         &self.unrequested
     }
 

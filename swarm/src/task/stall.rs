@@ -13,7 +13,7 @@ use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 #[derive(Debug, Default)]
 pub(super) struct StalledPieces {
     /// When each wait started.
-    pub(super) since: BTreeMap<PieceIndex, Instant>,
+    pub(super) awaited_since: BTreeMap<PieceIndex, Instant>,
     /// The average time from a request to a peer until its delivery, if known. A request for a
     /// batch counts as one piece.
     piece_time: Option<Duration>,
@@ -58,13 +58,13 @@ impl StalledPieces {
         tuning: &Tuning,
         now: Instant,
     ) -> Vec<PieceIndex> {
-        let before = std::mem::take(&mut self.since);
+        let before = std::mem::take(&mut self.awaited_since);
         let timeout = self.timeout(tuning);
-        self.since = awaited
+        self.awaited_since = awaited
             .map(|piece| (piece, before.get(&piece).copied().unwrap_or(now)))
             .collect();
         let mut overdue = Vec::new();
-        for (piece, since) in &mut self.since {
+        for (piece, since) in &mut self.awaited_since {
             if now.saturating_duration_since(*since) >= timeout {
                 *since = now;
                 overdue.push(*piece);
@@ -75,7 +75,7 @@ impl StalledPieces {
 
     /// When the longest-awaited piece becomes overdue.
     pub(super) fn deadline(&self, tuning: &Tuning) -> Option<Instant> {
-        self.since
+        self.awaited_since
             .values()
             .min()
             .map(|since| *since + self.timeout(tuning))

@@ -132,7 +132,7 @@ fn a_departed_node_is_not_a_source() {
     for node in 0..3 {
         net.cores[node]
             .home()
-            .service_down(gone, ServiceDownRequest { task: id });
+            .handle_member_left_task(gone, ServiceDownRequest { task: id });
     }
     let at = net.index(net.homes(1)[0]);
     let now = net.now;

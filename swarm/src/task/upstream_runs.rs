@@ -31,7 +31,7 @@ use darter_tracker::{
 use self::run::{ResponseExtent, ResponseState, Run, RunPurpose};
 use super::action::{Action, RunId};
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
-use crate::home::lease::{READ_AHEAD_PIECES, RUNS_ALONE_MAX};
+use crate::home::lease::{READ_AHEAD_PIECES, SOLE_DOWNLOADER_RUNS_MAX};
 use crate::retry::{ErrorClass, RetryPolicy};
 use crate::times;
 
@@ -50,7 +50,7 @@ pub const READ_AHEAD_BATCHES_MAX: u32 = READ_AHEAD_PIECES;
 const READS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
 const _: () = assert!(
-    RUNS_ALONE_MAX <= RegisterRequest::RUNS_MAX,
+    SOLE_DOWNLOADER_RUNS_MAX <= RegisterRequest::RUNS_MAX,
     "a Register must be able to list all runs"
 );
 
@@ -89,7 +89,7 @@ pub(super) struct UpstreamRuns {
     /// When the latest failure was counted, if the upstream asked for a pause with it.
     paused_at: Option<Instant>,
     /// Whether the registry serves the blob only whole.
-    whole_only: bool,
+    ignores_ranges: bool,
     /// Whether a lease for the whole blob is being requested, or is about to be.
     pub(super) wants_whole_lease: bool,
     /// Whether the registry has begun its latest response quickly: within half of
@@ -129,7 +129,7 @@ impl UpstreamRuns {
                 purpose: RunPurpose::Regular,
                 next_piece: pieces.first.0,
                 credited_piece_count: 0,
-                unreported: false,
+                has_unreported_pieces: false,
                 reported_at: now,
                 started_at: now,
                 first_piece_at: None,
@@ -141,7 +141,7 @@ impl UpstreamRuns {
                 extent: ResponseExtent::Exact,
             },
         );
-        vec![Action::Fetch { run, pieces }]
+        vec![Action::StartRun { run, pieces }]
     }
 
     /// Starts a run without a lease, for pieces that another run covers as well.
@@ -197,12 +197,12 @@ impl UpstreamRuns {
         actions
     }
 
-    pub(super) fn whole_only(&self) -> bool {
-        self.whole_only
+    pub(super) fn ignores_ranges(&self) -> bool {
+        self.ignores_ranges
     }
 
     /// Whether this node is reading a whole-blob response.
-    pub(super) fn reads_whole(&self) -> bool {
+    pub(super) fn has_whole_blob_run(&self) -> bool {
         self.runs.values().any(Run::reads_whole_blob)
     }
 
@@ -236,7 +236,7 @@ impl UpstreamRuns {
 
     /// Whether another run covers the pieces of `run` as well.
     pub(super) fn is_redundant(&self, run: RunId) -> bool {
-        self.runs.get(&run).is_some_and(Run::is_redundant)
+        self.runs.get(&run).is_some_and(Run::is_hedge_or_tail)
     }
 
     /// Forgets a run, and releases its lease.
@@ -246,7 +246,7 @@ impl UpstreamRuns {
     }
 
     /// Releases an unneeded lease.
-    pub(super) fn release(&mut self, lease: Option<(NodeId, LeaseId)>) {
+    pub(super) fn release_lease(&mut self, lease: Option<(NodeId, LeaseId)>) {
         self.queue_release(lease, None);
     }
 
@@ -289,7 +289,7 @@ impl UpstreamRuns {
             unshared: held.iter().collect(),
             policy: RetryPolicy::new(held.count(), now),
             paused_at: None,
-            whole_only: false,
+            ignores_ranges: false,
             wants_whole_lease: false,
             is_prompt: false,
             preparing_elsewhere_at: None,
@@ -299,7 +299,7 @@ impl UpstreamRuns {
 
     /// Records a stored piece of `run`.
     pub(super) fn record_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
-        self.policy.on_piece();
+        self.policy.record_upstream_piece();
         self.record_progress(run, now);
         self.awaiting_upload.insert(piece, now);
         self.unshared.insert(piece);
@@ -314,7 +314,7 @@ impl UpstreamRuns {
                 state.next_piece = state.next_piece.max(piece.0 + 1);
                 state.credited_piece_count = state.credited_piece_count.saturating_sub(1);
             }
-            state.unreported = true;
+            state.has_unreported_pieces = true;
             state.last_piece_at = now;
             if state.next_piece >= state.pieces.end() {
                 // `REPEAT_DELAY_MIN` serves only as a lower bound, which keeps the pace finite.
@@ -353,17 +353,17 @@ impl UpstreamRuns {
         };
         // Another run is still delivering these pieces, so the failure does not count towards
         // giving up.
-        if state.is_redundant() {
+        if state.is_hedge_or_tail() {
             if state.purpose == RunPurpose::Tail {
                 self.record_tail_failure(error_class, now);
             }
             self.sample.record_failure(error_class);
             return;
         }
-        if error_class == ErrorClass::WholeOnly && !is_replaced {
+        if error_class == ErrorClass::IgnoresRanges && !is_replaced {
             // The run's lease is not released here. It ends when this node asks the home for a
             // lease for the whole blob.
-            self.whole_only = true;
+            self.ignores_ranges = true;
             return;
         }
         self.sample.record_failure(error_class);
@@ -385,7 +385,7 @@ impl UpstreamRuns {
                 // `mark_failing_if_long_pause` marks the upstream as failing if the pause would use
                 // up the time in which a client can still be given the upstream's own status.
                 self.policy.mark_failing_if_long_pause(pause, now);
-                self.policy.wait_until(now + pause);
+                self.policy.defer_requests_until(now + pause);
             }
             _ => {
                 self.paused_at = pause.map(|_| now);
@@ -398,7 +398,8 @@ impl UpstreamRuns {
     /// asked again within that time, and can then repeat a longer one.
     pub(super) fn apply_pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
-            self.policy.wait_until(now + pause.left.min(times::STALE));
+            self.policy
+                .defer_requests_until(now + pause.left.min(times::STALE));
             // A member whose registry is preparing a response reports a short pause to the home
             // again and again (see `take_due_report`). Any pause of up to `GONE` is taken for such
             // a report. The wait must not count as a stall of this pull.
@@ -416,7 +417,7 @@ impl UpstreamRuns {
         };
         self.runs
             .values()
-            .filter(|run| !run.is_redundant())
+            .filter(|run| !run.is_hedge_or_tail())
             .map(remaining)
             .filter(|remaining| remaining.count > 0)
             .collect()
@@ -436,7 +437,7 @@ impl UpstreamRuns {
                 run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
             };
             let is_usable = |lease: &&Lease| {
-                !run.is_redundant() && (finished || run.next_piece < lease.pieces.end())
+                !run.is_hedge_or_tail() && (finished || run.next_piece < lease.pieces.end())
             };
             let Some(lease) = leases.iter().find(is_within_run).filter(is_usable) else {
                 if !finished {
@@ -452,7 +453,7 @@ impl UpstreamRuns {
                 }
                 run.pieces.count = lease.pieces.end() - run.pieces.first.0;
             }
-            run.unreported = true;
+            run.has_unreported_pieces = true;
             true
         });
         for lease in leases {
@@ -488,19 +489,19 @@ impl UpstreamRuns {
     /// Whether another run may start. The next one may start while the last pieces of the previous
     /// one are in flight, which avoids a gap, unless the upstream's rate limits have reduced this
     /// node to one run at a time.
-    pub(super) fn can_start(&self, now: Instant) -> bool {
+    pub(super) fn can_start_regular_run(&self, now: Instant) -> bool {
         let runs = if self.advice.is_limited_to_one_run {
             self.outstanding_ranges().len()
         } else {
             self.open_count()
         };
-        self.may_request(now) && runs < self.concurrency()
+        self.may_start_any_run(now) && runs < self.concurrent_runs_max()
     }
 
-    /// The number of runs that may be read concurrently. `RUNS_ALONE_MAX` is the most that a home
-    /// allows, which it does for a task's only downloader.
-    pub(super) fn concurrency(&self) -> usize {
-        let runs = self.upstream_runs_max.min(RUNS_ALONE_MAX);
+    /// The number of runs that may be read concurrently. `SOLE_DOWNLOADER_RUNS_MAX` is the most
+    /// that a home allows, which it does for a task's only downloader.
+    pub(super) fn concurrent_runs_max(&self) -> usize {
+        let runs = self.upstream_runs_max.min(SOLE_DOWNLOADER_RUNS_MAX);
         runs.max(self.partial_read_reader_count.min(READS_MAX))
     }
 
@@ -520,7 +521,7 @@ impl UpstreamRuns {
     }
 
     /// The rates of the runs that have pieces left, in pieces per second.
-    pub(super) fn rates(&self) -> impl Iterator<Item = f64> {
+    pub(super) fn pieces_per_second_by_run(&self) -> impl Iterator<Item = f64> {
         let is_measured =
             |run: &&Run| run.scattered_pieces_left.is_none() && run.next_piece < run.pieces.end();
         self.runs
@@ -567,8 +568,8 @@ impl UpstreamRuns {
     /// Whether any registry request is allowed. One run beyond the concurrency limit may exist, to
     /// overlap with the end of another or to fetch a piece that a reader has waited too long for. A
     /// `Register` call must still be able to list all runs.
-    pub(super) fn may_request(&self, now: Instant) -> bool {
-        let runs_max = (self.concurrency() + 1).min(RegisterRequest::RUNS_MAX);
+    pub(super) fn may_start_any_run(&self, now: Instant) -> bool {
+        let runs_max = (self.concurrent_runs_max() + 1).min(RegisterRequest::RUNS_MAX);
         self.policy.may_request(now) && self.runs.len() < runs_max
     }
 
@@ -608,7 +609,7 @@ impl UpstreamRuns {
         for (run, state) in std::mem::take(&mut self.runs) {
             // The release reports the run's latest pieces. Any other lease ends by itself, once the
             // home learns that all its pieces are held.
-            self.queue_release(state.lease.filter(|_| state.unreported), None);
+            self.queue_release(state.lease.filter(|_| state.has_unreported_pieces), None);
             if state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
                 actions.push_back(Action::StopRun { run });
             }
@@ -652,7 +653,8 @@ impl UpstreamRuns {
         }
         let is_due = |run: &&mut Run| {
             let needs_renewal = now >= run.reported_at + times::SIGN_OF_LIFE;
-            run.lease.is_some_and(|(to, _)| to == home) && (run.unreported || needs_renewal)
+            run.lease.is_some_and(|(to, _)| to == home)
+                && (run.has_unreported_pieces || needs_renewal)
         };
         // A report renews one lease, and takes a round trip. The run that was reported longest ago
         // goes first, so that no lease expires.
@@ -662,8 +664,8 @@ impl UpstreamRuns {
             || run.response != ResponseState::Streaming;
         // If the response has stalled, the report does not renew the lease, which then expires. The
         // report is still sent, to show the home that this node is alive.
-        let renewed = run.lease.filter(|_| run.unreported || is_alive);
-        run.unreported = false;
+        let renewed = run.lease.filter(|_| run.has_unreported_pieces || is_alive);
+        run.has_unreported_pieces = false;
         run.reported_at = now;
         // While the registry prepares this response, each report asks other members to send it no
         // request for a short time. The pause thus ends soon after the reports do.

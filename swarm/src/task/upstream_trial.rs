@@ -2,9 +2,9 @@
 //! they are. Without this, a slow holder would make a pull slower than it is without darter.
 //!
 //! Only a request shows the upstream's rate. So a pull whose peers are slow asks its home for a
-//! short *trial* run. The upstream *wins* a trial if it is [`FAR_FASTER`] times as fast as the
-//! peers, and a longer run then follows. The home lets one member of a task do this, and the others
-//! get those pieces from that member.
+//! short *trial* run. The upstream *wins* a trial if it is [`FAR_FASTER_FACTOR`] times as fast as
+//! the peers, and a longer run then follows. The home lets one member of a task do this, and the
+//! others get those pieces from that member.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,10 @@ use darter_tracker::{PieceIndex, PieceRange};
 use super::Downloader;
 use super::action::RunId;
 use super::trial_state::{Trial, TrialState};
-use crate::download_rate::RATE_USUAL_MIN;
+use crate::download_rate::SLOW_PEERS_BYTES_PER_SECOND;
 use crate::home::lease::RUN_BYTES_MAX;
 use crate::times;
-use crate::tuning::FAR_FASTER;
+use crate::tuning::FAR_FASTER_FACTOR;
 
 /// A first trial fetches one in this many of the blob's pieces, and at least two.
 const TRIAL_DIVISOR: u32 = 64;
@@ -47,11 +47,12 @@ impl Downloader {
     pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
         // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
         // the peers. `has_waiting_reader` says that a reader waits for a missing piece.
-        // `whole_only` says that the upstream ignores ranges, so that it cannot serve a short run.
+        // `ignores_ranges` says that the upstream ignores ranges, so that it cannot serve a short
+        // run.
         let may_start = matches!(self.trial, TrialState::Idle)
             && self.upstream.may_replace_slow_sources
             && self.upstream.is_idle()
-            && !self.upstream.whole_only()
+            && !self.upstream.ignores_ranges()
             && !self.is_partial_read()
             && self.has_waiting_reader();
         if !may_start {
@@ -73,10 +74,10 @@ impl Downloader {
         let measurable_min = times::SIGN_OF_LIFE
             .div_duration_f64(peers_time_per_piece)
             .ceil() as u32;
-        // Peers below `RATE_USUAL_MIN` are slow on any network. Faster ones count as slow only
-        // because the node has measured a far higher rate before. Their trial is lengthened until
-        // it can be measured, up to half of the offered pieces.
-        let pieces = if rate >= RATE_USUAL_MIN {
+        // Peers below `SLOW_PEERS_BYTES_PER_SECOND` are slow on any network. Faster ones count as
+        // slow only because the node has measured a far higher rate before. Their trial is
+        // lengthened until it can be measured, up to half of the offered pieces.
+        let pieces = if rate >= SLOW_PEERS_BYTES_PER_SECOND {
             default_pieces.max(measurable_min.min(offered / 2))
         } else {
             default_pieces
@@ -115,8 +116,8 @@ impl Downloader {
     /// Advances the trial's state. If a trial has ended since the last call, returns whether the
     /// upstream has won it.
     pub(crate) fn poll_upstream_won_trial(&mut self, now: Instant) -> Option<bool> {
-        // `sent_at` is set while a PullPiece awaits its reply.
-        let is_idle = self.upstream.is_idle() && self.link.pull_calls.sent_at.is_none();
+        // `pending_since` is set while a PullPiece awaits its reply.
+        let is_idle = self.upstream.is_idle() && self.link.pull_piece_calls.pending_since.is_none();
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.pieces_to_request().is_empty() => TrialState::Idle,
             // The home has refused the trial, or has ended its lease. No other trial is planned for
@@ -142,7 +143,7 @@ impl Downloader {
             .rev();
         let mut run = ranges.max_by_key(|range| range.count.min(trial.piece_count))?;
         run.count = run.count.min(trial.piece_count);
-        if !self.upstream.can_start(now) {
+        if !self.upstream.can_start_regular_run(now) {
             return None;
         }
         self.trial = TrialState::Requested(trial);
@@ -195,7 +196,7 @@ impl Downloader {
             self.trial = TrialState::Running(trial, run, Some(began));
             return;
         }
-        let has_won = now.saturating_duration_since(began) * FAR_FASTER <= peers_time;
+        let has_won = now.saturating_duration_since(began) * FAR_FASTER_FACTOR <= peers_time;
         // A single piece measures nothing.
         if run.count > 1 {
             self.has_upstream_won_trial = Some(has_won);

@@ -74,7 +74,7 @@ impl UploadSlots {
     }
 
     /// The current number of slots.
-    pub(super) fn allowed(&self) -> usize {
+    pub(super) fn current_count(&self) -> usize {
         self.allowed
     }
 
@@ -96,8 +96,8 @@ impl UploadSlots {
             self.uploads_to_ignore -= 1;
             return;
         }
-        // A long round trip allows extra uploads beyond `allowed` (see `latency`). They slow each
-        // upload down, so the duration is scaled to what it would be without them.
+        // A long round trip allows extra uploads beyond `current_count` (see `latency`). They slow
+        // each upload down, so the duration is scaled to what it would be without them.
         let duration = duration.mul_f64(self.allowed as f64 / concurrent.max(self.allowed) as f64);
         self.samples.push((duration, bytes));
         if self.samples.len() == SAMPLES {
@@ -190,14 +190,14 @@ mod tests {
         download_rate: f64,
     ) -> Vec<usize> {
         let one = |slots: &mut UploadSlots| {
-            let rate = receiver_rate.min(uplink_rate / slots.allowed() as f64);
+            let rate = receiver_rate.min(uplink_rate / slots.current_count() as f64);
             slots.record_upload(
                 PIECE,
                 Duration::from_secs_f64(1.0 / rate),
-                slots.allowed(),
+                slots.current_count(),
                 Some((download_rate * f64::from(PIECE)) as u64),
             );
-            slots.allowed()
+            slots.current_count()
         };
         (0..pieces).map(|_| one(slots)).collect()
     }
@@ -256,7 +256,7 @@ mod tests {
     fn a_link_that_recovers_is_used_again() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         simulate(&mut slots, 500, 10.0, 15.0, 40.0);
-        assert!(slots.allowed() <= 2);
+        assert!(slots.current_count() <= 2);
         let numbers = simulate(&mut slots, 250, 40.0, 10.0, 40.0);
         assert_eq!(numbers[200..], [Tuning::DEFAULT.uploads; 50], "{numbers:?}");
     }
@@ -273,13 +273,13 @@ mod tests {
                 Tuning::DEFAULT.uploads,
                 download_rate,
             );
-            assert_eq!(slots.allowed(), Tuning::DEFAULT.uploads);
+            assert_eq!(slots.current_count(), Tuning::DEFAULT.uploads);
         }
         simulate(&mut slots, 100, 10.0, 15.0, 40.0);
-        assert!(slots.allowed() < Tuning::DEFAULT.uploads);
+        assert!(slots.current_count() < Tuning::DEFAULT.uploads);
         slots.record_upload(PIECE, Duration::from_secs(1), 1, None);
         assert_eq!(
-            slots.allowed(),
+            slots.current_count(),
             Tuning::DEFAULT.uploads,
             "without downloads there is no baseline"
         );

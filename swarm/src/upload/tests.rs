@@ -96,7 +96,7 @@ fn turns_go_to_the_neediest_and_uploads_are_limited() {
     let first: Vec<TurnTicket> = (0..Tuning::DEFAULT.uploads as u8)
         .map(|number| {
             let (ticket, steps) = ask(&mut uploads, number, 5);
-            assert_eq!(steps, [UploadStep::Offer(ticket)]);
+            assert_eq!(steps, [UploadStep::GiveTurn(ticket)]);
             assert_eq!(take(&mut uploads, ticket), [UploadStep::Serve(ticket)]);
             ticket
         })
@@ -104,7 +104,7 @@ fn turns_go_to_the_neediest_and_uploads_are_limited() {
     let (ahead, steps) = ask(&mut uploads, 100, 5);
     assert_eq!(
         steps,
-        [UploadStep::Offer(ahead)],
+        [UploadStep::GiveTurn(ahead)],
         "one more says what it wants meanwhile"
     );
     let (rich, steps) = ask(&mut uploads, 101, 9);
@@ -119,11 +119,11 @@ fn turns_go_to_the_neediest_and_uploads_are_limited() {
     assert_eq!(take(&mut uploads, rich), [], "it was not offered anything");
     assert_eq!(
         uploads.finish(first[0]),
-        [UploadStep::Serve(ahead), UploadStep::Offer(poor)]
+        [UploadStep::Serve(ahead), UploadStep::GiveTurn(poor)]
     );
     assert_eq!(
         uploads.finish(poor),
-        [UploadStep::Offer(rich)],
+        [UploadStep::GiveTurn(rich)],
         "a withdrawn turn goes to the next peer"
     );
     assert_eq!(uploads.active(), Tuning::DEFAULT.uploads);
@@ -147,8 +147,8 @@ fn a_peer_cannot_claim_fewer_pieces_than_it_was_served() {
         .collect();
     let (greedy, _) = uploads.queue_turn_request(task(1), peer(1), 0).unwrap();
     let (poor, _) = uploads.queue_turn_request(task(1), peer(2), 9).unwrap();
-    assert_eq!(uploads.finish(others[0]), [UploadStep::Offer(poor)]);
-    assert_eq!(uploads.finish(others[1]), [UploadStep::Offer(greedy)]);
+    assert_eq!(uploads.finish(others[0]), [UploadStep::GiveTurn(poor)]);
+    assert_eq!(uploads.finish(others[1]), [UploadStep::GiveTurn(greedy)]);
 }
 
 #[test]
@@ -167,8 +167,8 @@ fn a_new_task_does_not_starve_a_nearly_finished_one() {
     let mut served = BTreeMap::<TaskId, usize>::new();
     let mut steps = take(&mut uploads, first);
     while let Some(step) = steps.pop() {
-        let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
-        if matches!(step, UploadStep::Offer(_)) {
+        let (UploadStep::GiveTurn(ticket) | UploadStep::Serve(ticket)) = step;
+        if matches!(step, UploadStep::GiveTurn(_)) {
             *served.entry(uploads.requests[&ticket].task).or_default() += 1;
         }
         steps.extend(uploads.finish(ticket));
@@ -210,7 +210,7 @@ fn tasks_that_requeue_at_once_do_not_starve_others() {
     let mut turns = [0; 2];
     while turns[0] + turns[1] < 210 {
         let step = steps.remove(0);
-        let (UploadStep::Offer(ticket) | UploadStep::Serve(ticket)) = step;
+        let (UploadStep::GiveTurn(ticket) | UploadStep::Serve(ticket)) = step;
         let UploadRequest {
             task, peer, holds, ..
         } = uploads.requests[&ticket];
@@ -293,7 +293,7 @@ fn simulate(
     for _ in 0..pieces {
         while let Some(step) = steps.pop() {
             match step {
-                UploadStep::Offer(ticket) => steps.extend(uploads.take_turn(
+                UploadStep::GiveTurn(ticket) => steps.extend(uploads.take_turn(
                     ticket,
                     single(PieceIndex(1)),
                     bytes,
@@ -334,7 +334,7 @@ fn high_latency_adds_slots_unless_the_uplink_is_slow() {
     // The same peers, with a fifth of the upload rate.
     simulate(&mut uploads, 100, PIECE, far, fast * 5, rate);
     assert!(
-        uploads.slots.allowed() < Tuning::DEFAULT.uploads
+        uploads.slots.current_count() < Tuning::DEFAULT.uploads
             && uploads.slots() <= Tuning::DEFAULT.uploads,
         "{}",
         uploads.slots()

@@ -68,7 +68,7 @@ impl World {
 
     fn probe(&mut self, reaction: Reaction) {
         if self.health.next_probe_at().is_some_and(|it| it <= self.now) {
-            self.health.on_probe(self.now);
+            self.health.on_probe_sent(self.now);
             match reaction {
                 Answers | RateLimits(_) => self.health.on_response(self.now),
                 Fails(_) => self.health.on_probe_failure(self.now, self.now),

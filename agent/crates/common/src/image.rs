@@ -23,7 +23,7 @@ pub const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// Returns an `Accept` value for every kind of manifest that registries store.
 #[must_use]
-pub fn accept_any_manifest() -> String {
+pub fn manifest_accept_header() -> String {
     [
         OCI_INDEX,
         DOCKER_MANIFEST_LIST,

@@ -36,7 +36,7 @@ pub use self::mirror_challenges::MirrorChallenges;
 pub use self::missed::{
     BypassCounter, MissLog, MissReason, MissRecord, NamedMisses, RequestedItem,
 };
-pub use self::outages::{DownUpstream, OutageLog, StaleReason, StaleRecord};
+pub use self::outages::{DownUpstream, OutageLog, StaleReason, StaleResponseRecord};
 pub use self::runtime_bypass::RuntimeBypassLog;
 pub use self::runtime_requests::{RuntimeRequest, RuntimeRequests};
 pub use self::tcp_unreachable::TcpUnreachable;
@@ -458,7 +458,7 @@ impl Metrics {
     pub fn bypassed_bytes(&self) -> u64 {
         let tunnelled: u64 = self.tunnels.bytes_by_host().values().sum();
         // The runtime's layers may have come through a tunnel, so a sum could count them twice.
-        self.misses.bypassed_bytes() + tunnelled.max(self.runtime_bypasses.bytes())
+        self.misses.bypassed_bytes() + tunnelled.max(self.runtime_bypasses.bypassed_bytes())
     }
 
     /// Counts one stored piece.

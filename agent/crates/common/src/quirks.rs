@@ -29,7 +29,7 @@ pub enum Quirk {
     ResumesInLaterProcess,
     /// The client sends `no-cache` with ordinary downloads, so the directive is no sign of a
     /// damaged copy. It verifies checksums of its own.
-    AlwaysNoCache,
+    AlwaysSendsNoCache,
     /// The client is a runtime, which stores the layers that it pulls.
     StoresLayers,
     /// The client does not request layers in the order of their manifest.
@@ -52,7 +52,7 @@ pub enum Quirk {
     /// Docker Hub has a `via`.
     TreatsMirrorAsDockerHub,
     /// The client needs a `Location` header for each blob, and sends no credentials to that URL.
-    NeedsLocation,
+    NeedsLocationForBlobs,
     /// The client must fetch its tokens at the registry's realm, the URL of the token service that
     /// the registry's challenge names. It cannot use the token service that the agent offers in the
     /// realm's place.
@@ -118,7 +118,7 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     ("regclient/", &[MayDeleteOrRetag]),
     // Ollama 0.6 reads a blob's `Location`, and downloads the blob's chunks from there.
     // <https://github.com/ollama/ollama/blob/v0.6.0/server/download.go>
-    ("ollama/", &[NeverMixesFileVersions, OnlyReads, NeedsLocation]),
+    ("ollama/", &[NeverMixesFileVersions, OnlyReads, NeedsLocationForBlobs]),
     // Since 4.8, curl resumes with `--continue-at`, at the length of its output file.
     // <https://github.com/curl/curl/blob/master/docs/cmdline-opts/continue-at.md>
     ("curl/", &[ResumesInLaterProcess]),
@@ -131,13 +131,13 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // <https://github.com/FFmpeg/FFmpeg/blob/00db4189ffd1/libavformat/http.c>
     ("Lavf/", &[NeverMixesFileVersions]),
     // APT 2.6 sends `no-cache` if `Acquire::http::No-Cache` is set; see apt-transport-http(1).
-    ("Debian APT-", &[NeverMixesFileVersions, AlwaysNoCache]),
+    ("Debian APT-", &[NeverMixesFileVersions, AlwaysSendsNoCache]),
     // Maven's resolver adds `no-cache` to every request, in `HttpTransporter.commonHeaders`.
     // <https://github.com/apache/maven-resolver/tree/03c485e3b90c/maven-resolver-transport-http>
-    ("Apache-Maven/", &[AlwaysNoCache]),
+    ("Apache-Maven/", &[AlwaysSendsNoCache]),
     // Gradle asks caches to revalidate version listings, and whatever has expired in its own cache.
     // <https://github.com/gradle/gradle/pull/607>
-    ("Gradle/", &[AlwaysNoCache]),
+    ("Gradle/", &[AlwaysSendsNoCache]),
     // The AWS SDK for C++ sets `requestTimeoutMs` to 3000, in `ClientConfiguration.cpp`.
     // <https://github.com/aws/aws-sdk-cpp/tree/01c2a08393e9/src/aws-cpp-sdk-core/source/client>
     ("aws-sdk-cpp", &[SpeaksS3, ShortTimeout]),

@@ -6,11 +6,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The repository of the test image. The agent answers for it without asking the registry.
-pub const TEST_REPOSITORY: &str = "darter/connection-test";
+pub const CONNECTION_TEST_REPOSITORY: &str = "darter/connection-test";
 
 /// The digest of the test image. Nobody can make content with this digest, so the runtime downloads
 /// and stores nothing, even if its request goes to a registry instead of the agent.
-pub const TEST_DIGEST: &str =
+pub const CONNECTION_TEST_DIGEST: &str =
     "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
 /// A container runtime.
@@ -38,10 +38,11 @@ impl fmt::Display for Runtime {
     }
 }
 
-/// Returns whether a request's path names [`TEST_DIGEST`] in the test image's repository.
+/// Returns whether a request's path names [`CONNECTION_TEST_DIGEST`] in the test image's
+/// repository.
 #[must_use]
 pub fn is_connection_test_path(path: &str) -> bool {
     path.strip_prefix("/v2/")
-        .and_then(|rest| rest.strip_prefix(TEST_REPOSITORY))
-        .is_some_and(|rest| rest.ends_with(TEST_DIGEST) && rest.starts_with('/'))
+        .and_then(|rest| rest.strip_prefix(CONNECTION_TEST_REPOSITORY))
+        .is_some_and(|rest| rest.ends_with(CONNECTION_TEST_DIGEST) && rest.starts_with('/'))
 }

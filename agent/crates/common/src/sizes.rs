@@ -22,7 +22,7 @@ pub struct Sizes {
     /// The length of a file's first segments. A *segment* is a slice of a file of unknown length,
     /// shared as a task of its own. The lengths of later segments are multiples of this. A new
     /// default needs a new context string for the IDs of segments, as with `part_bytes`.
-    pub segment_bytes: u64,
+    pub first_segment_bytes: u64,
     /// A range that extends to the end of a blob and is longer than this counts as a resumed
     /// download. A shorter one may be a read of an archive's table of contents, which is also at
     /// the end. Up to this length, a range may also be read from an excerpt that a member already
@@ -30,7 +30,7 @@ pub struct Sizes {
     pub short_tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
     /// pieces, which fetches several ranges with one request.
-    pub excerpt_bytes_max: u64,
+    pub excerpt_range_bytes_max: u64,
     /// The number of bytes at the end of a download that are withheld until the whole is verified.
     /// They cover the footers of zip and Parquet files, so a client with a corrupt download resumes
     /// before the footer. A client that only reads the footer is therefore not mistaken for one
@@ -39,7 +39,7 @@ pub struct Sizes {
     /// The smallest blob that goes through the write buffer, the memory in which new blobs wait for
     /// the disk. Smaller ones cost the disk little, so they are written at once, and every node
     /// that pulls them stores them.
-    pub buffered_bytes_min: u64,
+    pub buffered_blob_bytes_min: u64,
     /// The number of registries' access decisions (grants and refusals) that are cached. Beyond it,
     /// the least recently used is evicted, and its registry is asked again.
     pub access_results_max: NonZeroUsize,
@@ -51,10 +51,10 @@ pub struct Sizes {
     /// The number of grants that are stored as facts for each repository, so that a flood in one
     /// repository displaces none of another. Grants for single images are not counted, and are
     /// evicted together with the repository's grant to the same credentials.
-    pub repository_grants_max: usize,
+    pub grants_per_repository_max: usize,
     /// The memory in KiB for Argon2id, the slow hash under which credentials are stored. A new
     /// value invalidates the stored hashes.
-    pub credentials_hash_kib: u32,
+    pub credentials_hash_memory_kib: u32,
 }
 
 impl Sizes {
@@ -62,11 +62,11 @@ impl Sizes {
     pub const DEFAULT: Self = Self {
         unsplit_file_bytes_max: 1 << 30,
         part_bytes: 128 << 20,
-        segment_bytes: 256 << 10,
+        first_segment_bytes: 256 << 10,
         short_tail_bytes_max: 8 << 20,
-        excerpt_bytes_max: 64 << 20,
+        excerpt_range_bytes_max: 64 << 20,
         withheld_bytes: 128 << 10,
-        buffered_bytes_min: 1 << 20,
+        buffered_blob_bytes_min: 1 << 20,
         // Enough for 1000 images of 8 blobs in the minute that a grant is cached, in 32 MiB at
         // most.
         access_results_max: NonZeroUsize::new(8192).unwrap(),
@@ -74,9 +74,9 @@ impl Sizes {
         hub_grants_max: NonZeroUsize::new(4096).unwrap(),
         // About 130,000 facts of the usual size.
         facts_bytes_max: 32 << 20,
-        repository_grants_max: 1024,
+        grants_per_repository_max: 1024,
         // OWASP's figure for Argon2id with two passes.
-        credentials_hash_kib: 19 * 1024,
+        credentials_hash_memory_kib: 19 * 1024,
     };
 
     /// Returns whether a file of this length is normally shared in parts.

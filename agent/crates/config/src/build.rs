@@ -2,9 +2,9 @@
 //! each other.
 //!
 //! Each invalid key records a problem in the [`TreeReader`]. A configuration is only built if there
-//! are none. The reader's methods return `None` for an invalid value, and `nullable` and `field`
-//! also for a null or unset one. `non_null_at_path` only tests whether a key is present and not
-//! null.
+//! are none. The reader's methods return `None` for an invalid value, and
+//! `nullable_value_or_default` and `field` also for a null or unset one. `non_null_at_path` only
+//! tests whether a key is present and not null.
 //!
 //! With `reader.offline`, the configuration is checked for another machine, so the files and
 //! addresses that it names are skipped.
@@ -22,8 +22,8 @@ use darter_store::{self as store, DiskSpace};
 use super::check::{self, ListenAddresses};
 use super::files;
 use super::imported_cas::ImportedCas;
-use super::read::{TreeReader, join, parsed};
-use super::repositories::Repositories;
+use super::read::{TreeReader, join_key_path, parsed};
+use super::repositories::RepositoryPolicies;
 use super::scalar;
 use super::tree::YamlNode;
 use super::types::{
@@ -56,7 +56,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     // This reports unknown and duplicate keys.
     reader.check_sections();
     let mirrors = reader.read_list_items(
-        reader.node("registry_mirror.listeners"),
+        reader.yaml_node("registry_mirror.listeners"),
         "registry_mirror.listeners",
         read_mirror_listener,
     );
@@ -66,13 +66,13 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         gossip: check::member_listen_address(reader, "gossip.listen"),
         admin: reader.value_or_default("admin.listen", scalar::listen),
         mirrors: mirrors.iter().map(|mirror| mirror.listen).collect(),
-        endpoints: reader.nullable("endpoints.listen", scalar::listen),
+        endpoints: reader.nullable_value_or_default("endpoints.listen", scalar::listen),
     };
     check::validate_listeners(reader, &listeners);
-    let token_file = reader.nullable("admin.token_file", scalar::file);
+    let token_file = reader.nullable_value_or_default("admin.token_file", scalar::file);
     let token = read_admin_token(reader, token_file.as_deref());
     let public_metrics = reader.value_or_default("admin.public_metrics", scalar::boolean);
-    let secret_file = reader.nullable("secret_file", scalar::file);
+    let secret_file = reader.nullable_value_or_default("secret_file", scalar::file);
     let secrets = match &secret_file {
         Some(file) => read_secrets(reader, file),
         None => Vec::new(),
@@ -87,7 +87,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         );
     }
     let node = read_node(reader, &listeners, has_peers);
-    let tls = reader.node("proxy.tls").and_then(|node| {
+    let tls = reader.yaml_node("proxy.tls").and_then(|node| {
         let map = reader.mapping_with_known_keys(node, "proxy.tls", &["cert", "key"])?;
         read_identity(reader, map, "proxy.tls")
     });
@@ -103,28 +103,28 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let cache = read_cache(reader);
     let unpack = read_unpack(reader);
     let limits = read_limits(reader);
-    let remote = reader.nullable("registry_mirror.remote", scalar::registry_url);
+    let remote = reader.nullable_value_or_default("registry_mirror.remote", scalar::registry_url);
     let direct = reader.value_or_default("registry_mirror.direct", scalar::boolean);
-    let hf = reader.nullable("endpoints.hf", scalar::hub);
-    let pypi = reader.nullable("endpoints.pypi", scalar::package_index_url);
+    let hf = reader.nullable_value_or_default("endpoints.hf", scalar::hub);
+    let pypi = reader.nullable_value_or_default("endpoints.pypi", scalar::package_index_url);
     let endpoints = EndpointsConfig {
         listen: listeners.endpoints,
         hf,
         pypi,
-        s3: reader.nullable("endpoints.s3", scalar::s3_url),
+        s3: reader.nullable_value_or_default("endpoints.s3", scalar::s3_url),
         s3_hosts: reader.scalars(
-            reader.node("endpoints.s3_hosts"),
+            reader.yaml_node("endpoints.s3_hosts"),
             "endpoints.s3_hosts",
             parsed::<HostPattern>,
         ),
     };
-    let rules = reader.read_list_items(reader.node("rules"), "rules", read_rule);
+    let rules = reader.read_list_items(reader.yaml_node("rules"), "rules", read_rule);
     if !rules.is_empty() && rules.iter().all(|rule| rule.direct) {
         warnings.push(ALL_DIRECT_WARNING.to_owned());
     }
     let hijack = read_hijack(reader, &mut warnings);
     let mut registries = read_registries(reader);
-    let repositories = Repositories::read(reader);
+    let repositories = RepositoryPolicies::read(reader);
     // A registry that `repositories` names is trusted like one in `registries`, so it gets an
     // entry.
     for host in repositories.registries() {
@@ -147,18 +147,18 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         reader.value_or_default("when_registry_down", scalar::when_registry_down);
     let hold = hold::read(reader, &mut warnings);
     let credential_provider = read_credential_provider(reader);
-    let credentials_ttl = reader.nullable("login_ttl", scalar::login_ttl);
+    let credentials_ttl = reader.nullable_value_or_default("login_ttl", scalar::login_ttl);
     let tag_ttl = reader.value_or_default("tag_ttl", scalar::tag_ttl);
     let manifest_ttl = reader.value_or_default("manifest_ttl", scalar::manifest_ttl);
     let piece_size = reader.value_or_default("piece_size", scalar::piece_size);
-    let verify = reader.value_or_default("verify", scalar::verify);
+    let verify = reader.value_or_default("verify", scalar::verify_mode);
     let drain = reader.value_or_default("drain", |text| match quantity::duration(text)? {
         drain if (DRAIN_MIN..=DRAIN_MAX).contains(&drain) => Ok(drain),
         _ => Err("must be 4s to 1h".to_owned()),
     });
-    let log = reader.nullable("log", scalar::log);
-    let log_file = reader.nullable("log_file", scalar::absolute);
-    let trace_collector_url = reader.nullable("traces", scalar::collector);
+    let log = reader.nullable_value_or_default("log", scalar::log);
+    let log_file = reader.nullable_value_or_default("log_file", scalar::absolute_path);
+    let trace_collector_url = reader.nullable_value_or_default("traces", scalar::collector);
     // No key above returns early, so that all problems are reported together.
     if !reader.problems.is_empty() {
         return None;
@@ -222,10 +222,10 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
 
 /// Reads the cluster's secrets from `secret_file`.
 fn read_secrets(reader: &mut TreeReader<'_>, file: &Path) -> Vec<Redacted<Vec<u8>>> {
-    if reader.skip_if_offline(file.display()) {
+    if reader.skip_if_for_another_machine(file.display()) {
         return Vec::new();
     }
-    match files::secrets(file) {
+    match files::read_secrets_file(file) {
         Ok(secrets) => secrets,
         Err(problems) => {
             for problem in problems {
@@ -241,10 +241,10 @@ fn read_admin_token(
     file: Option<&Path>,
 ) -> Option<Arc<Redacted<String>>> {
     let file = file?;
-    if reader.skip_if_offline(file.display()) {
+    if reader.skip_if_for_another_machine(file.display()) {
         return None;
     }
-    match files::token(file) {
+    match files::read_token_file(file) {
         Ok(token) => Some(Arc::new(token)),
         Err(problem) => {
             reader.report_problem("admin.token_file", problem);
@@ -260,15 +260,21 @@ fn read_node(
     has_peers: bool,
 ) -> Option<NodeConfig> {
     const HOST_NAMES: &str = "node.host_names";
-    let name = reader.nullable("node.name", scalar::name);
-    let host_names = reader.scalars(reader.node(HOST_NAMES), HOST_NAMES, parsed::<HostPattern>);
+    let name = reader.nullable_value_or_default("node.name", scalar::name);
+    let host_names = reader.scalars(
+        reader.yaml_node(HOST_NAMES),
+        HOST_NAMES,
+        parsed::<HostPattern>,
+    );
     let cluster = reader.value_or_default("node.cluster", scalar::name);
-    let zone = reader.nullable("node.zone", scalar::name);
+    let zone = reader.nullable_value_or_default("node.zone", scalar::name);
     let labels = read_labels(reader);
-    let kubernetes_node = reader.nullable("node.kubernetes_node", sources::dns_name);
-    let startup_taint = reader.nullable("node.startup_taint", scalar::name);
-    let image = reader.nullable("node.image", scalar::image);
-    let cluster_resolv_conf = reader.nullable("node.cluster_resolv_conf", scalar::file);
+    let kubernetes_node =
+        reader.nullable_value_or_default("node.kubernetes_node", sources::dns_name);
+    let startup_taint = reader.nullable_value_or_default("node.startup_taint", scalar::name);
+    let image = reader.nullable_value_or_default("node.image", scalar::image);
+    let cluster_resolv_conf =
+        reader.nullable_value_or_default("node.cluster_resolv_conf", scalar::file);
     let role = reader.value_or_default("node.role", scalar::role);
     let advertise = check::address_to_advertise(reader, listeners, has_peers);
     let is_advertise_detected = check::is_advertise_detected(reader, listeners);
@@ -296,7 +302,9 @@ fn read_labels(reader: &mut TreeReader<'_>) -> Labels {
     const PATH: &str = "node.labels";
     let mut labels = Labels::new();
     for entry in reader.named_entries(PATH) {
-        if let Some(value) = reader.scalar(&entry.node, &join(PATH, &entry.key), scalar::name) {
+        if let Some(value) =
+            reader.scalar(&entry.node, &join_key_path(PATH, &entry.key), scalar::name)
+        {
             labels.insert(entry.key.clone(), value);
         }
     }
@@ -322,7 +330,9 @@ fn read_identity(
     let key = key?;
     // When the check is for another machine (offline), both calls run, so that both files are
     // listed as unchecked.
-    if reader.skip_if_offline(cert.display()) && reader.skip_if_offline(key.display()) {
+    if reader.skip_if_for_another_machine(cert.display())
+        && reader.skip_if_for_another_machine(key.display())
+    {
         return None;
     }
     match files::read_tls_identity(&cert, &key) {
@@ -337,9 +347,9 @@ fn read_identity(
 }
 
 fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
-    let dir = reader.value_or_default("cache.dir", scalar::absolute);
+    let dir = reader.value_or_default("cache.dir", scalar::absolute_path);
     if let Some(dir) = dir.as_ref()
-        && !reader.offline
+        && !reader.is_for_another_machine
         && let Some(objection) = store::directory_problem(dir)
     {
         reader.report_problem("cache.dir", format!("{} {objection}", dir.display()));
@@ -356,24 +366,27 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         DiskSpace::Percent(100) => Err("with 100% kept free nothing can be cached".to_owned()),
         free => Ok(free),
     });
-    let idle_timeout = reader.nullable("cache.idle", |text| match quantity::duration(text)? {
-        Duration::ZERO => {
-            Err("must be greater than zero, or every blob would be evicted at once".to_owned())
-        }
-        idle_timeout => Ok(idle_timeout),
-    });
-    let scrub_interval = reader.nullable("cache.scrub", |text| match quantity::duration(text)? {
-        Duration::ZERO => Err("must be greater than zero; null is never".to_owned()),
-        scrub_interval => Ok(scrub_interval),
-    });
-    let held_folders_dir = reader.nullable("cache.folders", scalar::absolute);
-    let mount_table = reader.nullable("cache.mount_table", scalar::absolute);
+    let idle_timeout =
+        reader.nullable_value_or_default("cache.idle", |text| match quantity::duration(text)? {
+            Duration::ZERO => {
+                Err("must be greater than zero, or every blob would be evicted at once".to_owned())
+            }
+            idle_timeout => Ok(idle_timeout),
+        });
+    let scrub_interval =
+        reader.nullable_value_or_default("cache.scrub", |text| match quantity::duration(text)? {
+            Duration::ZERO => Err("must be greater than zero; null is never".to_owned()),
+            scrub_interval => Ok(scrub_interval),
+        });
+    let held_folders_dir = reader.nullable_value_or_default("cache.folders", scalar::absolute_path);
+    let mount_table = reader.nullable_value_or_default("cache.mount_table", scalar::absolute_path);
     let write_buffer = reader.value_or_default("cache.write_buffer", scalar::size);
     let write_delay = reader.value_or_default("cache.write_delay", quantity::duration);
-    let runtime_blobs_dir = reader.nullable("cache.runtime_blobs", scalar::absolute);
+    let runtime_blobs_dir =
+        reader.nullable_value_or_default("cache.runtime_blobs", scalar::absolute_path);
     // A common mistake is to name containerd's content store instead of its directory `blobs`.
     if let Some(dir) = &runtime_blobs_dir
-        && !reader.offline
+        && !reader.is_for_another_machine
         && dir.join("blobs").is_dir()
     {
         let message = format!(
@@ -382,7 +395,8 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         );
         reader.report_problem("cache.runtime_blobs", message);
     }
-    let runtime_socket = reader.nullable("cache.runtime_socket", scalar::absolute);
+    let runtime_socket =
+        reader.nullable_value_or_default("cache.runtime_socket", scalar::absolute_path);
     if runtime_socket.is_some() && !reader.is_set("cache.runtime_blobs") {
         reader.report_problem(
             "cache.runtime_socket",
@@ -432,8 +446,8 @@ fn read_credential_provider(reader: &mut TreeReader<'_>) -> Option<CredentialPro
             reader.report_problem(key, format!("requires {other}"));
         }
     }
-    let config = reader.nullable(CONFIG, scalar::absolute);
-    let bin_dir = reader.nullable(BIN_DIR, scalar::absolute);
+    let config = reader.nullable_value_or_default(CONFIG, scalar::absolute_path);
+    let bin_dir = reader.nullable_value_or_default(BIN_DIR, scalar::absolute_path);
     Some(CredentialProviderPaths {
         config: config?,
         bin_dir: bin_dir?,
@@ -509,7 +523,7 @@ fn read_rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option
 /// Reads section `hijack`, which configures TLS interception.
 fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> HijackConfig {
     const HOSTS: &str = "hijack.hosts";
-    let hosts = reader.scalars(reader.node(HOSTS), HOSTS, parsed::<HostPattern>);
+    let hosts = reader.scalars(reader.yaml_node(HOSTS), HOSTS, parsed::<HostPattern>);
     if !hosts.is_empty() && !reader.is_set("hijack.cert") && !reader.is_set("hijack.key") {
         reader.report_problem(
             HOSTS,
@@ -517,7 +531,7 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
         );
     }
     let identity = reader
-        .node("hijack")
+        .yaml_node("hijack")
         .and_then(|map| read_identity(reader, map, "hijack"));
     let checked = identity
         .as_ref()
@@ -538,7 +552,7 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
     let mut registries = BTreeMap::new();
     let mut spellings = BTreeMap::new();
     for entry in reader.named_entries(PATH) {
-        let path = join(PATH, &entry.key);
+        let path = join_key_path(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
         if let Err(error) = &host {
             reader.report_problem_at(&entry.location, path.as_str(), *error);
@@ -589,7 +603,7 @@ fn read_registry(
         reader.field(map, path, "when_registry_down", scalar::when_registry_down);
     let via = reader.field(map, path, "via", scalar::via);
     let client_tls_identity = map.non_null_at_path("client").and_then(|node| {
-        let path = join(path, "client");
+        let path = join_key_path(path, "client");
         let map = reader.mapping_with_known_keys(node, &path, &["cert", "key"])?;
         read_identity(reader, map, &path)
     });
@@ -604,7 +618,7 @@ fn read_registry(
     }
     let mut ca_certificates = Vec::new();
     if let Some(file) = &ca_file
-        && !reader.skip_if_offline(file.display())
+        && !reader.skip_if_for_another_machine(file.display())
     {
         match files::read_ca_certificates(file) {
             Ok(found) => ca_certificates = found,
@@ -614,7 +628,7 @@ fn read_registry(
     let via_credentials_file = reader.field(map, path, "credentials_file", scalar::file);
     let checked = match (&via_credentials_file, &via) {
         (Some(_), None) => Err("needs `via`, the registry that the credentials are for".to_owned()),
-        (Some(file), Some(via)) if !reader.skip_if_offline(file.display()) => {
+        (Some(file), Some(via)) if !reader.skip_if_for_another_machine(file.display()) => {
             files::check_credentials(file, via)
         }
         _ => Ok(()),

@@ -74,11 +74,11 @@ pub(super) fn member_listen_address(
     key: &'static str,
 ) -> Option<SocketAddr> {
     let listen = reader.value_or_default(key, scalar::listen)?;
-    let needs_ipv6 = match reader.node(ADVERTISE).map(|node| &node.value) {
+    let needs_ipv6 = match reader.yaml_node(ADVERTISE).map(|node| &node.value) {
         Some(YamlValue::Scalar(advertised)) => {
             scalar::ip(advertised.trim()).is_ok_and(|ip| ip.is_ipv6())
         }
-        _ => !reader.offline && is_ipv6_only(),
+        _ => !reader.is_for_another_machine && is_ipv6_only(),
     };
     Some(if needs_ipv6 && !reader.is_set(key) {
         SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port())
@@ -123,7 +123,9 @@ pub(super) fn validate_listeners(reader: &mut TreeReader<'_>, listeners: &Listen
 /// another machine, every address is accepted, and all but loopback addresses are listed as
 /// unchecked.
 fn is_local_address(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
-    (reader.offline && ip.is_loopback()) || reader.skip_if_offline(ip) || host::has_address(ip)
+    (reader.is_for_another_machine && ip.is_loopback())
+        || reader.skip_if_for_another_machine(ip)
+        || host::has_address(ip)
 }
 
 /// Returns whether two sockets of the same protocol conflict. Port 0 never does.
@@ -215,10 +217,10 @@ fn default_advertise(
         .all(|(_, listen)| listen.is_ipv4() || listen.ip().is_unspecified());
     let ip = match bound {
         Some(ip) => Some(ip),
-        None if reader.offline => None,
+        None if reader.is_for_another_machine => None,
         None => host::outward_address(v4, v6),
     };
-    if !has_peers || (reader.offline && ip.is_none()) {
+    if !has_peers || (reader.is_for_another_machine && ip.is_none()) {
         // Neither an agent without peers nor an offline check advertises, so any value works.
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
     }

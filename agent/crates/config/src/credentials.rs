@@ -85,7 +85,12 @@ impl Config {
         }
         // A server may have several CA files that were imported from the runtime. Only the period
         // that ends last is returned.
-        periods.sort_by_key(|period| (period.setting.clone(), Reverse(period.expires_at())));
+        periods.sort_by_key(|period| {
+            (
+                period.setting.clone(),
+                Reverse(period.expires_at_unix_seconds()),
+            )
+        });
         periods.dedup_by_key(|period| period.setting.clone());
         periods
     }

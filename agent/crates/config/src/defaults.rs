@@ -4,7 +4,7 @@
 //! config default` prints this table, so the printed defaults are always those in effect.
 
 /// A key that has a default.
-pub(super) struct DefaultKey {
+pub(super) struct KeyDefinition {
     /// The section and key, as in `proxy.listen`, or a top-level key.
     pub(super) path: &'static str,
     /// The default as YAML.
@@ -25,8 +25,8 @@ const fn scalar(
     path: &'static str,
     default: &'static str,
     description: &'static str,
-) -> DefaultKey {
-    DefaultKey {
+) -> KeyDefinition {
+    KeyDefinition {
         path,
         default,
         description,
@@ -42,8 +42,8 @@ const fn nested(
     default: &'static str,
     description: &'static str,
     example: &'static [&'static str],
-) -> DefaultKey {
-    DefaultKey {
+) -> KeyDefinition {
+    KeyDefinition {
         path,
         default,
         description,
@@ -59,15 +59,15 @@ const fn commented_out(
     path: &'static str,
     default: &'static str,
     description: &'static str,
-) -> DefaultKey {
-    DefaultKey {
+) -> KeyDefinition {
+    KeyDefinition {
         is_default_neutral: false,
         ..scalar(path, default, description)
     }
 }
 
 /// All keys in printing order. The keys of a section are adjacent.
-pub(super) const KEYS: &[DefaultKey] = &[
+pub(super) const KEYS: &[KeyDefinition] = &[
     scalar(
         "node.name",
         "null",
@@ -636,7 +636,7 @@ pub fn yaml() -> String {
          1h30m or 5 minutes.",
     );
     let mut current_section = None;
-    for DefaultKey {
+    for KeyDefinition {
         path,
         default,
         description,

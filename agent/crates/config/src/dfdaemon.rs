@@ -6,7 +6,8 @@
 //! original file. An unsupported setting is only a note, and the rest is still imported. The result
 //! goes through the regular checks, so a successful import is always a valid configuration.
 //!
-//! `keys` lists the unsupported keys and detects other file formats. `flags` reads `dfget_flags`.
+//! `keys` lists the unsupported keys and detects other file formats. `flags` reads
+//! `import_dfget_flags`.
 //!
 //! The format is that of Dragonfly 1.0.6:
 //! <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/dfdaemon/config/config.go>
@@ -23,7 +24,7 @@ use darter_common::host::{HostPattern, HostPort};
 use serde_json::{Value as Json, json};
 
 use super::problems::{ConfigLocation, Problem, Problems};
-use super::read::{TreeReader, join};
+use super::read::{TreeReader, join_key_path};
 use super::tree::{self, YamlEntry, YamlNode, YamlValue};
 use super::{defaults, read_text, scalar};
 
@@ -67,7 +68,7 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
         reader: TreeReader::new(&root),
         notes: Vec::new(),
         origins: BTreeMap::new(),
-        filter: None,
+        ignored_query_parameters: None,
         out: Json::Null,
     };
     importer.import_file(&root);
@@ -164,7 +165,7 @@ struct Importer<'a> {
     notes: Vec<Problem>,
     origins: KeyOrigins,
     /// The query parameters that v1 ignored for all files.
-    filter: Option<String>,
+    ignored_query_parameters: Option<String>,
     /// The resulting configuration. Unset keys are absent.
     out: Json,
 }
@@ -194,11 +195,13 @@ impl Importer<'_> {
                 // These keys were imported above.
                 "port" | "hostIp" | "peerPort" | "localIP" | "certpem" | "keypem" | "ratelimit" => {
                 }
-                "urlfilter" => self.filter = self.reader.scalar(node, key, text),
+                "urlfilter" => {
+                    self.ignored_query_parameters = self.reader.scalar(node, key, any_text)
+                }
                 "proxies" => rules = self.import_proxies(node),
                 "hijack_https" => self.import_hijack(node),
                 "registry_mirror" => self.import_mirror(node),
-                "dfget_flags" => self.dfget_flags(node),
+                "dfget_flags" => self.import_dfget_flags(node),
                 _ => self.note(
                     location,
                     key,
@@ -215,7 +218,7 @@ impl Importer<'_> {
             self.note(&ConfigLocation::NoPosition, "proxies", message);
         }
         // v1 has one filter for all URLs, while darter has one for each rule.
-        if let Some(filter) = &self.filter {
+        if let Some(filter) = &self.ignored_query_parameters {
             for rule in rules.iter_mut().filter(|rule| rule["direct"].is_null()) {
                 rule["filter"] = filter.as_str().into();
             }
@@ -223,8 +226,8 @@ impl Importer<'_> {
         self.out["rules"] = rules.into();
     }
 
-    /// Imports the keys that become `proxy`, `peer` and `node.advertise`. `dfget_flags` is imported
-    /// later, and can override the last two.
+    /// Imports the keys that become `proxy`, `peer` and `node.advertise`. `import_dfget_flags` is
+    /// imported later, and can override the last two.
     fn import_listeners(&mut self, map: &YamlNode) {
         let port = self.field(map, "", "port", "proxy.listen", port);
         let ip = self.field(map, "", "hostIp", "proxy.listen", scalar::ip);
@@ -275,19 +278,30 @@ impl Importer<'_> {
             if map.get("regx").is_none() {
                 self.reader.report_problem_at(
                     &item.location,
-                    join(&path, "regx"),
+                    join_key_path(&path, "regx"),
                     "missing: the expression of the rule",
                 );
             }
-            let regex = self.field(map, &path, "regx", &join(&target, "regex"), text);
+            let regex = self.field(
+                map,
+                &path,
+                "regx",
+                &join_key_path(&target, "regex"),
+                any_text,
+            );
             let mut rule = json!({"regex": regex.unwrap_or_default()});
             for key in ["direct", "use_https"] {
                 if self.field(map, &path, key, "", scalar::boolean) == Some(true) {
                     rule[key] = true.into();
                 }
             }
-            if let Some(host) = self.field(map, &path, "redirect", &join(&target, "redirect"), text)
-            {
+            if let Some(host) = self.field(
+                map,
+                &path,
+                "redirect",
+                &join_key_path(&target, "redirect"),
+                any_text,
+            ) {
                 rule["redirect"] = host.into();
             }
             rules.push(rule);
@@ -317,7 +331,7 @@ impl Importer<'_> {
             self.note_unknown_keys(map, &path, &["regx", "insecure", "certs"]);
             let Some((node, regex)) = map
                 .at_path("regx")
-                .zip(self.field(map, &path, "regx", "", text))
+                .zip(self.field(map, &path, "regx", "", any_text))
             else {
                 continue;
             };
@@ -326,13 +340,13 @@ impl Importer<'_> {
                     "left out: '{regex}' does not match exactly one host or *.suffix; list the \
                      hosts in hijack.hosts"
                 );
-                self.note(&node.location, &join(&path, "regx"), message);
+                self.note(&node.location, &join_key_path(&path, "regx"), message);
                 continue;
             };
             let message = format!(
                 "became {pattern}: darter compares whole host names instead of matching expressions"
             );
-            self.note(&node.location, &join(&path, "regx"), message);
+            self.note(&node.location, &join_key_path(&path, "regx"), message);
             patterns.push(pattern.to_string());
             self.import_tls(map, &path, &pattern);
         }
@@ -346,7 +360,7 @@ impl Importer<'_> {
             return;
         };
         self.note_unknown_keys(map, PATH, &["remote", "insecure", "certs", "direct"]);
-        let remote = self.field(map, PATH, "remote", "registry_mirror.remote", text);
+        let remote = self.field(map, PATH, "remote", "registry_mirror.remote", any_text);
         if remote
             .as_ref()
             .is_some_and(|remote| is_default_mirror(remote))
@@ -377,10 +391,10 @@ impl Importer<'_> {
         let Some(node) = map.at_path("certs").filter(|node| !is_unset(node)) else {
             return;
         };
-        let certs = join(path, "certs");
+        let certs = join_key_path(path, "certs");
         let files = self.reader.list(node, &certs).iter();
         let files: Vec<String> = files
-            .filter_map(|file| self.reader.scalar(file, &certs, text))
+            .filter_map(|file| self.reader.scalar(file, &certs, any_text))
             .collect();
         match files.as_slice() {
             [] => {}
@@ -391,7 +405,7 @@ impl Importer<'_> {
             }
             [file] => {
                 let host = pattern.host.to_string();
-                self.record_origin(&join("registries", &host), &certs, node);
+                self.record_origin(&join_key_path("registries", &host), &certs, node);
                 self.out["registries"][host]["ca_file"] = file.as_str().into();
             }
             _ => {
@@ -414,7 +428,7 @@ impl Importer<'_> {
         parse: impl Fn(&str) -> scalar::ParseResult<T>,
     ) -> Option<T> {
         let node = map.at_path(key).filter(|node| !is_unset(node))?;
-        let path = join(path, key);
+        let path = join_key_path(path, key);
         if !target.is_empty() {
             self.record_origin(target, &path, node);
         }
@@ -425,9 +439,9 @@ impl Importer<'_> {
     fn copy(&mut self, map: &YamlNode, path: &str, key: &str, target: &str) {
         if let Some((node, text)) = map
             .at_path(key)
-            .zip(self.field(map, path, key, target, text))
+            .zip(self.field(map, path, key, target, any_text))
         {
-            self.set(target, &join(path, key), node, text);
+            self.set(target, &join_key_path(path, key), node, text);
         }
     }
 
@@ -450,7 +464,7 @@ impl Importer<'_> {
         {
             self.note(
                 &entry.location,
-                &join(path, &entry.key),
+                &join_key_path(path, &entry.key),
                 keys::UNKNOWN_KEY_NOTE,
             );
         }
@@ -467,7 +481,7 @@ impl Importer<'_> {
         let location = map
             .get(key)
             .map_or(ConfigLocation::NoPosition, |entry| entry.location.clone());
-        self.note(&location, &join(path, key), message);
+        self.note(&location, &join_key_path(path, key), message);
     }
 
     /// Tells the user that a setting was dropped or changed.
@@ -522,7 +536,7 @@ fn host_pattern(regex: &str) -> Option<HostPattern> {
 }
 
 /// Accepts any text.
-fn text(text: &str) -> scalar::ParseResult<String> {
+fn any_text(text: &str) -> scalar::ParseResult<String> {
     Ok(text.to_owned())
 }
 

@@ -4,7 +4,7 @@
 
 use regex::Regex;
 
-use super::defaults::{self, DefaultKey, KEYS};
+use super::defaults::{self, KEYS, KeyDefinition};
 use super::problems::{ConfigLocation, Problem};
 use super::read::closest_name;
 use super::tree::{YamlEntry, YamlNode, YamlValue};
@@ -50,7 +50,7 @@ pub(super) fn overlay(
             .iter()
             .find(|key| defaults::env_variable_name(key.path) == variable)
         {
-            Some(DefaultKey {
+            Some(KeyDefinition {
                 path,
                 scalar: false,
                 ..
@@ -64,7 +64,7 @@ pub(super) fn overlay(
                 ));
             }
             Some(_) if value.is_empty() => {}
-            Some(DefaultKey { path, .. }) => set(root, path, &variable, value),
+            Some(KeyDefinition { path, .. }) => set(root, path, &variable, value),
             None => {
                 let known = KEYS
                     .iter()

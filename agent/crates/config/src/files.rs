@@ -35,7 +35,7 @@ const WORLD_READ_WRITE: u32 = 0o006;
 const GROUP_WRITE: u32 = 0o020;
 
 /// Reads a file's secrets, one per line in base64, or returns all of its problems.
-pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>> {
+pub(super) fn read_secrets_file(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX).map_err(|message| vec![message])?;
     let mut problems: Vec<String> = permission_problem(path, mode, WORLD_READ_WRITE)
         .into_iter()
@@ -77,7 +77,7 @@ pub(super) fn secrets(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>
 }
 
 /// Reads a one-word token from a file.
-pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
+pub(super) fn read_token_file(path: &Path) -> Result<Redacted<String>, String> {
     let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {
         return Err(problem);
@@ -272,7 +272,7 @@ pub(super) fn describe_read_error(path: &Path, error: &io::Error) -> String {
 }
 
 /// Reads a configuration file of at most `max` bytes as text.
-pub(super) fn text(path: &Path, max: u64) -> Result<String, String> {
+pub(super) fn read_bounded_text(path: &Path, max: u64) -> Result<String, String> {
     let (bytes, _) = read(path, max)?;
     text::decode(&bytes)
 }

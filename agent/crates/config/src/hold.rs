@@ -12,7 +12,7 @@ use darter_common::model::{self, FilePatterns, Model};
 use darter_common::url::redact;
 use http::Uri;
 
-use super::read::{TreeReader, join};
+use super::read::{TreeReader, join_key_path};
 use super::{quantity, scalar};
 
 /// The maximum number of entries, chosen so that a node's states of all entries fit into one
@@ -146,7 +146,7 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
     }
     let mut entries = Vec::new();
     for item in items {
-        let path = join(PATH, &item.key);
+        let path = join_key_path(PATH, &item.key);
         if !is_name(&item.key, NAME_BYTES_MAX) {
             let message = format!(
                 "a name has up to {NAME_BYTES_MAX} lowercase letters, digits and inner dashes"
@@ -166,8 +166,13 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
         };
         let missing = "an image, hf://ORG/MODEL or a file's URL";
         let source = reader.required(map, &item.location, &path, "source", missing, text);
-        let [include, exclude] = ["include", "exclude"]
-            .map(|key| reader.scalars(map.non_null_at_path(key), &join(&path, key), str::parse));
+        let [include, exclude] = ["include", "exclude"].map(|key| {
+            reader.scalars(
+                map.non_null_at_path(key),
+                &join_key_path(&path, key),
+                str::parse,
+            )
+        });
         let patterns = FilePatterns::new(include, exclude).unwrap_or_else(|message| {
             reader.report_problem_at(&item.location, path.as_str(), message);
             FilePatterns::default()
@@ -180,11 +185,11 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             node_selector: reader
                 .field(map, &path, "nodes", text)
                 .unwrap_or_else(|| "all".to_owned()),
-            login_file: reader.field(map, &path, "login_file", scalar::absolute),
+            login_file: reader.field(map, &path, "login_file", scalar::absolute_path),
             wants_held_folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
             namespaces: reader.scalars(
                 map.non_null_at_path("namespaces"),
-                &join(&path, "namespaces"),
+                &join_key_path(&path, "namespaces"),
                 namespace,
             ),
             unpack: reader.field(map, &path, "unpack", scalar::boolean) == Some(true),

@@ -120,6 +120,6 @@ pub fn read(path: &Path) -> Result<Vec<ListedCa>, String> {
     if !has_trusted_owner || meta.mode() & OTHERS_WRITE != 0 {
         return Err(format!("other users can write {}", path.display()));
     }
-    serde_json::from_str(&files::text(path, FILE_BYTES_MAX)?)
+    serde_json::from_str(&files::read_bounded_text(path, FILE_BYTES_MAX)?)
         .map_err(|_| format!("{} is corrupt: configure the node again", path.display()))
 }

@@ -70,7 +70,7 @@ pub use files::{read_ca_certificates, read_tls_identity};
 pub use inputs::{DEFAULT_CONFIG_FILE, env_variables};
 pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
-pub use repositories::{KEPT_COPIES_MAX, Repositories, RepositoryPolicy};
+pub use repositories::{KEPT_COPIES_MAX, RepositoryPolicies, RepositoryPolicy};
 pub use scalar::looks_like_secret;
 pub use types::{
     AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
@@ -129,7 +129,7 @@ pub struct Config {
     pub imported_cas: imported_cas::ImportedCas,
     /// The settings of individual repositories: whether their images are served without a registry,
     /// kept on several nodes, or unpacked in advance.
-    pub repositories: Repositories,
+    pub repositories: RepositoryPolicies,
     /// The images, models and files that selected nodes must always have.
     pub hold: Vec<hold::HoldEntry>,
     /// The kubelet's credential providers, from which the agent gets registry passwords of its own.
@@ -408,7 +408,7 @@ impl Config {
 /// # Errors
 /// Fails if the file is unreadable, too long or not text.
 pub fn read_text(path: &Path) -> Result<String, Problems> {
-    files::text(path, FILE_BYTES_MAX).map_err(|message| {
+    files::read_bounded_text(path, FILE_BYTES_MAX).map_err(|message| {
         Problems::new(
             path.display().to_string(),
             vec![Problem::new(ConfigLocation::NoPosition, "", message)],
@@ -430,7 +430,7 @@ fn read(
     env::overlay(&mut root, env, &mut problems);
     let mut reader = read::TreeReader::new(&root);
     reader.problems = problems;
-    reader.offline = offline;
+    reader.is_for_another_machine = offline;
     let Some(mut config) = build::build_config(&mut reader) else {
         return Err(Problems::new(file, reader.problems));
     };

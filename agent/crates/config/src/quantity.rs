@@ -69,7 +69,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("'{text}' is not a duration, as in 90s, 5m or 1h30m");
     let mut rest = text.trim();
     let mut total = 0u64;
-    if is_number(rest) {
+    if is_all_digits(rest) {
         let is_zero = rest.bytes().all(|byte| byte == b'0');
         // systemd assumes seconds, but an operator who writes 5 or 90 may mean minutes and would
         // never notice.
@@ -108,7 +108,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns whether a text consists only of digits.
-pub(crate) fn is_number(text: &str) -> bool {
+pub(crate) fn is_all_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 

@@ -26,7 +26,7 @@ pub(super) struct TreeReader<'a> {
     root: &'a YamlNode,
     pub(super) problems: Vec<Problem>,
     /// Whether the configuration is for another machine.
-    pub(super) offline: bool,
+    pub(super) is_for_another_machine: bool,
     /// The files and addresses that were not checked, because they belong to that other machine.
     pub(super) unchecked: Vec<String>,
 }
@@ -36,7 +36,7 @@ impl<'a> TreeReader<'a> {
         Self {
             root,
             problems: Vec::new(),
-            offline: false,
+            is_for_another_machine: false,
             unchecked: Vec::new(),
         }
     }
@@ -50,7 +50,7 @@ impl<'a> TreeReader<'a> {
                 .iter()
                 .filter_map(|key| key.path.strip_prefix(section)?.strip_prefix('.'));
             let names: Vec<_> = names.collect();
-            if let Some(node) = self.node(section)
+            if let Some(node) = self.yaml_node(section)
                 && !names.is_empty()
             {
                 self.mapping_with_known_keys(node, section, &names);
@@ -59,27 +59,27 @@ impl<'a> TreeReader<'a> {
     }
 
     /// Returns whether a file or address must be skipped in offline mode, and records it if so.
-    pub(super) fn skip_if_offline(&mut self, what: impl Display) -> bool {
-        if self.offline {
+    pub(super) fn skip_if_for_another_machine(&mut self, what: impl Display) -> bool {
+        if self.is_for_another_machine {
             let what = what.to_string();
             if !self.unchecked.contains(&what) {
                 self.unchecked.push(what);
             }
         }
-        self.offline
+        self.is_for_another_machine
     }
 
     /// Returns the *named entries* of a key from the table, such as `registries`: its value is a
     /// mapping whose keys the operator chooses.
     pub(super) fn named_entries(&mut self, path: &str) -> &'a [YamlEntry] {
         let map = self
-            .node(path)
+            .yaml_node(path)
             .and_then(|node| self.mapping_with_any_keys(node, path));
         map.map_or(&[], YamlNode::entries)
     }
 
     /// Returns the value of a key from the table, if present.
-    pub(super) fn node(&self, path: &str) -> Option<&'a YamlNode> {
+    pub(super) fn yaml_node(&self, path: &str) -> Option<&'a YamlNode> {
         self.root.at_path(path)
     }
 
@@ -91,7 +91,7 @@ impl<'a> TreeReader<'a> {
     /// Reports a problem with a key from the table.
     pub(super) fn report_problem(&mut self, path: &str, message: impl Into<String>) {
         let location = self
-            .node(path)
+            .yaml_node(path)
             .map_or(ConfigLocation::NoPosition, |node| node.location.clone());
         self.report_problem_at(&location, path, message);
     }
@@ -114,7 +114,7 @@ impl<'a> TreeReader<'a> {
         path: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
-        match self.node(path) {
+        match self.yaml_node(path) {
             Some(node) => self.scalar(node, path, parse),
             // A test checks that every default parses.
             None => parse(defaults::default_value(path)).ok(),
@@ -123,12 +123,12 @@ impl<'a> TreeReader<'a> {
 
     /// Like [`Self::value_or_default`], but also returns `None`, without a problem, if the value is
     /// null.
-    pub(super) fn nullable<T>(
+    pub(super) fn nullable_value_or_default<T>(
         &mut self,
         path: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
-        match self.node(path) {
+        match self.yaml_node(path) {
             Some(YamlNode {
                 value: YamlValue::Null,
                 ..
@@ -169,7 +169,7 @@ impl<'a> TreeReader<'a> {
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         let node = map.non_null_at_path(key)?;
-        self.scalar(node, &join(path, key), parse)
+        self.scalar(node, &join_key_path(path, key), parse)
     }
 
     /// Parses a required field. If it is absent, that is reported at `location`, with the text
@@ -184,7 +184,11 @@ impl<'a> TreeReader<'a> {
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
         if map.non_null_at_path(key).is_none() {
-            self.report_problem_at(location, join(path, key), format!("missing: {missing}"));
+            self.report_problem_at(
+                location,
+                join_key_path(path, key),
+                format!("missing: {missing}"),
+            );
         }
         self.field(map, path, key, parse)
     }
@@ -199,7 +203,7 @@ impl<'a> TreeReader<'a> {
     ) {
         self.report_problem_at(
             &map.at_path(key).unwrap_or(map).location,
-            join(path, key),
+            join_key_path(path, key),
             message,
         );
     }
@@ -268,7 +272,7 @@ impl<'a> TreeReader<'a> {
                 };
                 self.report_problem_at(
                     &entry.location,
-                    join(path, &entry.key),
+                    join_key_path(path, &entry.key),
                     format!("no such key{hint}"),
                 );
             }
@@ -303,7 +307,7 @@ impl<'a> TreeReader<'a> {
                 };
                 self.report_problem_at(
                     &entry.location,
-                    join(path, &entry.key),
+                    join_key_path(path, &entry.key),
                     format!("given twice{line}"),
                 );
             }
@@ -328,7 +332,7 @@ fn example_hint(path: &str) -> String {
 }
 
 /// Appends a key to a path, quoting it if it contains a dot or a colon.
-pub(super) fn join(path: &str, key: &str) -> String {
+pub(super) fn join_key_path(path: &str, key: &str) -> String {
     match (path, key.contains(['.', ':'])) {
         ("", _) => key.to_owned(),
         (_, true) => format!("{path}.\"{key}\""),

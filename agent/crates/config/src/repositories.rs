@@ -7,7 +7,7 @@ use std::str::FromStr;
 use darter_common::host::HostPort;
 use darter_common::image::ImageReference;
 
-use super::read::{TreeReader, join};
+use super::read::{TreeReader, join_key_path};
 use super::scalar;
 
 /// The most nodes that can keep one image. Each of them polls all others once a minute. To put an
@@ -16,7 +16,7 @@ pub const KEPT_COPIES_MAX: u8 = 16;
 
 /// The settings of all repositories.
 #[derive(Clone, Debug, Default)]
-pub struct Repositories(Vec<(RepositoryPattern, RepositoryPolicy)>);
+pub struct RepositoryPolicies(Vec<(RepositoryPattern, RepositoryPolicy)>);
 
 /// The settings of one repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ struct RepositoryPattern {
     text: String,
 }
 
-impl Repositories {
+impl RepositoryPolicies {
     /// Returns the settings for a name such as `registry.example.org/team/app`. The longest
     /// matching pattern wins.
     #[must_use]
@@ -56,7 +56,7 @@ impl Repositories {
 
     /// Returns whether a registry has a shared repository.
     #[must_use]
-    pub fn shares_any(&self, registry: &HostPort) -> bool {
+    pub fn has_shared_repository(&self, registry: &HostPort) -> bool {
         self.0.iter().any(|(pattern, policy)| {
             policy.shared && pattern.registry.image_name_host() == registry.image_name_host()
         })
@@ -64,7 +64,7 @@ impl Repositories {
 
     /// Returns whether any repository is shared or kept.
     #[must_use]
-    pub fn shares_or_keeps(&self) -> bool {
+    pub fn has_shared_or_kept(&self) -> bool {
         self.0
             .iter()
             .any(|(_, policy)| policy.shared || policy.kept_copies > 0)
@@ -104,7 +104,7 @@ impl Repositories {
         const PATH: &str = "repositories";
         let mut all = Vec::new();
         for entry in reader.named_entries(PATH) {
-            let path = join(PATH, &entry.key);
+            let path = join_key_path(PATH, &entry.key);
             let pattern = entry.key.parse::<RepositoryPattern>();
             if let Err(error) = pattern {
                 reader.report_problem_at(&entry.location, path.as_str(), error);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use darter_common::image::ImageReference;
 use darter_common::url::redact;
 use darter_store::DiskSpace;
-use darter_swarm::tags::TTL_MAX;
+use darter_swarm::tags::TAG_TTL_MAX;
 use darter_tracker::{PieceSizeRule, Role};
 use regex::Regex;
 
@@ -68,7 +68,7 @@ pub(super) fn space(text: &str) -> ParseResult<DiskSpace> {
 /// A time to live. A bare number means seconds, as in DNS and HTTP.
 fn time_to_live(text: &str) -> ParseResult<Duration> {
     match text.parse() {
-        Ok(seconds) if quantity::is_number(text) => Ok(Duration::from_secs(seconds)),
+        Ok(seconds) if quantity::is_all_digits(text) => Ok(Duration::from_secs(seconds)),
         _ => quantity::duration(text),
     }
 }
@@ -98,7 +98,7 @@ pub(super) fn login_ttl(text: &str) -> ParseResult<Duration> {
 /// The time for which the cluster may reuse a registry's response for a tag.
 pub(super) fn tag_ttl(text: &str) -> ParseResult<Duration> {
     let ttl = time_to_live(text)?;
-    if ttl <= TTL_MAX {
+    if ttl <= TAG_TTL_MAX {
         Ok(ttl)
     } else {
         Err(format!(
@@ -168,7 +168,7 @@ pub fn looks_like_secret(text: &str) -> bool {
 }
 
 /// An absolute path.
-pub(super) fn absolute(text: &str) -> ParseResult<PathBuf> {
+pub(super) fn absolute_path(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
     if path.is_absolute() {
         Ok(path)
@@ -214,7 +214,7 @@ pub(super) fn when_registry_down(text: &str) -> ParseResult<WhenRegistryDown> {
 }
 
 /// The verification mode.
-pub(super) fn verify(text: &str) -> ParseResult<VerifyMode> {
+pub(super) fn verify_mode(text: &str) -> ParseResult<VerifyMode> {
     one_of(
         text,
         &[

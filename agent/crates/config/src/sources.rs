@@ -8,7 +8,7 @@ use darter_common::url::redact;
 use darter_discovery::{SeedAddress, SeedSource, dns, kubernetes};
 
 use super::defaults;
-use super::read::{TreeReader, join, parsed};
+use super::read::{TreeReader, join_key_path, parsed};
 use super::scalar::{self, ParseResult};
 use super::tree::{YamlEntry, YamlNode, YamlValue};
 
@@ -37,7 +37,7 @@ pub(super) fn read_discovery_sources(
         _ => scalar::listen(defaults::default_value("gossip.listen")).ok(),
     };
     let port = listen.map_or(0, |listen| listen.port());
-    let sources = reader.read_list_items(reader.node(PATH), PATH, |reader, item, path| {
+    let sources = reader.read_list_items(reader.yaml_node(PATH), PATH, |reader, item, path| {
         read_source(reader, item, path, port)
     });
     if sources.len() > SOURCES_MAX {
@@ -73,13 +73,13 @@ fn read_source(
         );
         return None;
     };
-    let path = &join(path, &entry.key);
+    let path = &join_key_path(path, &entry.key);
     match entry.key.as_str() {
         "static" => static_source(reader, entry, path),
         "file" => {
             const MISSING: &str = "a file with an address per line";
             Some(SeedSource::File {
-                path: single_field(reader, entry, path, "path", MISSING, scalar::absolute)?,
+                path: single_field(reader, entry, path, "path", MISSING, scalar::absolute_path)?,
             })
         }
         "http" => {
@@ -129,7 +129,7 @@ fn static_source(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> 
             .collect(),
         YamlValue::Null | YamlValue::Map(_) => {
             let map = reader.mapping_with_known_keys(&entry.node, path, &["addresses"])?;
-            let path = join(path, "addresses");
+            let path = join_key_path(path, "addresses");
             let addresses = map.at_path("addresses");
             if addresses.is_none() {
                 reader.report_problem_at(
@@ -192,7 +192,7 @@ fn dns_source(
     let port = reader.field(map, path, "port", port).unwrap_or(gossip_port);
     let servers = reader.scalars(
         map.at_path("servers"),
-        &join(path, "servers"),
+        &join_key_path(path, "servers"),
         resolver_address,
     );
     if servers.len() > SERVERS_MAX {
@@ -223,7 +223,7 @@ fn kubernetes_source(
     )?;
     let service = reader.field(map, path, "service", kubernetes_name);
     let namespace = reader.field(map, path, "namespace", kubernetes_name);
-    let kubeconfig = reader.field(map, path, "kubeconfig", scalar::absolute);
+    let kubeconfig = reader.field(map, path, "kubeconfig", scalar::absolute_path);
     let nodes = if map.non_null_at_path("nodes").is_some() {
         reader.field(map, path, "nodes", scalar::boolean)?
     } else {
@@ -242,7 +242,7 @@ fn kubernetes_source(
         (None, true) if namespace.is_some() => {
             reader.report_problem_at(
                 &entry.location,
-                join(path, "namespace"),
+                join_key_path(path, "namespace"),
                 "has no effect with nodes: true, because nodes have no namespace",
             );
         }

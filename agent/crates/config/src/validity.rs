@@ -49,7 +49,7 @@ impl CertificateValidity {
             .filter(|certificate| !is_root(certificate))
             .chain([leaf]);
         used.filter_map(|certificate| Self::of_certificate(setting, file, certificate))
-            .min_by_key(Self::expires_at)
+            .min_by_key(Self::expires_at_unix_seconds)
     }
 
     /// Returns the validity of a bundle of CAs. It ends when the last CA expires, because an old CA
@@ -62,7 +62,7 @@ impl CertificateValidity {
         };
         Some(Self {
             not_before: periods().map(|period| period.not_before).min()?,
-            ..periods().max_by_key(Self::expires_at)?
+            ..periods().max_by_key(Self::expires_at_unix_seconds)?
         })
     }
 
@@ -78,7 +78,7 @@ impl CertificateValidity {
 
     /// Returns the expiry as Unix time.
     #[must_use]
-    pub fn expires_at(&self) -> i64 {
+    pub fn expires_at_unix_seconds(&self) -> i64 {
         self.not_after.timestamp()
     }
 
@@ -87,8 +87,9 @@ impl CertificateValidity {
     #[must_use]
     pub fn is_invalid_or_overdue(&self, now: i64) -> bool {
         let start = self.not_before.timestamp();
-        let margin = OVERDUE_SECONDS.min((self.expires_at() - start) / OVERDUE_DIVISOR);
-        !(start..self.expires_at() - margin).contains(&now)
+        let margin =
+            OVERDUE_SECONDS.min((self.expires_at_unix_seconds() - start) / OVERDUE_DIVISOR);
+        !(start..self.expires_at_unix_seconds() - margin).contains(&now)
     }
 
     /// Returns a warning if the certificates are not valid at the Unix time `now`, or expire soon.
@@ -100,7 +101,7 @@ impl CertificateValidity {
             not_before,
             not_after,
         } = self;
-        let state = match self.expires_at() - now {
+        let state = match self.expires_at_unix_seconds() - now {
             _ if now < not_before.timestamp() => {
                 format!("is not valid before {not_before}: check the clock")
             }

@@ -141,12 +141,12 @@ impl Commander {
         let mut selected = select_ranked(&self.roster.borrow().other_members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
             // Gossip carries no labels, so this borrows the query about an entry of the `hold`
-            // list. The default `entry` matches no entry, and each member then only replies whether
-            // the selector matches its labels.
+            // list. The default `entry_id` matches no entry, and each member then only replies
+            // whether the selector matches its labels.
             let query = HoldQuery {
-                entry: Default::default(),
-                nodes: selector.to_string(),
-                age_max: None,
+                entry_id: Default::default(),
+                node_selector: selector.to_string(),
+                upstream_check_age_max: None,
             };
             let responses = self.query_hold(&[query]).await;
             // A member that did not respond may have the labels, so it stays selected. A release
@@ -213,12 +213,16 @@ impl Commander {
         let commands = &commands;
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
-            // Release 0.1.0 supports neither such tasks nor `OpeningFrame::Name`, so that request
-            // serves as a test of the member's release. `times::STALE` is only the timeout for its
-            // reply.
+            // Release 0.1.0 supports neither such tasks nor `OpeningFrame::RequestMemberName`, so
+            // that request serves as a test of the member's release. `times::STALE` is only the
+            // timeout for its reply.
             if !suits_release_0_1_0 {
-                let member_name =
-                    members::ask(&self.transport, member, OpeningFrame::Name, times::STALE);
+                let member_name = members::ask(
+                    &self.transport,
+                    member,
+                    OpeningFrame::RequestMemberName,
+                    times::STALE,
+                );
                 match member_name.await {
                     MemberResponse::Replied(MemberName { .. }) => {}
                     MemberResponse::Unsupported => return MemberResponse::Unsupported,
@@ -347,7 +351,7 @@ pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandRepl
 /// shared only among the clients of one upstream. Gossip announces the removal to the cluster.
 pub async fn remove(name: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
     let pulls = pulls.clone();
-    match tokio::task::spawn_blocking(move || pulls.remove_named(name)).await {
+    match tokio::task::spawn_blocking(move || pulls.remove_task_and_copies(name)).await {
         Ok(removals) if removals.contains(&Removal::InUse) => CommandReply::InUse,
         Ok(removals) if removals.contains(&Removal::Done) => CommandReply::Done,
         Ok(_) => CommandReply::NotHeld,
@@ -382,7 +386,7 @@ mod tests {
                 id,
                 Member {
                     id,
-                    gossip: address,
+                    gossip_address: address,
                     peer_address: address,
                     epoch: 1,
                     role: Role::Node,
@@ -432,7 +436,7 @@ mod tests {
         let address = transport.local_addr();
         let member = Member {
             id: key.id(),
-            gossip: address,
+            gossip_address: address,
             peer_address: address,
             epoch: 1,
             role: Role::Node,
@@ -444,14 +448,14 @@ mod tests {
     fn empty_store(cache: &tempfile::TempDir) -> Arc<Store> {
         let settings = StoreSettings {
             dir: cache.path().join("cache"),
-            runtime_blobs: None,
+            runtime_blob_dir: None,
             max_size: DiskSpace::Bytes(0),
             min_free: DiskSpace::Bytes(0),
             relay_allowance_bytes: 0,
             idle_timeout: Duration::ZERO,
             verify_before_stream: false,
-            memory_bytes: 0,
-            write_buffer: 0,
+            piece_cache_bytes: 0,
+            write_buffer_bytes: 0,
             buffered_blob_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };

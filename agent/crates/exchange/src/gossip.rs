@@ -148,7 +148,7 @@ impl Gossip {
             AloneStatus::new(
                 since,
                 &self.bootstrap_addresses,
-                self.roster.borrow().me.gossip,
+                self.roster.borrow().me.gossip_address,
             )
         })
     }
@@ -186,14 +186,18 @@ impl Gossip {
     /// becomes known only after startup.
     pub async fn set_zone(&self, zone: u16) {
         // An error means that the gossip task has ended, so nothing can be announced.
-        let _ = self.commands.send(GossipCommand::Zone(zone)).await;
+        let _ = self.commands.send(GossipCommand::SetZone(zone)).await;
     }
 
     /// Returns the other live members that have announced `task`, with their progress in
     /// quarters: 0 is started, 4 is complete.
     #[must_use]
     pub fn announced_quarters_by_peer(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
-        let mut holders = self.state.holdings.borrow().holders(task);
+        let mut holders = self
+            .state
+            .holdings
+            .borrow()
+            .announced_quarters_by_member(task);
         let roster = self.roster.borrow();
         holders.retain(|(node, _)| roster.other_members.contains_key(node));
         holders

@@ -126,7 +126,12 @@ impl MemberNames {
     async fn request_one(&self, member: Member) {
         // The failure is recorded first, so that it also counts if the request is cancelled.
         lock(&self.responses).insert(member.id, (Instant::now(), None));
-        let request = members::ask(&self.transport, member, OpeningFrame::Name, LOOKUP_TIMEOUT);
+        let request = members::ask(
+            &self.transport,
+            member,
+            OpeningFrame::RequestMemberName,
+            LOOKUP_TIMEOUT,
+        );
         let fits =
             |response: &MemberName| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
         if let Some(response) = request.await.into_reply().filter(fits) {
@@ -134,7 +139,7 @@ impl MemberNames {
             if by_address.len() >= ADDRESSES_MAX {
                 by_address.pop_first();
             }
-            by_address.insert(member.gossip, response.name.clone());
+            by_address.insert(member.gossip_address, response.name.clone());
             lock(&self.responses).insert(member.id, (Instant::now(), Some(response)));
         }
     }

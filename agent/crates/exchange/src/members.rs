@@ -47,7 +47,7 @@ impl<T> MemberResponse<T> {
 /// Returns the members in their rendezvous rank for a task, so the task's home comes first.
 #[must_use]
 pub fn in_rendezvous_order(members: &BTreeMap<NodeId, Member>, task: &TaskId) -> Vec<Member> {
-    let ids = rendezvous::order(
+    let ids = rendezvous::rank_as_homes(
         task,
         members.values().map(|member| (member.id, member.role)),
     );

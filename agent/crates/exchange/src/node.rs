@@ -66,7 +66,7 @@ pub struct NodeHandle {
 
 impl NodeHandle {
     /// Starts the loop of the node `id`. It runs until it is aborted. An agent without the
-    /// cluster's secret has no `peer_requests`.
+    /// cluster's secret has no `peers`.
     #[must_use]
     pub fn start(
         id: NodeId,
@@ -99,7 +99,11 @@ impl NodeHandle {
         metrics: Arc<Metrics>,
         homes: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
     ) -> (Self, JoinHandle<()>) {
-        let view = Arc::new(AgentView { me, store, peers });
+        let view = Arc::new(AgentView {
+            me,
+            store,
+            gossip_and_transport: peers,
+        });
         let (pull_sender, pull_inputs) = mpsc::channel(QUEUE_MAX);
         let (peer_sender, peer_requests) = mpsc::channel(QUEUE_MAX);
         let (tracker_sender, tracker_events) = mpsc::channel(QUEUE_MAX);
@@ -308,12 +312,15 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     fn handle_gossip(&mut self, event: MembershipEvent) {
         match event {
             MembershipEvent::Down(member) => self.node.handle_member_down(member),
-            // A member that has removed a blob is no longer a holder of it. `service_down`
-            // unregisters the member from the task, if this node is its home.
+            // A member that has removed a blob is no longer a holder of it.
+            // `handle_member_left_task` unregisters the member from the task, if this node is its
+            // home.
             MembershipEvent::Event(signed) => {
                 if let EventBody::Remove { task } = signed.event.body {
                     let request = ServiceDownRequest { task };
-                    self.node.home().service_down(signed.event.author, request);
+                    self.node
+                        .home()
+                        .handle_member_left_task(signed.event.author, request);
                 }
             }
             _ => {}
@@ -376,7 +383,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     // whose home it is. So having no receiver is not an error.
                     let _ = self.tracker.completed.send((task, geometry));
                 }
-                NodeOutput::Upstream(task, action) => {
+                NodeOutput::UpstreamAction(task, action) => {
                     if let Some((pull, step)) = self.pull_io_and_step(&task) {
                         pull.execute_upstream_action(action, step);
                     }
@@ -402,9 +409,9 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             let Some(outcome) = pull.poll_outcome(step.node, step.now) else {
                 continue;
             };
-            pull.finish(&outcome, step);
-            // `finish` ends the pull in the node. The node's resulting outputs may refer to the
-            // pull, so they are executed before the pull is removed.
+            pull.end_in_node(&outcome, step);
+            // `end_in_node` ends the pull in the node. The node's resulting outputs may refer to
+            // the pull, so they are executed before the pull is removed.
             self.execute_outputs();
             if let Some(pull) = self.pulls.remove(&task) {
                 pull.close(outcome);

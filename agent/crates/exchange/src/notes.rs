@@ -25,9 +25,9 @@ impl Notes {
         Self(Expiring::new(NOTES_MAX, NOTE_LIFETIME))
     }
 
-    /// Handles [`darter_swarm::wire::Open::Note`]: stores `text` if there is one, and returns the
-    /// current note with its age. An empty `text` deletes the note, and an empty result means that
-    /// there is no note.
+    /// Handles [`darter_swarm::wire::OpeningFrame::Note`]: stores `text` if there is one, and
+    /// returns the current note with its age. An empty `text` deletes the note, and an empty result
+    /// means that there is no note.
     pub(crate) fn read_or_write(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         match text {
             Some(text) if (1..=NOTE_BYTES_MAX).contains(&text.len()) => self.0.insert(name, text),

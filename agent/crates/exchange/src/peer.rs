@@ -178,14 +178,14 @@ pub(crate) async fn fetch_pieces(
     let pieces = request.pieces;
     let TurnTicket(ticket) = request.ticket;
     // On a processor on which `darter_sha256` is slow, midstates cost more than they save.
-    let hashes_on_arrival = request.needs_sha256 && darter_sha256::is_fast();
+    let hashes_on_arrival = request.needs_sha256 && darter_sha256::is_fast_on_this_cpu();
     // The ticket shows whether the peer's release can send midstates and vouchers. Midstates are
     // states of SHA-256 within a piece, with which its eighths can be hashed in parallel. A voucher
     // is one signature for a batch of pieces. `None` asks for neither, `Some(false)` for vouchers,
     // and `Some(true)` for both.
     let wants_midstates = request
         .ticket
-        .allows_shortcuts()
+        .allows_verification_shortcuts()
         .then_some(hashes_on_arrival);
     // `Added` wraps a field that earlier releases lack. With `None`, they understand the message.
     let midstates = Added(wants_midstates);
@@ -251,7 +251,7 @@ async fn receive_piece(
                 length,
                 shortcuts: Added(shortcuts),
             }) if length as usize == into.len() => {
-                stream.receive_into(into).await?;
+                stream.receive_raw_bytes(into).await?;
                 return Ok(Some((proof, shortcuts.unwrap_or_default())));
             }
             Some(PieceReply::Piece { .. }) => {

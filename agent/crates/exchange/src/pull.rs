@@ -109,7 +109,7 @@ pub use self::names::TaskNames;
 pub(crate) use self::parts::whole_or_part_tasks;
 pub use self::pulls::{PullContext, Pulls};
 pub use self::read::open;
-pub use self::request::{BlobRequest, BlobStream, ClientIdentity, Intent, Takeover};
+pub use self::request::{BlobRequest, BlobStream, ClientIdentity, Intent, UpstreamTakeover};
 pub use self::running::RunningPulls;
 pub use self::runtime_blobs::RuntimeBlobSharer;
 pub use self::successor::Successor;

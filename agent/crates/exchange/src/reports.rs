@@ -80,7 +80,7 @@ impl MemberReports {
         if let Some((_, replies)) = last_round.as_ref().filter(|(ended, _)| *ended > called_at) {
             return replies.clone();
         }
-        let latest = self.departures().by_address().into_values();
+        let latest = self.departures().latest_member_by_address().into_values();
         let requests = latest.map(|(member, due)| self.ask_member_or_successor(member, due));
         let replies: Vec<_> = members::ask_many(requests).collect().await;
         let replies: Replies = replies.into_iter().flatten().collect();
@@ -103,7 +103,7 @@ impl MemberReports {
 
     /// Asks all peers how many bytes they have received from other zones. A peer is missing from
     /// the result if it does not reply, or if its release does not count them.
-    pub async fn cross_zone_bytes(&self) -> BTreeMap<NodeId, u64> {
+    pub async fn ask_cross_zone_bytes_received(&self) -> BTreeMap<NodeId, u64> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
             let request = OpeningFrame::CrossZoneBytes;
@@ -116,7 +116,7 @@ impl MemberReports {
     }
 
     /// Records each departure until gossip ends.
-    pub async fn watch_departures(&self) {
+    pub async fn record_departures(&self) {
         let mut roster = self.roster.clone();
         while roster.changed().await.is_ok() {
             // `departures` records the changes of the roster, the list of members, as a side
@@ -142,7 +142,7 @@ impl MemberReports {
     pub async fn wait_for_successors(&self) -> Arc<Roster> {
         let next_replaced = || {
             self.departures()
-                .by_address()
+                .latest_member_by_address()
                 .into_values()
                 .find_map(|(member, due)| Some((member, due?)))
         };
@@ -266,8 +266,8 @@ impl MemberReports {
         loop {
             let current = roster.borrow_and_update().clone();
             let mut members = current.other_members.values();
-            if let Some(found) =
-                members.find(|member| member.gossip == former.gossip && fits(member))
+            if let Some(found) = members
+                .find(|member| member.gossip_address == former.gossip_address && fits(member))
             {
                 return Some(*found);
             }
@@ -279,6 +279,12 @@ impl MemberReports {
     }
 
     async fn ask(&self, member: Member) -> ReportReply {
-        members::ask(&self.transport, member, OpeningFrame::Report, REPLY_TIMEOUT).await
+        members::ask(
+            &self.transport,
+            member,
+            OpeningFrame::RequestNodeReport,
+            REPLY_TIMEOUT,
+        )
+        .await
     }
 }

@@ -33,7 +33,7 @@ pub struct Traces(Option<mpsc::Sender<Span>>);
 struct Span {
     ids: TraceIds,
     /// The span id, or `None` for the root span of the pull.
-    child_id: Option<[u8; 8]>,
+    id_unless_root: Option<[u8; 8]>,
     ended_at: SystemTime,
     operation: FinishedSpan,
 }
@@ -153,7 +153,7 @@ impl Traces {
         };
         permit.send(Span {
             ids: TraceIds::new(task, puller),
-            child_id: id(),
+            id_unless_root: id(),
             operation: build(),
             ended_at: SystemTime::now(),
         });

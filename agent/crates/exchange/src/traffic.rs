@@ -29,7 +29,7 @@ pub struct TrafficTotals {
 
 impl PeerTraffic {
     /// Counts a piece from `peer`.
-    pub fn record_peer(&self, peer: SocketAddr, bytes: u64) {
+    pub fn record_bytes_from(&self, peer: SocketAddr, bytes: u64) {
         let mut peers = lock(&self.0);
         if peers.len() < PEERS_MAX || peers.contains_key(&peer) {
             *peers.entry(peer).or_default() += bytes;

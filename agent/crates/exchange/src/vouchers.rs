@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use darter_common::table::LruTable;
 use darter_store::{Blob, BlobStatus, HashedBytes, PieceMidstates, StoreError};
-use darter_swarm::identity::{ClusterKeys, NodeKey, verify_piece};
+use darter_swarm::identity::{ClusterKeys, NodeKey, verify_proof_signature};
 use darter_swarm::voucher::{PieceClaim, Voucher};
 use darter_swarm::wire::VerificationShortcuts;
 use darter_tracker::{Geometry, PieceIndex, PieceProof, TaskId};
@@ -76,7 +76,7 @@ impl Vouchers {
                 return Err("the bytes do not match their digest");
             }
             if !bytes.is_vouched() {
-                verify_piece(&self.keys, task, geometry, piece, &proof)
+                verify_proof_signature(&self.keys, task, geometry, piece, &proof)
                     .map_err(|_| "no valid signature")?;
             }
             Ok((piece, proof, bytes))
@@ -135,7 +135,7 @@ impl<'a> BatchVouchers<'a> {
     /// Adds the next piece to the batch. Returns its voucher if it has one that was not just sent.
     /// A piece without a voucher is checked here, and is covered by [`Self::sign`]. A piece that
     /// fails the check is reported as `PieceNotStored`, since it must not be sent.
-    pub(crate) async fn add(
+    pub(crate) async fn add_piece(
         &mut self,
         piece: PieceIndex,
         proof: &PieceProof,
@@ -172,7 +172,7 @@ impl<'a> BatchVouchers<'a> {
             return Ok(is_new.then(|| Voucher::clone(&voucher)));
         }
         if proof.signer != me {
-            verify_piece(&known.keys, task, geometry, piece, proof)
+            verify_proof_signature(&known.keys, task, geometry, piece, proof)
                 .map_err(|_| StoreError::PieceNotStored { piece })?;
         }
         self.unsigned

@@ -226,7 +226,7 @@ impl Subject {
 
     /// Returns the subject of the same tag for the other kind of client, if this is a tag:
     /// [`Self::TagForNoIndexClients`] for [`Self::Tag`], and the reverse.
-    pub(crate) fn other_tag_subject(&self) -> Option<Self> {
+    pub(crate) fn same_tag_for_other_clients(&self) -> Option<Self> {
         match self {
             Self::Tag(tag) => Some(Self::TagForNoIndexClients(tag.clone())),
             Self::TagForNoIndexClients(tag) => Some(Self::Tag(tag.clone())),

@@ -47,7 +47,7 @@ impl FactFilter {
         Some((byte, 1 << (bit % 8)))
     }
 
-    pub(crate) fn has(&self, word: &str) -> bool {
+    pub(crate) fn may_contain(&self, word: &str) -> bool {
         self.position(word)
             .is_some_and(|(byte, bit)| self.bits[byte] & bit != 0)
     }
@@ -63,14 +63,14 @@ impl FactFilter {
             // digest.
             Subject::Tag(word)
             | Subject::TagForNoIndexClients(word)
-            | Subject::NarrowAccess(_, word) => self.has(word),
-            Subject::Manifest(digest) => self.has(&digest.to_string()),
+            | Subject::NarrowAccess(_, word) => self.may_contain(word),
+            Subject::Manifest(digest) => self.may_contain(&digest.to_string()),
             // This is the repository as image names spell it.
             Subject::TrustedRepositoryName => true,
             // This is a `Subject::manifest_get`, which records whether the manifest is blocked.
             Subject::RealmOrBaselineOrManifestGet(text) => text
                 .strip_prefix(MANIFEST_GET_PREFIX)
-                .is_some_and(|digest| self.has(digest)),
+                .is_some_and(|digest| self.may_contain(digest)),
             // The words include no digests of layers, so every proof of possession passes.
             _ => subject.possessed_blob().is_some(),
         }
@@ -87,9 +87,10 @@ mod tests {
             let words = Vec::from_iter((0..count).map(|number| format!("v{number}")));
             let filter = FactFilter::new(&words);
             assert!(
-                filter.bits.len() <= FILTER_BYTES_MAX && words.iter().all(|word| filter.has(word))
+                filter.bits.len() <= FILTER_BYTES_MAX
+                    && words.iter().all(|word| filter.may_contain(word))
             );
-            let others = (0..10_000).filter(|number| filter.has(&format!("other{number}")));
+            let others = (0..10_000).filter(|number| filter.may_contain(&format!("other{number}")));
             assert!(others.count() <= percent_max * 100, "{count}");
         }
     }

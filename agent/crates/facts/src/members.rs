@@ -126,7 +126,7 @@ impl MemberClient {
         };
         let key = TaskId::blob(Digest::Sha256(blake3::hash(name.as_bytes()).into()));
         let all = roster.other_members.values().chain([&roster.me]);
-        let ranked = rendezvous::order(&key, all.map(|member| (member.id, member.role)));
+        let ranked = rendezvous::rank_as_homes(&key, all.map(|member| (member.id, member.role)));
         // `roster.members` has only the other members, so this node's own id gives `None`.
         let member = |id| roster.other_members.get(id).copied();
         ranked.iter().map(member).collect()

@@ -34,7 +34,7 @@ pub struct PeerProbes {
 }
 
 impl PeerProbes {
-    /// Creates the service, which cannot probe for a member before [`Self::set_probe`].
+    /// Creates the service, which cannot probe for a member before [`Self::set_local_prober`].
     pub fn new(members: MemberClient) -> Self {
         Self {
             members,
@@ -43,7 +43,7 @@ impl PeerProbes {
     }
 
     /// Sets how this node probes an upstream. Only the first call counts.
-    pub fn set_probe(
+    pub fn set_local_prober(
         &self,
         probe: impl Fn(ProbeRequest) -> BoxFuture<'static, Option<bool>> + Send + Sync + 'static,
     ) {
@@ -69,7 +69,7 @@ impl PeerProbes {
 
     /// Returns whether there are other members, and the upstream responds to none that is asked. A
     /// member that does not reply counts as one to which the upstream does not respond.
-    pub async fn is_down_for_members(&self, request: &ProbeRequest) -> bool {
+    pub async fn is_down_for_all_asked_members(&self, request: &ProbeRequest) -> bool {
         !self.members.others().is_empty() && !self.is_up_for_any_member(request).await
     }
 

@@ -34,7 +34,7 @@ use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::{sleep, timeout};
 
 use self::exchange::{FactChange, FactExchange, MESSAGE_FACTS_MAX};
-pub use self::keys::LastingKeys;
+pub use self::keys::KeysOutlastingRotation;
 use self::table::FactTable;
 pub use self::table::ScopedFacts;
 use crate::access::{AccessRequest, FactLookup};
@@ -65,8 +65,8 @@ const ABSENT_IMAGES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const PUBLISHERS: usize = 32;
 
 /// The most messages for one [`FactStore::fetch`]. Facts name a client's credentials by one hash
-/// for each key in [`LastingKeys`], and this is enough to ask about all those hashes. Further
-/// subjects are left out.
+/// for each key in [`KeysOutlastingRotation`], and this is enough to ask about all those hashes.
+/// Further subjects are left out.
 const FETCH_MESSAGES_MAX: usize = 4;
 
 /// The number of manifests that are queued for a slow subscriber of
@@ -76,7 +76,7 @@ const SERVED_MAX: usize = 256;
 /// The facts that this node knows, and its link to those of the other members.
 pub struct FactStore {
     exchange: FactExchange,
-    keys: LastingKeys,
+    keys: KeysOutlastingRotation,
     /// `None` keeps the facts in memory only.
     directory: Option<PathBuf>,
     needs_migration: bool,
@@ -110,12 +110,12 @@ impl FactStore {
         let needs_migration = stored.as_ref().is_some_and(needs_migration);
         let exchange =
             FactExchange::new(FactTable::new(stored.unwrap_or_default(), sizes), members);
-        if lock(&exchange.table).expire(credentials_ttl, WallTime::now()) {
+        if lock(&exchange.table).expire_grants(credentials_ttl, WallTime::now()) {
             exchange.changed.notify_one();
         }
         Self {
             exchange,
-            keys: LastingKeys::unsaved(),
+            keys: KeysOutlastingRotation::unsaved(),
             directory,
             needs_migration,
             credentials_ttl,
@@ -126,14 +126,14 @@ impl FactStore {
         }
     }
 
-    /// Replaces the [`LastingKeys`], which are otherwise random and unsaved.
-    pub fn with_keys(self, keys: LastingKeys) -> Self {
+    /// Replaces the [`KeysOutlastingRotation`], which are otherwise random and unsaved.
+    pub fn with_keys(self, keys: KeysOutlastingRotation) -> Self {
         Self { keys, ..self }
     }
 
     /// Returns the keys that outlast a rotation of the cluster's secret.
     #[must_use]
-    pub fn keys(&self) -> &LastingKeys {
+    pub fn keys(&self) -> &KeysOutlastingRotation {
         &self.keys
     }
 
@@ -148,19 +148,19 @@ impl FactStore {
     /// Records the upstream's response to a request that was sent `at`, and replicates it.
     pub fn record(&self, scope: &Scope, subject: Subject, value: FactValue, at: WallTime) {
         self.report_served(scope, &subject, &value);
-        self.add(scope, subject, Fact::confirmed(value, at), true);
+        self.merge_first_hand_fact(scope, subject, Fact::confirmed(value, at), true);
     }
 
     /// Like [`Self::record`], but another member gets the fact only if it asks.
     pub fn record_locally(&self, scope: &Scope, subject: Subject, value: FactValue, at: WallTime) {
         self.report_served(scope, &subject, &value);
-        self.add(scope, subject, Fact::confirmed(value, at), false);
+        self.merge_first_hand_fact(scope, subject, Fact::confirmed(value, at), false);
     }
 
     /// Records a withdrawal, which ends any value that the upstream confirmed for the subject up to
     /// the time `at`.
     pub fn withdraw(&self, scope: &Scope, subject: Subject, at: WallTime) {
-        self.add(scope, subject, Fact::withdrawn(at), true);
+        self.merge_first_hand_fact(scope, subject, Fact::withdrawn(at), true);
     }
 
     /// Fetches the cluster's newest facts about up to 128 subjects into this store.
@@ -195,7 +195,7 @@ impl FactStore {
     /// Returns the keyed hashes of the credentials that have a grant or a refusal for a whole
     /// repository. Short-lived tokens are left out.
     #[must_use]
-    pub fn known_credentials(&self, scope: &Scope) -> Vec<Grantee> {
+    pub fn grantees_with_credentials(&self, scope: &Scope) -> Vec<Grantee> {
         let table = lock(&self.exchange.table);
         let Some(facts) = table.scopes().get(scope) else {
             return Vec::new();
@@ -234,12 +234,18 @@ impl FactStore {
     /// that the operator has listed it in the configuration.
     pub fn trusted_repository_name(&self, scope: &Scope) -> Option<String> {
         let table = lock(&self.exchange.table);
-        image_repository(table.scopes().get(scope)?).map(str::to_owned)
+        trusted_image_repository(table.scopes().get(scope)?).map(str::to_owned)
     }
 
     /// Merges a fact that this agent, or its predecessor in a hot restart, has learnt first-hand,
     /// and queues it for its homes if `is_published`.
-    fn add(&self, scope: &Scope, subject: Subject, fact: Fact, is_published: bool) {
+    fn merge_first_hand_fact(
+        &self,
+        scope: &Scope,
+        subject: Subject,
+        fact: Fact,
+        is_published: bool,
+    ) {
         self.forward_to_successor(scope, &subject, &fact, is_published);
         let before = self.get(scope, &subject);
         self.exchange.merge(scope, [(subject.clone(), fact)]);
@@ -269,7 +275,10 @@ impl FactStore {
     /// had before.
     pub async fn copy_to(&self, member: Member, scope: &Scope, subjects: Vec<Subject>) {
         let own = self.exchange.local_facts(scope, subjects);
-        let known = self.exchange.store_at(member, scope, &own).await;
+        let known = self
+            .exchange
+            .store_and_get_previous(member, scope, &own)
+            .await;
         self.exchange.merge(scope, known.unwrap_or_default());
     }
 
@@ -298,7 +307,7 @@ impl FactStore {
     }
 
     /// Replicates changed facts to the other members. Never returns.
-    pub async fn publish_changes(&self) {
+    pub async fn run_publish_loop(&self) {
         let mut publishers = FuturesUnordered::new();
         loop {
             while publishers.len() < PUBLISHERS
@@ -325,20 +334,20 @@ impl FactStore {
             let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.over_limit.notified()).await;
             let held = held().await;
             let is_held = |digest: &Digest| held.contains(digest);
-            lock(&self.exchange.table).expire_absent_images(is_held, WallTime::now());
+            lock(&self.exchange.table).expire_grants_of_absent_images(is_held, WallTime::now());
             self.exchange.evict_if_full(is_held);
             self.exchange.changed.notify_one();
         }
     }
 
     /// Saves the facts when they change. Never returns.
-    pub async fn save_changes(&self) {
+    pub async fn run_save_loop(&self) {
         let table = &self.exchange.table;
         loop {
             let changed = self.exchange.changed.notified();
             let has_changed = timeout(EXPIRY_INTERVAL, changed).await.is_ok();
             sleep(SAVE_DELAY).await;
-            let has_expired = lock(table).expire(self.credentials_ttl, WallTime::now());
+            let has_expired = lock(table).expire_grants(self.credentials_ttl, WallTime::now());
             if has_changed || has_expired {
                 let bytes = self.save().await;
                 sleep(Duration::from_secs_f64(
@@ -372,7 +381,7 @@ impl FactLookup for FactStore {
 
 /// Returns the repository of these facts as image names spell it, if its registry is trusted.
 #[must_use]
-pub fn image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str> {
+pub fn trusted_image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str> {
     match facts.get(&Subject::TrustedRepositoryName)?.value()? {
         FactValue::Text(name) => Some(name),
         _ => None,

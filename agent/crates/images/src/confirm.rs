@@ -7,8 +7,8 @@
 //! client without credentials, or with the node's own password if one of the kubelet's credential
 //! providers matches the image.
 //!
-//! A name is *unseen* if the agent has not seen its pull. `Inventory::unseen` has those names, each
-//! with the time of its last request, and saves them across restarts.
+//! A name is *unseen* if the agent has not seen its pull. `Inventory::unseen_pulls` has those
+//! names, each with the time of its last request, and saves them across restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,9 +58,9 @@ pub trait Registries: Sync {
 pub enum HeadResult {
     /// Asking again soon would change nothing: the registry has confirmed the name, or has refused
     /// it without a challenge, or its response is of no use to the agent.
-    Settled,
+    NoRetryNeeded,
     /// The repository needs credentials that the agent lacks.
-    Private,
+    NeedsCredentials,
     /// The registry has failed. The duration is the pause that it has asked for, or zero.
     Failed(Duration),
 }
@@ -80,7 +80,7 @@ impl Confirmer {
             sleep(interval).await;
             interval = INTERVAL_MAX.min(interval * 2);
             self.round(registries, &mut failed).await;
-            self.inventory.unseen.save().await;
+            self.inventory.unseen_pulls.save().await;
         }
     }
 
@@ -106,7 +106,7 @@ impl Confirmer {
 
     /// Returns one blob of the image whose manifest or index is `root`, if a platform of that image
     /// is complete on this node.
-    pub async fn any_blob(&self, root: ImageContent) -> Option<Digest> {
+    pub async fn any_blob_of_complete_image(&self, root: ImageContent) -> Option<Digest> {
         let contents = self
             .inventory
             .content
@@ -127,7 +127,7 @@ impl Confirmer {
             return;
         }
         let confirmed = self.confirmed_names(|_| true);
-        inventory.unseen.update(&images, &confirmed);
+        inventory.unseen_pulls.update(&images, &confirmed);
         images.retain(|image| names(image).any(|name| self.is_due(&name, &confirmed)));
         failed.retain(|name, _| images.iter().any(|image| image.name == *name));
         // Images that have failed come last, so that one that always fails holds up no other.
@@ -147,7 +147,7 @@ impl Confirmer {
     /// Requests the image by its name, and then each of its manifests that is still unconfirmed.
     /// That includes the root manifest if the registry's tag now points to another image.
     async fn confirm(&self, registries: &impl Registries, image: &Image) -> HeadResult {
-        let mut result = HeadResult::Settled;
+        let mut result = HeadResult::NoRetryNeeded;
         for name in names(image) {
             if !self.is_due(
                 &name,
@@ -157,7 +157,7 @@ impl Confirmer {
             }
             // A private repository would refuse the other names too, so they are recorded as asked
             // without a request.
-            if result != HeadResult::Private {
+            if result != HeadResult::NeedsCredentials {
                 let members = self.members.others().len() as u32 + 1;
                 sleep(DELAY_MIN.max(DELAY_PER_MEMBER * members)).await;
                 result = registries.head(&name).await;
@@ -166,7 +166,9 @@ impl Confirmer {
             if matches!(result, HeadResult::Failed(_)) {
                 break;
             }
-            self.inventory.unseen.set_asked(&name, WallTime::now());
+            self.inventory
+                .unseen_pulls
+                .set_registry_asked_at(&name, WallTime::now());
         }
         result
     }
@@ -174,7 +176,7 @@ impl Confirmer {
     /// Returns whether the name is unconfirmed, and was not requested within [`RETRY_AFTER`].
     fn is_due(&self, name: &ImageName, confirmed: &BTreeSet<ImageName>) -> bool {
         // A name that was never requested has the time zero, which is 1970.
-        let asked_at = self.inventory.unseen.asked_at(name);
+        let asked_at = self.inventory.unseen_pulls.registry_asked_at(name);
         !confirmed.contains(name) && asked_at.distance(WallTime::now()) > RETRY_AFTER
     }
 

@@ -60,7 +60,8 @@ impl ContentStore {
         let mut seen = BTreeSet::new();
         let mut manifests = VecDeque::from([root]);
         while let Some(item) = manifests.pop_front() {
-            let Some((kind, bytes)) = item.manifest.zip(self.read(item).await) else {
+            let Some((kind, bytes)) = item.manifest.zip(self.read_manifest_or_config(item).await)
+            else {
                 continue;
             };
             if kind.is_index() {
@@ -93,14 +94,14 @@ impl ContentStore {
         &self,
         root: ImageContent,
     ) -> Vec<(ImageContent, String)> {
-        let bytes = self.read(root).await.unwrap_or_default();
+        let bytes = self.read_manifest_or_config(root).await.unwrap_or_default();
         let named = index_entries(&bytes).filter_map(|(item, platform)| Some((item, platform?)));
         named.take(CONTENTS_MAX).collect()
     }
 
     /// Returns those entries of a manifest that a pull needs, if this node has the manifest under
     /// `task`.
-    pub(crate) async fn entries(
+    pub(crate) async fn manifest_entries(
         &self,
         task: TaskId,
         manifest: ImageContent,
@@ -127,8 +128,8 @@ impl ContentStore {
 
     /// Returns the digest of the manifest to which `root` refers as its `subject`, as a signature
     /// does.
-    pub(crate) async fn subject(&self, root: ImageContent) -> Option<Digest> {
-        let manifest = Manifest::parse(&self.read(root).await?).ok()?;
+    pub(crate) async fn manifest_subject(&self, root: ImageContent) -> Option<Digest> {
+        let manifest = Manifest::parse(&self.read_manifest_or_config(root).await?).ok()?;
         manifest.subject?.digest.parse().ok()
     }
 
@@ -163,17 +164,19 @@ impl ContentStore {
     }
 
     /// Reads a manifest or a configuration, and verifies it.
-    pub(crate) async fn read(&self, item: ImageContent) -> Option<Vec<u8>> {
+    pub(crate) async fn read_manifest_or_config(&self, item: ImageContent) -> Option<Vec<u8>> {
         if item.length > MANIFEST_BYTES_MAX as u64 {
             return None;
         }
         if self.is_cached(item) {
-            return self.read_cached(item.task(), item.length).await;
+            return self.read_cached(item.digest_only_task(), item.length).await;
         }
         let bytes = tokio::fs::read(self.runtime_file(item).await?).await.ok()?;
         let mut hasher = BlobHasher::new(&item.digest);
         hasher.update(&bytes);
-        hasher.matches(&item.digest).then_some(bytes)
+        hasher
+            .matches_or_has_no_digest(&item.digest)
+            .then_some(bytes)
     }
 
     /// Reads a task that is complete in the cache, and no longer than a manifest may be.
@@ -196,7 +199,7 @@ impl ContentStore {
         let mut is_shared = true;
         for item in contents {
             if !self.is_cached(*item) && self.runtime_file(*item).await.is_some() {
-                self.store.request_import(item.task());
+                self.store.request_import(item.digest_only_task());
                 is_shared = false;
             }
         }
@@ -212,7 +215,8 @@ impl ContentStore {
     fn is_cached(&self, item: ImageContent) -> bool {
         // The task IDs of files look like digests, but a manifest that lists such an ID must not
         // give access to the file.
-        item.task().content() == Some(item.digest) && self.is_complete(item.task(), item.length)
+        item.digest_only_task().content() == Some(item.digest)
+            && self.is_complete(item.digest_only_task(), item.length)
     }
 
     /// Returns whether the cache has all of a task.
@@ -340,14 +344,14 @@ pub(crate) mod tests {
         std::fs::create_dir(folder.join("sha256")).unwrap();
         let settings = StoreSettings {
             dir: folder.join("cache"),
-            runtime_blobs: None,
+            runtime_blob_dir: None,
             max_size: DiskSpace::Bytes(1 << 20),
             min_free: DiskSpace::Bytes(0),
             relay_allowance_bytes: 0,
             idle_timeout: Duration::ZERO,
             verify_before_stream: false,
-            memory_bytes: 0,
-            write_buffer: 0,
+            piece_cache_bytes: 0,
+            write_buffer_bytes: 0,
             buffered_blob_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };
@@ -358,7 +362,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) async fn move_to_cache(content: &ContentStore, item: ImageContent) {
-        move_to_task(content, item, item.task()).await;
+        move_to_task(content, item, item.digest_only_task()).await;
     }
 
     pub(crate) async fn move_to_task(content: &ContentStore, item: ImageContent, task: TaskId) {

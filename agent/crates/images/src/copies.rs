@@ -9,7 +9,7 @@ use darter_exchange::pull::{BlobStream, Pulls};
 use darter_facts::FactStore;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession;
-use darter_facts::store::image_repository;
+use darter_facts::store::trusted_image_repository;
 use darter_tracker::TaskId;
 use futures_util::TryStreamExt as _;
 
@@ -26,7 +26,7 @@ pub struct OtherCopy {
     /// task may have any bytes that this registry has sent.
     pub is_from_same_registry: bool,
     /// Whether it is complete on this node. Otherwise a peer may have it.
-    pub is_local: bool,
+    pub is_complete_locally: bool,
 }
 
 /// The copies of blobs, on this node and its peers.
@@ -58,11 +58,11 @@ impl BlobCopies<'_> {
         content: ImageContent,
     ) -> Vec<OtherCopy> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
-        let plain_task = content.task();
+        let plain_task = content.digest_only_task();
         let has_plain_task = self.content.has_all(&[content]).await;
         let mut copies = Vec::new();
         let mut add = |task: TaskId, is_from_same_registry: bool| {
-            let is_local = if task == plain_task {
+            let is_complete_locally = if task == plain_task {
                 has_plain_task
             } else {
                 self.content.is_complete(task, content.length)
@@ -70,7 +70,7 @@ impl BlobCopies<'_> {
             let copy = OtherCopy {
                 task,
                 is_from_same_registry,
-                is_local,
+                is_complete_locally,
             };
             if !copies.contains(&copy) {
                 copies.push(copy);
@@ -84,7 +84,7 @@ impl BlobCopies<'_> {
         if has_plain_task {
             add(plain_task, false);
         }
-        copies.sort_by_key(|copy| (!copy.is_from_same_registry, !copy.is_local));
+        copies.sort_by_key(|copy| (!copy.is_from_same_registry, !copy.is_complete_locally));
         copies
     }
 
@@ -112,8 +112,8 @@ impl BlobCopies<'_> {
                 }
                 // Only the repository of a trusted registry has its name among its facts. All such
                 // repositories use the same task for a digest.
-                if image_repository(facts).is_some() {
-                    found.push((scope.clone(), content.task()));
+                if trusted_image_repository(facts).is_some() {
+                    found.push((scope.clone(), content.digest_only_task()));
                     continue;
                 }
                 let proof = facts.get(&proof).cloned().unwrap_or_default();
@@ -144,7 +144,12 @@ impl BlobCopies<'_> {
         let mut manifests = vec![root];
         // Each repository of an untrusted registry has a task of its own for a SHA-256 digest.
         if let Some(task) = possession::repository_task(repository, root.digest) {
-            let entries = self.content.entries(task, root).await.into_iter().flatten();
+            let entries = self
+                .content
+                .manifest_entries(task, root)
+                .await
+                .into_iter()
+                .flatten();
             let entries = entries.map(|(entry, _)| entry);
             manifests.extend(entries.filter(|entry| entry.manifest.is_some()));
         }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_config::{Repositories, WhenRegistryDown};
+use darter_config::{RepositoryPolicies, WhenRegistryDown};
 use darter_facts::FactStore;
 use darter_facts::access::{
     AccessRequest, CredentialName, Credentials, NotServed, RequiredGrant, ServeReason, may_serve,
@@ -114,7 +114,7 @@ pub(crate) struct LocatedImage {
     /// `shared`.
     pub(crate) shared_digest_for_name: Option<Digest>,
     /// Whether it is on a member whose release cannot send its facts for a forecast.
-    pub(crate) is_on_earlier_release: bool,
+    pub(crate) is_on_member_of_old_release: bool,
 }
 
 /// The clients that have a grant, fewest first.
@@ -144,14 +144,14 @@ type Availability = Result<GrantedClients, OfflineGap>;
 
 /// Makes forecasts for a set of images.
 pub(crate) struct Forecaster<'a> {
-    repositories: &'a Repositories,
+    repositories: &'a RepositoryPolicies,
     /// The routes of each repository, as image names spell it.
     routes: BTreeMap<String, Vec<PullRoute>>,
 }
 
 impl<'a> Forecaster<'a> {
     pub(crate) fn new(
-        repositories: &'a Repositories,
+        repositories: &'a RepositoryPolicies,
         proxy: &dyn PullRoutes,
         images: &[LocatedImage],
     ) -> Self {
@@ -276,7 +276,7 @@ impl OutagePull<'_> {
         match availability {
             // `Unconfirmed` lacks a fact about the content, and `NoReader` lacks a grant.
             Err(OfflineGap::Unconfirmed | OfflineGap::NoReader)
-                if self.image.is_on_earlier_release =>
+                if self.image.is_on_member_of_old_release =>
             {
                 Err(OfflineGap::EarlierRelease)
             }
@@ -348,7 +348,7 @@ impl OutagePull<'_> {
     /// Returns the largest group of clients that may be served a manifest.
     fn granted_clients(&self, manifest: Digest) -> Result<GrantedClients, NotServed> {
         let node_identity = &self.route.node_identity_grantees;
-        let mut passwords = self.facts.known_credentials(&self.route.scope);
+        let mut passwords = self.facts.grantees_with_credentials(&self.route.scope);
         passwords.retain(|name| !node_identity.contains(name));
         let short_lived = FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned());
         let is_short_lived = |name: &Grantee| {
@@ -441,7 +441,7 @@ mod tests {
             has_node_identity: false,
             node_identity_grantees: Vec::new(),
         };
-        let forecast = |is_on_earlier_release| {
+        let forecast = |is_on_member_of_old_release| {
             let image = LocatedImage {
                 name: "r.example/a:1".parse().unwrap(),
                 root: index,
@@ -451,7 +451,7 @@ mod tests {
                 lacks_member_replies: false,
                 is_shared_by_digest: false,
                 shared_digest_for_name: None,
-                is_on_earlier_release,
+                is_on_member_of_old_release,
             };
             OutagePull {
                 facts: &facts,

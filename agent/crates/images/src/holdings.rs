@@ -37,7 +37,7 @@ const REQUEST_MANIFESTS: usize = 512;
 const ENTRIES_MAX: usize = 512;
 
 /// A set of nodes. `None` is this node.
-pub(crate) type Nodes = BTreeSet<Option<NodeId>>;
+pub(crate) type NodeOrSelfSet = BTreeSet<Option<NodeId>>;
 
 /// The complete tasks of all nodes.
 #[derive(Default)]
@@ -78,7 +78,7 @@ impl Holdings {
     }
 
     /// Returns the nodes that have any of these tasks.
-    pub(crate) fn holders(&self, tasks: &[TaskId]) -> Nodes {
+    pub(crate) fn holders_of_any(&self, tasks: &[TaskId]) -> NodeOrSelfSet {
         let positions = tasks.iter().flat_map(|task| self.positions(task));
         let node = |position: &u32| self.nodes[*position as usize];
         positions.map(node).collect()
@@ -155,7 +155,7 @@ pub(crate) async fn read_own_manifests(
 ) -> Vec<(TaskId, ManifestEntries)> {
     let mut found = Vec::new();
     for (task, manifest) in manifests {
-        if let Some(entries) = content.entries(task, manifest).await
+        if let Some(entries) = content.manifest_entries(task, manifest).await
             && entries.len() <= ENTRIES_MAX
         {
             found.push((task, entries));

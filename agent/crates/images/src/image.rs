@@ -28,7 +28,7 @@ impl ImageContent {
     /// Returns the task that its digest alone names. The repositories of an untrusted registry use
     /// tasks of their own instead.
     #[must_use]
-    pub fn task(&self) -> TaskId {
+    pub fn digest_only_task(&self) -> TaskId {
         TaskId::blob(self.digest)
     }
 

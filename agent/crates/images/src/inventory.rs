@@ -69,7 +69,7 @@ pub(crate) struct Inventory {
     /// has containerd's socket.
     listed: Vec<ImageRecord>,
     /// The image names in containerd whose pull the agent has not seen.
-    pub(crate) unseen: UnseenPulls,
+    pub(crate) unseen_pulls: UnseenPulls,
     /// Why the last query to containerd failed, if it did.
     problem: Mutex<Option<String>>,
     pub(crate) facts: Arc<FactStore>,
@@ -90,7 +90,7 @@ impl Inventory {
                 Some(_) => Vec::new(),
                 None => listed::read(cache),
             },
-            unseen: UnseenPulls::read(cache.to_owned()),
+            unseen_pulls: UnseenPulls::read(cache.to_owned()),
             socket,
             runtime: tokio::sync::Mutex::new(RuntimeListing {
                 due_at: Instant::now(),
@@ -110,7 +110,7 @@ impl Inventory {
     }
 
     /// Returns the reason containerd cannot be queried, and the fix.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn containerd_problem(&self) -> Option<String> {
         lock(&self.problem).clone()
     }
 
@@ -129,7 +129,7 @@ impl Inventory {
     }
 
     /// Returns the latest image with exactly this name.
-    pub(crate) async fn named(&self, name: &ImageName) -> Option<Image> {
+    pub(crate) async fn find_by_exact_name(&self, name: &ImageName) -> Option<Image> {
         let is_same_repository = |repository: &str| repository == name.qualified_repository();
         self.images(is_same_repository, |candidate| candidate == name)
             .await
@@ -266,7 +266,7 @@ impl Inventory {
             // the registry about an image that containerd already had (see `confirm`). The time of
             // the resulting fact is not that of a pull. The image then keeps the time at which
             // containerd named it.
-            let named_at = match self.unseen.named_at(&name, root.digest) {
+            let named_at = match self.unseen_pulls.named_at(&name, root.digest) {
                 Some(by_runtime) if !in_runtime => by_runtime,
                 _ => named_at,
             };
@@ -317,7 +317,7 @@ impl Inventory {
         let listing = &mut *self.runtime.lock().await;
         listing.query = None;
         listing.is_closed = true;
-        self.unseen.save().await;
+        self.unseen_pulls.save().await;
     }
 
     /// Returns containerd's images whose names are `wanted`, and starts a new query if one is due.
@@ -417,7 +417,7 @@ mod tests {
         let inventory = Inventory::new(content(folder), facts.clone(), Some(socket), folder);
         let name: ImageName = "registry.example/team/app:1".parse().unwrap();
         let manifest = image(store(folder, &json!("layer"), None));
-        recorded::record_found(
+        recorded::record_shared_image(
             &facts,
             &Image {
                 name: name.clone(),
@@ -426,7 +426,7 @@ mod tests {
             },
         );
         for _ in 0..2 {
-            assert!(inventory.named(&name).await.is_some());
+            assert!(inventory.find_by_exact_name(&name).await.is_some());
         }
         assert!(began.elapsed() < 2 * RUNTIME_WAIT);
     }
@@ -447,7 +447,7 @@ mod tests {
                 Some(OciIndex),
             );
             let name: ImageName = "registry.example/team/app:1".parse().unwrap();
-            recorded::record_found(
+            recorded::record_shared_image(
                 &facts,
                 &Image {
                     name: name.clone(),

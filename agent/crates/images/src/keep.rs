@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
-use darter_config::{Config, Repositories};
+use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::Member;
 use darter_exchange::pull::Pulls;
 use darter_facts::members::MemberClient;
@@ -98,7 +98,7 @@ pub enum KeepError {
 
 /// Issues and carries out orders to keep images.
 pub(crate) struct Keeper {
-    repositories: Repositories,
+    repositories: RepositoryPolicies,
     inventory: Arc<Inventory>,
     members: MemberClient,
     store: Arc<Store>,
@@ -120,7 +120,7 @@ impl Keeper {
         let repositories = config.repositories.clone();
         let mut ledger = KeepLedger::read(store.path());
         ledger.apply_rules(|name| repositories.policy(name.qualified_repository()).kept_copies);
-        store.pin_kept_images(ledger.blobs().into_keys().collect());
+        store.replace_kept_image_pins(ledger.blobs().into_keys().collect());
         inventory.set_kept(ledger.images());
         Self {
             repositories,
@@ -133,7 +133,7 @@ impl Keeper {
         }
     }
 
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn too_few_keepers_message(&self) -> Option<String> {
         lock(&self.problem).clone()
     }
 
@@ -144,7 +144,7 @@ impl Keeper {
 
     /// Carries out a command to keep one of this node's images on `copies` nodes.
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
-        let image = self.inventory.named(name).await;
+        let image = self.inventory.find_by_exact_name(name).await;
         let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
         // In a command's order, `named_at` is the time of the command. It decides which of two
         // orders is the later one.
@@ -242,7 +242,7 @@ impl Keeper {
         for image in &mut images {
             if let Some(root) = image.root()
                 && image.name.tag().is_none()
-                && let Some(subject) = self.inventory.content.subject(root).await
+                && let Some(subject) = self.inventory.content.manifest_subject(root).await
                 && let Some(name) = attachment_name(&image.name, subject, root.digest)
             {
                 image.name = name;
@@ -384,7 +384,7 @@ impl Keeper {
             return KeepReply::Failed;
         }
         // The blobs of both ledgers stay pinned until the new order is complete.
-        self.store.pin_kept_images(
+        self.store.replace_kept_image_pins(
             blobs
                 .into_keys()
                 .chain(ledger.blobs().into_keys())
@@ -398,7 +398,7 @@ impl Keeper {
                     "cannot keep an image: a blob could not be fetched"
                 );
                 self.store
-                    .pin_kept_images(ledger.blobs().into_keys().collect());
+                    .replace_kept_image_pins(ledger.blobs().into_keys().collect());
                 return KeepReply::Failed;
             }
         }
@@ -409,7 +409,7 @@ impl Keeper {
     /// Pulls a manifest or a blob, and writes it to this node's cache. Returns whether that has
     /// succeeded.
     async fn fetch(&self, item: ImageContent) -> bool {
-        let task = item.task();
+        let task = item.digest_only_task();
         // A copy in the runtime's store is not enough, because the runtimes of all nodes may delete
         // an image at the same moment.
         self.pulls
@@ -428,7 +428,7 @@ impl Keeper {
     /// Replaces the ledger with `next`, pins exactly its blobs, and saves it.
     async fn commit(&self, ledger: &mut KeepLedger, next: KeepLedger) {
         self.store
-            .pin_kept_images(next.blobs().into_keys().collect());
+            .replace_kept_image_pins(next.blobs().into_keys().collect());
         if next == *ledger {
             return;
         }

@@ -55,14 +55,14 @@ use std::time::Duration;
 use darter_common::image::ImageReference;
 use darter_common::lock::lock;
 use darter_common::metrics::{DownUpstream, Metrics};
-use darter_config::{Config, Repositories};
+use darter_config::{Config, RepositoryPolicies};
 use darter_exchange::gossip::{Member, Roster};
 use darter_exchange::members::ask_many;
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
 use darter_facts::FactStore;
 use darter_facts::members::MemberClient;
 use darter_facts::peer_probe::PeerProbes;
-use darter_facts::store::LastingKeys;
+use darter_facts::store::KeysOutlastingRotation;
 use darter_store::Store;
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream, Transport};
@@ -94,7 +94,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The images of one cluster, as one agent sees them.
 pub struct Images {
-    repositories: Repositories,
+    repositories: RepositoryPolicies,
     pulls: Arc<Pulls>,
     metrics: Arc<Metrics>,
     inventory: Arc<Inventory>,
@@ -131,7 +131,7 @@ impl Images {
             members.clone(),
             config.sizes,
         )
-        .with_keys(LastingKeys::open(directory, &config.secrets));
+        .with_keys(KeysOutlastingRotation::open(directory, &config.secrets));
         migration::forget_unchecked_blob_claims(&facts, &content).await;
         let inventory = Arc::new(Inventory::new(content, facts.into(), socket, directory));
         let agent_image = config
@@ -167,7 +167,7 @@ impl Images {
 
     /// Returns the operator's settings for repositories.
     #[must_use]
-    pub fn repositories(&self) -> &Repositories {
+    pub fn repositories(&self) -> &RepositoryPolicies {
         &self.repositories
     }
 
@@ -204,11 +204,21 @@ impl Images {
     }
 
     /// Returns the tasks and lengths of the manifests of one of this node's images.
-    pub async fn manifests(&self, name: &ImageName, proxy: &dyn PullRoutes) -> Vec<(TaskId, u64)> {
-        let contents = self.inventory.named(name).await.map(|image| image.contents);
+    pub async fn manifest_tasks_and_lengths(
+        &self,
+        name: &ImageName,
+        proxy: &dyn PullRoutes,
+    ) -> Vec<(TaskId, u64)> {
+        let contents = self
+            .inventory
+            .find_by_exact_name(name)
+            .await
+            .map(|image| image.contents);
         let contents = contents.into_iter().flatten();
         let manifests = contents.filter(|item| item.manifest.is_some());
-        let mut found: Vec<_> = manifests.map(|item| (item.task(), item.length)).collect();
+        let mut found: Vec<_> = manifests
+            .map(|item| (item.digest_only_task(), item.length))
+            .collect();
         // The inventory has only the images of trusted registries, which are those that the
         // operator has listed. A manifest from any other registry is cached under a separate task
         // for each repository, so it is looked up for `route.scope`, the repository at the server
@@ -221,7 +231,7 @@ impl Images {
 
     /// Sends the facts about one of this node's images to members that have fetched its blobs.
     pub async fn share_facts(&self, name: &ImageName, members: Vec<Member>) {
-        if let Some(image) = self.inventory.named(name).await {
+        if let Some(image) = self.inventory.find_by_exact_name(name).await {
             let copy = |member| recorded::send_facts_to(self.facts(), member, &image);
             ask_many(members.into_iter().map(copy))
                 .collect::<()>()
@@ -249,7 +259,7 @@ impl Images {
     /// Makes logs and reports show the image's name for its blobs.
     fn record_names(&self, image: &Image) {
         if let Some(root) = image.root() {
-            let names = self.pulls.names();
+            let names = self.pulls.image_names();
             names.record_image(root.digest, &image.name.to_string());
             names.record_entries(root.digest, image.contents.iter().map(|item| item.digest));
         }
@@ -271,7 +281,8 @@ impl Images {
         item: ImageContent,
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
-        content::open_without_upstream(&self.pulls, item.task(), item.length, range).await
+        content::open_without_upstream(&self.pulls, item.digest_only_task(), item.length, range)
+            .await
     }
 
     /// Has `node` unpack an image, or this node if that is `None`. Returns the final state, and
@@ -290,7 +301,11 @@ impl Images {
 
     /// Asks all members for their images, and predicts what an outage would do to each.
     pub async fn list(&self, proxy: &dyn PullRoutes) -> ImageListing {
-        Box::pin(self.lister().all(proxy, self.agent_image.clone())).await
+        Box::pin(
+            self.lister()
+                .list_cluster_images(proxy, self.agent_image.clone()),
+        )
+        .await
     }
 
     fn lister(&self) -> Lister<'_> {
@@ -315,7 +330,7 @@ impl Images {
     }
 
     /// Asks the other members which upstreams are down for them.
-    pub async fn upstreams_down(&self) -> BTreeMap<NodeId, Vec<DownUpstream>> {
+    pub async fn ask_peers_for_down_upstreams(&self) -> BTreeMap<NodeId, Vec<DownUpstream>> {
         members::request_upstreams_down(&self.members).await
     }
 
@@ -328,14 +343,17 @@ impl Images {
     }
 
     /// Stops keeping an image. Its blobs stay cached until they are evicted normally.
-    pub async fn release(&self, name: &ImageName) {
+    pub async fn stop_keeping(&self, name: &ImageName) {
         self.keeper.release(name).await;
     }
 
     /// Returns a problem that the operator must fix, and how to fix it.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let problem = self.inventory.problem().or_else(|| self.keeper.problem());
+        let problem = self
+            .inventory
+            .containerd_problem()
+            .or_else(|| self.keeper.too_few_keepers_message());
         problem.or_else(|| lock(&self.offline_problem).clone())
     }
 
@@ -348,10 +366,10 @@ impl Images {
                 self.keeper.run(),
                 self.rollouts.announce_runtime_pulls(),
                 self.unpacker.run(&self.rollouts),
-                facts.publish_changes(),
+                facts.run_publish_loop(),
                 facts.keys().save_and_share_former_keys(&self.members),
                 facts.run_trim_loop(|| self.inventory.digests()),
-                facts.save_changes()
+                facts.run_save_loop()
             );
         })
     }

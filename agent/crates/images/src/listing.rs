@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
-use darter_config::Repositories;
+use darter_config::RepositoryPolicies;
 use darter_exchange::gossip::Member;
 use darter_facts::FactStore;
 use darter_facts::fact::Scope;
@@ -19,10 +19,10 @@ use darter_tracker::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::forecast::{Forecaster, LocatedImage, OutageForecast, PullRoutes};
-use crate::holdings::{Holdings, Nodes};
+use crate::holdings::{Holdings, NodeOrSelfSet};
 use crate::image::{CopyDetails, ImageCopy, ImageName, ImageSummary};
 use crate::inventory::Inventory;
-use crate::members::request_list;
+use crate::members::request_image_list;
 use crate::pulled::{self, PulledImage, PulledRepository};
 
 /// How long members may take to list their images.
@@ -73,7 +73,7 @@ pub struct ListedImage {
 #[derive(Default)]
 struct CopyTotals {
     bytes: u64,
-    nodes: Nodes,
+    nodes: NodeOrSelfSet,
     /// Whether a node's inventory has it.
     is_in_inventory: bool,
     /// The manifests whose blobs the nodes have between them, each with the repository whose
@@ -115,7 +115,7 @@ impl CopyTotals {
 
     fn add_pulled(&mut self, image: PulledImage) {
         self.bytes = self.bytes.max(image.bytes);
-        self.nodes.extend(image.nodes);
+        self.nodes.extend(image.nodes_with_whole_image);
         for (manifest, platform) in image.platforms {
             let is_complete = image.complete_manifests.contains(&manifest);
             // A manifest without a platform has its digest in place of the platform's name.
@@ -140,14 +140,14 @@ type Totals = BTreeMap<(ImageName, Digest), CopyTotals>;
 
 /// Lists images.
 pub(crate) struct Lister<'a> {
-    pub(crate) repositories: &'a Repositories,
+    pub(crate) repositories: &'a RepositoryPolicies,
     pub(crate) inventory: &'a Inventory,
     pub(crate) members: &'a MemberClient,
 }
 
 impl Lister<'_> {
     /// Returns the images of all nodes.
-    pub(crate) async fn all(
+    pub(crate) async fn list_cluster_images(
         &self,
         proxy: &dyn PullRoutes,
         agent_image: Option<ImageName>,
@@ -217,7 +217,10 @@ impl Lister<'_> {
             }
         };
         let ask = |member: Member| async move {
-            add(Some(member.id), request_list(self.members, member).await?);
+            add(
+                Some(member.id),
+                request_image_list(self.members, member).await?,
+            );
             Some(member.peer_address)
         };
         let (own, answered) = tokio::join!(
@@ -349,7 +352,7 @@ fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
         lacks_member_replies: holdings.lacks_replies,
         is_shared_by_digest: total.details.named_at_if_shared.is_some(),
         shared_digest_for_name: latest[name].map(|(_, digest)| digest),
-        is_on_earlier_release: total.is_on_earlier_release,
+        is_on_member_of_old_release: total.is_on_earlier_release,
     };
     totals.iter().map(image).collect()
 }

@@ -43,9 +43,9 @@ const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The longest time between two reports of an unpack's state. They serve as a keepalive.
 const PROGRESS_INTERVAL: Duration = times::BACKOFF;
 
-/// The request that follows `Open::Images`, the first frame of a stream about images. Variants are
-/// only ever added at the end. The crate `darter_facts` sends four of them with an enum of its own,
-/// whose variants must have the same positions.
+/// The request that follows `OpeningFrame::Images`, the first frame of a stream about images.
+/// Variants are only ever added at the end. The crate `darter_facts` sends four of them with an
+/// enum of its own, whose variants must have the same positions.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ImageRequest {
     /// Requests the receiver's own image that has this tag, or a manifest or blob with this digest.
@@ -120,7 +120,10 @@ pub(crate) async fn request_image(
 
 /// Returns a member's images. Earlier releases know only the older requests, whose replies lack the
 /// `details` of an [`ImageCopy`], or its `platforms` too.
-pub(crate) async fn request_list(client: &MemberClient, member: Member) -> Option<Vec<ImageCopy>> {
+pub(crate) async fn request_image_list(
+    client: &MemberClient,
+    member: Member,
+) -> Option<Vec<ImageCopy>> {
     if let Some(copies) = request_items(client, member, ImageRequest::ListCopies).await {
         return Some(copies);
     }

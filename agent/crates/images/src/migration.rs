@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use darter_facts::fact::{Fact, FactValue, Subject};
-use darter_facts::store::{FactStore, ScopedFacts, image_repository};
+use darter_facts::store::{FactStore, ScopedFacts, trusted_image_repository};
 use darter_tracker::Digest;
 
 use crate::content::ContentStore;
@@ -34,7 +34,8 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
         // a claim to it gives no access to another repository. The facts of such a repository have
         // no `Subject::TrustedRepositoryName`. A missing name alone does not prove that the
         // registry is untrusted, because facts from other members lack the name too.
-        let is_unshared = |digest| image_repository(facts).is_none() && unshared.contains(&digest);
+        let is_unshared =
+            |digest| trusted_image_repository(facts).is_none() && unshared.contains(&digest);
         for blob in blobs(facts) {
             if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
                 // The runtime has the blob, but not through any manifest of this repository.
@@ -82,7 +83,7 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
     for (subject, fact) in facts {
         if let (Subject::Manifest(_), Some(FactValue::Manifest(resolved))) =
             (subject, &fact.last_value)
-            && let Some(body) = content.read((*resolved).into()).await
+            && let Some(body) = content.read_manifest_or_config((*resolved).into()).await
             && let Some(manifest) = ImageManifest::parse(media_type(resolved.media_type), &body)
         {
             let checked = manifest.blobs_checked_on_push().iter();

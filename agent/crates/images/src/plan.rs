@@ -82,7 +82,7 @@ pub enum PlanError {
     /// A layer is empty, has an unusable digest, or is not a plain, gzip or zstd archive in the
     /// image's repository.
     #[error("one of its layers is foreign, encrypted, empty or of an unknown type")]
-    Layer,
+    UnusableLayer,
 }
 
 /// A node's progress with a plan.
@@ -144,7 +144,7 @@ impl UnpackPlan {
     ///
     /// # Errors
     /// If the manifest is not that of a container image.
-    pub fn config_of(manifest: &Manifest) -> Result<(Digest, u64), PlanError> {
+    pub fn config_digest_and_length(manifest: &Manifest) -> Result<(Digest, u64), PlanError> {
         let config = manifest.config.as_ref().filter(|config| {
             is_in_repository(config)
                 && CONFIG_TYPES
@@ -174,11 +174,11 @@ impl UnpackPlan {
             // A pusher could name another repository's private blob as a *foreign* layer, which the
             // manifest says is stored elsewhere, and which the registry therefore does not check.
             if !is_in_repository(entry) {
-                return Err(PlanError::Layer);
+                return Err(PlanError::UnusableLayer);
             }
             let digest = entry.digest.parse().ok();
             Ok(PlannedLayer {
-                task: digest.and_then(&task).ok_or(PlanError::Layer)?,
+                task: digest.and_then(&task).ok_or(PlanError::UnusableLayer)?,
                 length: entry.size,
                 media_type: entry.media_type.clone().unwrap_or_default(),
                 diff_id: diff_id.parse().map_err(|_| PlanError::DiffIds)?,
@@ -223,7 +223,7 @@ impl UnpackPlan {
             };
             steps.push(UnpackStep {
                 layer,
-                blob: blob.ok_or(PlanError::Layer)?,
+                blob: blob.ok_or(PlanError::UnusableLayer)?,
                 parent: parent.replace(chain_id),
                 chain_id,
             });
@@ -289,7 +289,7 @@ mod tests {
         let mut config = json!({"os": "linux", "architecture": "amd64", "rootfs": rootfs});
         change(&mut manifest, &mut config);
         let manifest = Manifest::parse(manifest.to_string().as_bytes()).unwrap();
-        UnpackPlan::config_of(&manifest)?;
+        UnpackPlan::config_digest_and_length(&manifest)?;
         let name = "r.example/a:1".parse().unwrap();
         let config = config.to_string();
         UnpackPlan::new(name, &manifest, config.as_bytes(), |digest| {
@@ -340,7 +340,7 @@ mod tests {
             ("size", json!(0)),
         ] {
             let planned = plan(|manifest, _| manifest["layers"][1][key] = value);
-            assert_eq!(planned, Err(PlanError::Layer), "{key}");
+            assert_eq!(planned, Err(PlanError::UnusableLayer), "{key}");
         }
         let long = format!("sha512:{}", "b".repeat(128));
         let two = format!("{} {}", digest("b"), digest("c"));

@@ -15,11 +15,11 @@ use darter_common::server::Server;
 use darter_facts::FactStore;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession;
-use darter_facts::store::image_repository;
+use darter_facts::store::trusted_image_repository;
 use darter_tracker::{Digest, TaskId};
 
 use crate::forecast::PullRoutes;
-use crate::holdings::{Holdings, Nodes};
+use crate::holdings::{Holdings, NodeOrSelfSet};
 use crate::image::{ImageContent, ImageName, ManifestEntries};
 
 /// How long a tag stays listed after its last pull, once no node has even its manifest. Facts last
@@ -42,7 +42,7 @@ pub(crate) struct PulledImage {
     /// does.
     pub(crate) complete_manifests: BTreeSet<Digest>,
     /// The nodes that have all manifests and blobs for at least one of the image's platforms.
-    pub(crate) nodes: Nodes,
+    pub(crate) nodes_with_whole_image: NodeOrSelfSet,
     /// The length of the manifests and blobs of all platforms whose manifest some node has.
     pub(crate) bytes: u64,
 }
@@ -99,7 +99,7 @@ pub(crate) fn repositories<'a>(
 /// Returns the name that a node has recorded. Only the nodes that have pulled from a trusted
 /// registry record one. Only the repository is recorded, so the tag is a placeholder.
 fn recorded_name(facts: &BTreeMap<Subject, Fact>) -> Option<ImageName> {
-    let (registry, path) = image_repository(facts)?.split_once('/')?;
+    let (registry, path) = trusted_image_repository(facts)?.split_once('/')?;
     ImageName::new(registry, path, "latest")
 }
 
@@ -174,7 +174,7 @@ impl PulledRepository {
             has_root: self.entries_of(root, entries).is_some(),
             platforms: BTreeMap::new(),
             complete_manifests: BTreeSet::new(),
-            nodes: Nodes::new(),
+            nodes_with_whole_image: NodeOrSelfSet::new(),
             bytes: 0,
         };
         let mut lengths = BTreeMap::new();
@@ -191,15 +191,17 @@ impl PulledRepository {
             lengths.extend(contents.iter().map(|item| (item.digest, item.length)));
             let holders = contents
                 .iter()
-                .map(|item| holdings.holders(&self.tasks(*item)));
-            let holders: Vec<Nodes> = holders.collect();
+                .map(|item| holdings.holders_of_any(&self.tasks(*item)));
+            let holders: Vec<NodeOrSelfSet> = holders.collect();
             if holders.iter().all(|nodes| !nodes.is_empty()) {
                 image
                     .complete_manifests
                     .extend([root.digest, manifest.digest]);
             }
             let with_all = holders.into_iter().reduce(|some, others| &some & &others);
-            image.nodes.extend(with_all.unwrap_or_default());
+            image
+                .nodes_with_whole_image
+                .extend(with_all.unwrap_or_default());
         }
         // The lengths are what the manifest's pusher has claimed.
         image.bytes = lengths.into_values().fold(0, u64::saturating_add);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use darter_exchange::gossip::Member;
 use darter_facts::fact::{FactValue, Scope, Subject};
-use darter_facts::store::{FactStore, image_repository};
+use darter_facts::store::{FactStore, trusted_image_repository};
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::Digest;
 
@@ -20,7 +20,7 @@ pub(crate) fn manifests(
     fact_store.read_all(|scopes| {
         let mut records = Vec::new();
         for facts in scopes.values() {
-            let Some((registry, path)) = image_repository(facts)
+            let Some((registry, path)) = trusted_image_repository(facts)
                 .filter(|repository| is_wanted(repository))
                 .and_then(|repository| repository.split_once('/'))
             else {
@@ -53,7 +53,7 @@ pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest)
     fact_store.read_all(|scopes| {
         scopes
             .values()
-            .filter(|facts| image_repository(facts) == Some(repository))
+            .filter(|facts| trusted_image_repository(facts) == Some(repository))
             .filter_map(|facts| facts.get(&Subject::Blob(digest)))
             .any(|fact| fact.last_value.is_some())
     })
@@ -62,7 +62,7 @@ pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest)
 /// Records an image that a client pulls from other nodes, so that this node can serve it in turn.
 /// The image is in a *shared repository*, whose images the nodes serve even if the registry lacks
 /// them. The image keeps the time at which it got its name.
-pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
+pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     // These facts come from other nodes and not from a registry, so their scope has no server.
     let scope = Scope {
         server: String::new(),
@@ -108,7 +108,7 @@ pub(crate) async fn send_facts_to(fact_store: &FactStore, member: Member, image:
     let mut copies: BTreeMap<Scope, Vec<Subject>> = BTreeMap::new();
     fact_store.read_all(|scopes| {
         let of_repository = scopes.iter().filter(|(_, facts)| {
-            image_repository(facts) == Some(image.name.qualified_repository())
+            trusted_image_repository(facts) == Some(image.name.qualified_repository())
         });
         for scope in of_repository.flat_map(|(scope, _)| [scope.clone(), scope.server_scope()]) {
             let facts = scopes.get(&scope).into_iter();

@@ -74,7 +74,7 @@ impl ImageSearch {
     /// records the image's facts, and remembers the image for [`Self::recently_found`].
     pub(crate) async fn find_and_record(&self, name: &ImageName) -> Option<Image> {
         let image = self.latest_in_cluster(name).await?;
-        recorded::record_found(&self.inventory.facts, &image);
+        recorded::record_shared_image(&self.inventory.facts, &image);
         self.found.insert(name.clone(), image.clone());
         Some(image)
     }

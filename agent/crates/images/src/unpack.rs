@@ -135,16 +135,16 @@ impl Unpacker {
         };
         let response = timeout(RUNTIME_TIMEOUT, ask).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let (snapshots, runtime) = response.map_err(|error| match error.kind() {
+        let (snapshots_dir, runtime) = response.map_err(|error| match error.kind() {
             ErrorKind::Unsupported => "this containerd does not serve Kubernetes (CRI)".to_owned(),
             _ => format!("no containerd answers at {}: {error}", socket.display()),
         })?;
-        check_snapshotter(&snapshots)?;
+        check_snapshotter(&snapshots_dir)?;
         Ok(UnpackJob {
             runtime,
             disks: RuntimeDisks {
-                blobs: blobs.clone(),
-                snapshots,
+                blobs_dir: blobs.clone(),
+                snapshots_dir,
                 min_free: self.config.min_free,
             },
             pulls: self.pulls.clone(),
@@ -202,7 +202,7 @@ impl Unpacker {
                 },
             };
             let _job_lock = self.job_lock.lock().await;
-            match timeout(RUNTIME_TIMEOUT, job.delete_ended_leases()).await {
+            match timeout(RUNTIME_TIMEOUT, job.delete_ended_containerd_leases()).await {
                 Ok(Ok(())) => connected = Some(job),
                 error => tracing::debug!(?error, "cannot end the leases of unpacked images"),
             }

@@ -82,12 +82,12 @@ impl UnseenPulls {
     }
 
     /// Returns when the registry was last asked for the name. The default time means never.
-    pub(crate) fn asked_at(&self, name: &ImageName) -> WallTime {
+    pub(crate) fn registry_asked_at(&self, name: &ImageName) -> WallTime {
         let asked_at = lock(&self.names).get(name).map(|unseen| unseen.asked_at);
         asked_at.unwrap_or_default()
     }
 
-    pub(crate) fn set_asked(&self, name: &ImageName, at: WallTime) {
+    pub(crate) fn set_registry_asked_at(&self, name: &ImageName, at: WallTime) {
         if let Some(unseen) = lock(&self.names).get_mut(name) {
             unseen.asked_at = at;
             self.has_changed.store(true, Ordering::Relaxed);

@@ -108,7 +108,7 @@ impl Provider {
     /// Returns the response for `repository`, or `None` if the provider fails. `refused` is a
     /// password that a registry has just refused, if any. A cached response then counts only if it
     /// is recent, or if it has not expired and has another password.
-    pub(crate) async fn response(
+    pub(crate) async fn cached_or_new_response(
         &self,
         repository: &str,
         refused: Option<&HeaderValue>,

@@ -112,7 +112,7 @@ impl CredentialProviders {
     ) -> Option<HeaderValue> {
         let mut requests = Vec::new();
         for provider in self.matching(repository) {
-            requests.push(provider.response(repository, refused));
+            requests.push(provider.cached_or_new_response(repository, refused));
         }
         let mut keyring = Keyring::default();
         for response in join_all(requests).await.into_iter().flatten() {

@@ -133,7 +133,7 @@ pub(crate) struct Content {
     /// serve it.
     pub(crate) grant: Result<Grant, MissReason>,
     /// Set if a client that resumes could get the rest of another version.
-    pub(crate) guard: Option<VersionGuard>,
+    pub(crate) version_guard: Option<VersionGuard>,
 }
 
 /// The kinds of [`Content`] that are opened differently.

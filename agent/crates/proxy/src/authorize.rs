@@ -46,7 +46,7 @@ pub(crate) use self::access_cache::GRANT_TTL;
 use self::blob_grants::BlobGrants;
 pub(crate) use self::check::file as check_file;
 use self::files::FileChecks;
-pub(crate) use self::headers::DIGEST;
+pub(crate) use self::headers::CONTENT_DIGEST_HEADER;
 use self::headers::{default_blob_headers, default_manifest_headers, described_manifest};
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
@@ -85,7 +85,7 @@ pub(crate) struct Authorizer {
     pub(crate) blob_grants: BlobGrants,
     /// The recent access checks of files. Each also covers the short ranges that the same client
     /// reads right after it.
-    pub(crate) files: FileChecks,
+    pub(crate) file_checks: FileChecks,
     /// The access checks of `file::access` that are in flight, by URL and credentials. Each yields
     /// the time at which the upstream sent bytes of the file for those credentials.
     pub(crate) file_checks_in_flight: SingleFlight<blake3::Hash, Option<Instant>>,
@@ -108,7 +108,7 @@ impl Authorizer {
             cache: Mutex::new(AccessCache::new(sizes)),
             in_flight: SingleFlight::default(),
             blob_grants: BlobGrants::default(),
-            files: FileChecks::default(),
+            file_checks: FileChecks::default(),
             file_checks_in_flight: SingleFlight::default(),
             issued_tokens: IssuedTokens::default(),
             outage_grants: OutageGrants::new(facts, secrets, credentials_ttl, sizes),
@@ -119,7 +119,7 @@ impl Authorizer {
     pub(crate) fn principal(&self, repository: &Repository, client: &UpstreamRequest) -> Principal {
         let mut principal = self
             .issued_tokens
-            .resolve(repository, Principal::of(client));
+            .with_identity_behind_token(repository, Principal::of(client));
         if let IdentityProof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
             // Tokens are cached under the repository's name without its `repository_name_suffix`,
@@ -159,7 +159,7 @@ impl Authorizer {
             let access_result =
                 Box::pin(self.query_registry(request, &principal, &query, listed_length)).await;
             // Such a result is about this one request, so waiting clients send their own.
-            if access_result.objects_to_request_form()
+            if access_result.refuses_only_this_request()
                 || refuses_anonymous_token(request, &access_result)
             {
                 JoinOutcome::Private(access_result)
@@ -202,8 +202,10 @@ impl Authorizer {
         // Only a GET proves access to a blob. A manifest gets a HEAD, because a registry counts its
         // GET as a pull. A blob gets a HEAD too if the client is anonymous and the repository has
         // just proved to be public.
-        let by_get =
-            !query.item.is_manifest && !self.blob_grants.is_public(repository, query.identity);
+        let by_get = !query.item.is_manifest
+            && !self
+                .blob_grants
+                .is_anonymous_with_recent_read(repository, query.identity);
         let item = query.item;
         let access_result = tokio::select! {
             biased;
@@ -279,7 +281,7 @@ impl Authorizer {
         };
         self.outage_grants.record(
             repository,
-            item.subject(),
+            item.fact_subject(),
             value,
             WallTime::from_instant(at),
         );
@@ -313,12 +315,13 @@ impl Authorizer {
         // credentials by minutes, and the agent would not see the revocation. So such a client gets
         // no lasting grant for the image itself, and its access in an outage rests on its grant for
         // the repository.
-        let image = image.filter(|_| !matches!(client.proof, IdentityProof::ForeignToken { .. }));
+        let image =
+            image.filter(|_| !matches!(client.proof, IdentityProof::TokenFetchedElsewhere { .. }));
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only manifests.
         let class = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
         let image = image.filter(|_| !needs_blob_check);
-        outage_grants.grant(repository, client.identity, class, image, at);
+        outage_grants.record_grant(repository, client.identity, class, image, at);
         if !client.identity.is_anonymous() && scheme != SignInScheme::NoSignIn {
             outage_grants.record(repository, Subject::SignIn(scheme), FactValue::Yes, at);
         }
@@ -326,10 +329,10 @@ impl Authorizer {
         // fetched through the agent shows that agents can reach the token service, so any other
         // token is recorded there as no sign-in.
         let scheme = match client.proof {
-            IdentityProof::ForeignToken { .. } => SignInScheme::NoSignIn,
+            IdentityProof::TokenFetchedElsewhere { .. } => SignInScheme::NoSignIn,
             _ => scheme,
         };
-        let root = repository.scope().server_scope();
+        let root = repository.fact_scope().server_scope();
         outage_grants
             .facts
             .record(&root, Subject::SignIn(scheme), FactValue::Yes, at);
@@ -343,7 +346,8 @@ impl Authorizer {
         let mut refusals = Vec::new();
         for alias in &aliases {
             for &identity in identities {
-                self.cache().revoke(alias, identity, Instant::now());
+                self.cache()
+                    .revoke_client_grants(alias, identity, Instant::now());
                 self.blob_grants.remove(alias, identity);
                 refusals.push(self.outage_grants.revoke_grants(alias, identity));
             }
@@ -372,7 +376,7 @@ impl Authorizer {
     ///
     /// Call this only for the registry's own 200 response to a GET whose URL has no query. A query
     /// may contain credentials.
-    pub(crate) fn record_manifest(
+    pub(crate) fn record_manifest_blob_grants(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
@@ -390,7 +394,8 @@ impl Authorizer {
     }
 
     /// Records the registry's response about a manifest, and grants the client that manifest for a
-    /// minute. The conditions are those of [`Self::record_manifest`], but a HEAD will do.
+    /// minute. The conditions are those of [`Self::record_manifest_blob_grants`], but a HEAD will
+    /// do.
     pub(crate) fn record_manifest_head(
         &self,
         repository: &Repository,
@@ -464,14 +469,14 @@ impl Authorizer {
     pub(crate) fn record_block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);
-        facts.withdraw(&repository.scope(), subject, WallTime::now());
+        facts.withdraw(&repository.fact_scope(), subject, WallTime::now());
     }
 
     /// Returns whether the last GET of a manifest, by any member, has led to
     /// [`Self::record_block`].
     pub(crate) async fn is_blocked(&self, repository: &Repository, digest: Digest) -> bool {
         let facts = &self.outage_grants.facts;
-        let scope = repository.scope();
+        let scope = repository.fact_scope();
         let fetch = facts.fetch_from_homes(&scope, Subject::manifest_get(digest));
         let _ = timeout(HOMES_TIMEOUT, fetch).await;
         self.is_known_as_blocked(repository, digest)
@@ -479,7 +484,9 @@ impl Authorizer {
 
     fn is_known_as_blocked(&self, repository: &Repository, digest: Digest) -> bool {
         let subject = Subject::manifest_get(digest);
-        self.outage_grants.get(repository, &subject).is_withdrawn()
+        self.outage_grants
+            .local_fact(repository, &subject)
+            .is_withdrawn()
     }
 
     /// Records the grant that the registry gave the same credentials on another node at
@@ -496,7 +503,7 @@ impl Authorizer {
             needs_get: is_for_get,
             ..self.manifest_query(repository, client, resolved_tag.digest)
         };
-        if self.cache().last_response_at(&query) >= Some(granted_at) {
+        if self.cache().last_asked_or_refused_at(&query) >= Some(granted_at) {
             return;
         }
         let headers = default_manifest_headers(&resolved_tag.digest, resolved_tag.media_type);
@@ -534,13 +541,13 @@ impl Authorizer {
     /// Returns whether this node knows that the repository has an item.
     pub(crate) fn is_known_to_exist(&self, repository: &Repository, item: RepositoryItem) -> bool {
         self.outage_grants
-            .get(repository, &item.subject())
+            .local_fact(repository, &item.fact_subject())
             .value()
             .is_some()
     }
 
     /// Forgets that a repository has a blob or manifest, and all grants for it.
-    pub(crate) fn forget(&self, repository: &Repository, item: RepositoryItem) {
+    pub(crate) fn forget_item_and_grants(&self, repository: &Repository, item: RepositoryItem) {
         let was_known = self.is_known_to_exist(repository, item);
         if was_known {
             self.cache().revoke_item_grants(repository, item);
@@ -548,11 +555,11 @@ impl Authorizer {
         // A manifest is withdrawn even if this node has no fact about it. The withdrawal also ends
         // the facts that other members have.
         if was_known || item.is_manifest {
-            self.outage_grants.withdraw(repository, item.subject());
+            self.outage_grants.withdraw(repository, item.fact_subject());
         }
     }
 
-    /// Like [`Self::record_manifest`], for a verified manifest that the swarm served.
+    /// Like [`Self::record_manifest_blob_grants`], for a verified manifest that the swarm served.
     ///
     /// The grants for its blobs date from the registry's grant for the manifest, so a revocation
     /// takes effect in time. If the client has no such grant, as in an outage, each blob needs its
@@ -569,7 +576,7 @@ impl Authorizer {
         let principal = self.principal(repository, client);
         let manifest_fact = self
             .outage_grants
-            .get(repository, &Subject::Manifest(digest));
+            .local_fact(repository, &Subject::Manifest(digest));
         if manifest_fact.value().is_some() {
             self.record_blobs(repository, &manifest, manifest_fact.first_confirmed_at);
             self.record_blobs(repository, &manifest, manifest_fact.confirmed_at);
@@ -602,7 +609,7 @@ impl Authorizer {
         let mut cache = self.cache();
         for blob in manifest.blobs_checked_on_push().iter().copied() {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
-            let length = cache.length(repository, blob);
+            let length = cache.blob_length(repository, blob);
             let headers = default_blob_headers(&blob.digest);
             cache.insert_response(query, AccessResult::Granted { length, headers }, at, at);
         }
@@ -612,9 +619,10 @@ impl Authorizer {
     /// [`Self::grant_blobs`]).
     fn record_blobs(&self, repository: &Repository, manifest: &ImageManifest, at: WallTime) {
         let outage_grants = &self.outage_grants;
-        let scope = repository.scope();
-        let value =
-            |blob: Descriptor| FactValue::Blob(blob.digest, self.cache().length(repository, blob));
+        let scope = repository.fact_scope();
+        let value = |blob: Descriptor| {
+            FactValue::Blob(blob.digest, self.cache().blob_length(repository, blob))
+        };
         // These facts are not replicated, because other members can derive them from the manifest
         // too.
         for &blob in manifest.blobs_checked_on_push() {

@@ -10,7 +10,7 @@ use darter_common::http::BoxError;
 use darter_common::readable::error_chain;
 use darter_exchange::pull::{PullError, verify_digest};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::ProxyBody;
+use darter_upstream::UpstreamRequestBody;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
@@ -43,11 +43,11 @@ impl StalledRequest {
 }
 
 /// Wraps a request body for streaming upstream. Returns `None` if there is none.
-pub(crate) fn request_body(body: Incoming) -> Option<ProxyBody> {
+pub(crate) fn request_body(body: Incoming) -> Option<UpstreamRequestBody> {
     if body.is_end_stream() {
         return None;
     }
-    Some(ProxyBody::new(RequestBody {
+    Some(UpstreamRequestBody::new(RequestBody {
         body,
         idle_timer: None,
     }))
@@ -143,11 +143,11 @@ pub(crate) fn from_swarm(
     let counted = bytes.inspect_ok(move |chunk| {
         sent.inc_by(chunk.len() as u64);
     });
-    logging_abort(counted, length, task)
+    streamed_with_abort_log(counted, length, task)
 }
 
 /// Creates the body for bytes of `task`, and logs the error that aborts it.
-pub(crate) fn logging_abort(
+pub(crate) fn streamed_with_abort_log(
     chunks: impl Stream<Item = Result<Bytes, PullError>> + Send + 'static,
     length: Option<u64>,
     task: TaskId,
@@ -208,7 +208,7 @@ pub(crate) fn reporting_errors(
 pub(crate) enum AbortError {
     /// The stream ended this many bytes before the promised length.
     #[error("the blob ended {0} bytes early")]
-    Short(u64),
+    MissingBytes(u64),
     #[error("the registry's bytes do not match the digest")]
     DigestMismatch,
     #[error("the blob is longer than its registry reported")]
@@ -235,7 +235,7 @@ impl Body for ChunkBody {
         }
         let Some(bytes) = ready!(self.chunks.poll_next_unpin(cx)?) else {
             if let Some(missing) = self.remaining {
-                return Poll::Ready(Some(Err(AbortError::Short(missing).into())));
+                return Poll::Ready(Some(Err(AbortError::MissingBytes(missing).into())));
             }
             self.remaining = Some(0);
             return Poll::Ready(None);
@@ -291,7 +291,7 @@ mod tests {
         for (length, received, error) in [
             (None, "abcde", None),
             (Some(5), "abcde", None),
-            (Some(7), "abcde", Some(AbortError::Short(2))),
+            (Some(7), "abcde", Some(AbortError::MissingBytes(2))),
             (Some(4), "abc", Some(AbortError::Long)),
         ] {
             let body = counted(streamed(chunks(&["ab", "c", "", "de"]), length), drop);

@@ -21,7 +21,7 @@ pub(crate) fn refuse_web_page_request(request: &HeaderMap) -> Result<(), Refusal
         .iter()
         .any(|site| site != "none")
     {
-        return Err(Refusal::WebPage);
+        return Err(Refusal::RequestFromWebPage);
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use darter_common::url::redact;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{Intent, TaskNames};
 use darter_tracker::Digest;
-use darter_upstream::{Credentials, ProxyBody, UpstreamRequest, strip_credentials};
+use darter_upstream::{Credentials, UpstreamRequest, UpstreamRequestBody, strip_credentials};
 use http::header::{
     IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
@@ -29,7 +29,7 @@ use crate::range::{self, RangeRequest, RangeSpec};
 use crate::realm::RealmTarget;
 
 /// Headers that make a request conditional. Only the upstream knows all its validators.
-pub(crate) const CONDITIONS: [HeaderName; 5] = [
+pub(crate) const CONDITIONAL_HEADERS: [HeaderName; 5] = [
     IF_MATCH,
     IF_NONE_MATCH,
     IF_RANGE,
@@ -46,7 +46,7 @@ pub(crate) struct ClientRequest {
     pub(crate) quirks: Quirks,
     pub(crate) cache_control: CacheControl,
     /// The body, if the request has one. The inner value is `None` once the body has been taken.
-    pub(crate) body: Option<Arc<Mutex<Option<ProxyBody>>>>,
+    pub(crate) body: Option<Arc<Mutex<Option<UpstreamRequestBody>>>>,
     pub(crate) item: Item,
     /// The URL as the client wrote it.
     pub(crate) requested_url: Uri,
@@ -57,12 +57,12 @@ pub(crate) struct ClientRequest {
     pub(crate) contacted_server: Server,
     /// Whether the contacted server is in the configuration. Only then does its claim to have a
     /// digest give access to the cluster's copy of that blob.
-    pub(crate) is_trusted: bool,
+    pub(crate) is_upstream_trusted: bool,
     /// Whether the request's path lies below an endpoint's prefix.
     pub(crate) is_at_endpoint: bool,
     /// The request for the same item at the pull-through cache (`via`) in front of the named
     /// registry. Only a client that uses the agent as an HTTP proxy has one.
-    pub(crate) pull_through_cache: Option<UpstreamRequest>,
+    pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
     /// Whether this request to a pull-through cache is made only if the registry is unreachable.
     pub(crate) is_last_resort: bool,
     /// Whether the client gets heartbeats, which are interim responses (`listener::heartbeat`),
@@ -73,10 +73,10 @@ pub(crate) struct ClientRequest {
     pub(crate) waits_for_slow_disk: bool,
     pub(crate) notes: Arc<RequestNotes>,
     /// The setting that keeps the item out of the swarm, if any.
-    pub(crate) bypass: Option<MissReason>,
+    pub(crate) configured_bypass: Option<MissReason>,
     pub(crate) hints: FileHints,
     /// Maps the upstream's URLs to the agent's. `None` if the client uses the upstream's own URLs.
-    pub(crate) links: Option<LinkMap>,
+    pub(crate) link_map: Option<LinkMap>,
     /// The value of `when_registry_down` for the upstream.
     pub(crate) outage_policy: WhenRegistryDown,
     /// The scheme and host at which the client can reach the agent's own token service (`realm`),
@@ -100,12 +100,12 @@ pub(crate) struct RequestNotes {
     pub(crate) why_stale_was_denied: OnceLock<&'static str>,
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
-    pub(crate) has_failed: AtomicBool,
+    pub(crate) has_seen_outage_error: AtomicBool,
     /// Whether the last such error was a 429.
     pub(crate) is_rate_limited: AtomicBool,
     /// Whether the cluster has been asked for the manifest after such an error, and no node had it.
     /// The request then does not wait for the manifest again.
-    pub(crate) is_manifest_absent: AtomicBool,
+    pub(crate) cluster_lacks_manifest: AtomicBool,
     /// The body of a request for a token, which each attempt sends.
     pub(crate) token_form: OnceLock<Bytes>,
     /// The request with a new password, if the registry has refused an old one of the node
@@ -163,13 +163,13 @@ impl ClientRequest {
         self.is_read() && self.method == Method::GET
     }
 
-    pub(crate) fn has_any(&self, headers: &[HeaderName]) -> bool {
+    pub(crate) fn has_any_header(&self, headers: &[HeaderName]) -> bool {
         headers.iter().any(|name| self.headers().contains_key(name))
     }
 
     /// Returns whether the request has neither a range nor a condition.
     pub(crate) fn is_whole_and_unconditional(&self) -> bool {
-        !self.has_any(&[RANGE]) && !self.has_any(&CONDITIONS)
+        !self.has_any_header(&[RANGE]) && !self.has_any_header(&CONDITIONAL_HEADERS)
     }
 
     /// Returns whether the client accepts only a response that its upstream has just confirmed.
@@ -189,7 +189,7 @@ impl ClientRequest {
         // Some clients send `no-cache` with every download. From them, it is ignored unless the
         // request has a range.
         let ignores_no_cache =
-            self.quirks.has(Quirk::AlwaysNoCache) && range == RangeRequest::Whole;
+            self.quirks.has(Quirk::AlwaysSendsNoCache) && range == RangeRequest::Whole;
         Intent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
@@ -204,12 +204,12 @@ impl ClientRequest {
     /// Returns whether the client uses the agent as a mirror of a registry.
     pub(crate) fn is_mirrored(&self) -> bool {
         // The request that the agent sends to a pull-through cache for a client of the HTTP proxy
-        // has `links` too, but is anonymized.
-        self.resource().is_some() && self.links.is_some() && !self.is_anonymized()
+        // has `link_map` too, but is anonymized.
+        self.registry_resource().is_some() && self.link_map.is_some() && !self.is_anonymized()
     }
 
     /// Returns the part of the registry API that is requested, if this is a request to a registry.
-    pub(crate) fn resource(&self) -> Option<&Resource> {
+    pub(crate) fn registry_resource(&self) -> Option<&Resource> {
         match &self.item {
             Item::Registry(path) => Some(&path.resource),
             _ => None,
@@ -233,9 +233,9 @@ impl ClientRequest {
     }
 
     /// Returns the body. Every later call returns an empty one.
-    pub(crate) fn take_body(&self) -> ProxyBody {
+    pub(crate) fn take_body(&self) -> UpstreamRequestBody {
         let body = self.body.as_ref().and_then(|body| lock(body).take());
-        body.unwrap_or_else(ProxyBody::empty)
+        body.unwrap_or_else(UpstreamRequestBody::empty)
     }
 
     /// Returns whether a pull-through cache (`via`) is asked in place of the registry. The result
@@ -281,7 +281,7 @@ impl ClientRequest {
             host,
             name,
             is_registry_request,
-            is_unconfigured_host: !self.is_trusted,
+            is_unconfigured_host: !self.is_upstream_trusted,
         }
     }
 }
@@ -327,7 +327,7 @@ impl FileHints {
     }
 
     /// Applies the filter of the matching rule, unless the client has described the file itself.
-    pub(crate) fn apply_rule(&mut self, filter: Option<&str>) {
+    pub(crate) fn apply_operator_filter(&mut self, filter: Option<&str>) {
         let filter = split_filter(filter.unwrap_or_default());
         self.is_operator_filter = !self.is_from_darter_get || self.filter == filter;
         if !self.is_from_darter_get {

@@ -39,7 +39,7 @@ where
     let mut slots = ConnectionSlots::new(limits);
     let mut connections = JoinSet::new();
     loop {
-        while let Some((client, stream)) = slots.next() {
+        while let Some((client, stream)) = slots.dequeue() {
             let stream = WatchedConnection::new(stream, limits.stall_timeout);
             let activity = stream.activity();
             let task = connections.spawn(handler(stream, client));

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use darter_common::cache_control::NO_FALLBACK_DIRECTIVE;
-use darter_common::image::accept_any_manifest;
+use darter_common::image::manifest_accept_header;
 use darter_config::WhenRegistryDown;
 use darter_images::ImageName;
 use darter_images::confirm::{HeadResult, Registries};
@@ -38,24 +38,26 @@ impl Registries for Proxy {
         let Some(Ok((client_request, _))) = manifest_request(name).map(identify) else {
             return false;
         };
-        client_request.is_trusted
-            && client_request.bypass.is_none()
+        client_request.is_upstream_trusted
+            && client_request.configured_bypass.is_none()
             && client_request.outage_policy != WhenRegistryDown::Deny
     }
 
     async fn head(&self, name: &ImageName) -> HeadResult {
         let Some(head) = manifest_request(name) else {
             // No request can be built for this name, so a retry would change nothing.
-            return HeadResult::Settled;
+            return HeadResult::NoRetryNeeded;
         };
         match timeout(TIMEOUT, Box::pin(send(&self.pipeline, head))).await {
-            Ok(Ok(_)) => HeadResult::Settled,
+            Ok(Ok(_)) => HeadResult::NoRetryNeeded,
             // The repository needs credentials that the agent lacks.
-            Ok(Err(failure)) if failure.challenge().is_some() => HeadResult::Private,
+            Ok(Err(failure)) if failure.challenge().is_some() => HeadResult::NeedsCredentials,
             Ok(Err(failure)) => match failure.error_class() {
                 // `UnusableByAgent` is a response that the agent cannot use. A retry would change
                 // nothing.
-                Some(ErrorClass::Refused | ErrorClass::UnusableByAgent) => HeadResult::Settled,
+                Some(ErrorClass::Refused | ErrorClass::UnusableByAgent) => {
+                    HeadResult::NoRetryNeeded
+                }
                 Some(ErrorClass::Limited(pause) | ErrorClass::Overloaded(pause)) => {
                     HeadResult::Failed(pause)
                 }
@@ -93,7 +95,7 @@ fn manifest_request(name: &ImageName) -> Option<Parts> {
     let reference = name.tag().or(digest.as_deref())?;
     let path = format!("/v2/{}/manifests/{reference}", name.repository_path());
     let request = Request::head(format!("{path}?{NS_PARAMETER_PREFIX}{}", name.registry()))
-        .header(ACCEPT, accept_any_manifest())
+        .header(ACCEPT, manifest_accept_header())
         .header(CACHE_CONTROL, format!("no-cache, {NO_FALLBACK_DIRECTIVE}"))
         .header(USER_AGENT, concat!("darter/", env!("CARGO_PKG_VERSION")));
     let (head, ()) = request.body(()).ok()?.into_parts();

@@ -13,7 +13,7 @@ use darter_common::headers::list_elements;
 use darter_exchange::pull::BlobStream;
 use darter_facts::fact::SavedResponse;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::is_encoded;
+use darter_upstream::has_content_encoding;
 use flate2::read::MultiGzDecoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::CONTENT_ENCODING;
@@ -245,7 +245,7 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
 fn decoded(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
     if !list_elements(headers, &CONTENT_ENCODING).eq(["gzip"]) {
         // No other coding can be decoded here.
-        return if is_encoded(headers) {
+        return if has_content_encoding(headers) {
             Err(Bytes::new())
         } else {
             Ok(bytes)

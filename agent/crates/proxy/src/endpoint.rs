@@ -86,10 +86,10 @@ impl Endpoint {
     pub(crate) fn links(&self, agent_origin: String) -> LinkMap {
         LinkMap {
             agent_origin,
-            prefix: self.prefix.to_owned(),
-            base_path: self.base_path().to_owned(),
+            agent_path_prefix: self.prefix.to_owned(),
+            upstream_base_path: self.base_path().to_owned(),
             // Only the URLs of a registry mirror have an `ns` parameter to repeat.
-            namespace: None,
+            ns_parameter: None,
         }
     }
 }

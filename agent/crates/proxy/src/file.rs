@@ -71,12 +71,14 @@ impl Adapter for FileAdapter<'_> {
                 .swarm_redirect_targets
                 .get(&redirect_key(client_request.url().path()))
                 .is_some();
-            if let Some(reason) = client_request.bypass
+            if let Some(reason) = client_request.configured_bypass
                 && (reason != MissReason::Unruled || !is_redirect_target)
             {
                 return bypass(reason).await;
             }
-            if !range::requested(client).is_supported() || client_request.has_any(&CONDITIONS) {
+            if !range::requested(client).is_supported()
+                || client_request.has_any_header(&CONDITIONS)
+            {
                 return bypass(MissReason::Unusual).await;
             }
             if hints.digest.is_some() {
@@ -86,16 +88,16 @@ impl Adapter for FileAdapter<'_> {
                 // two versions could mix.
                 services
                     .authorizer
-                    .files
+                    .file_checks
                     .forget(&client_request.upstream_request);
             }
-            let checks = &services.authorizer.files;
+            let checks = &services.authorizer.file_checks;
             // A client that shares a task with clients that have other credentials must prove its
             // access with a GET. A HEAD only describes the file.
             let needs_get = name::omits_credentials(&client_request.upstream_request, hints);
             let check = access::describe(services, &client_request.upstream_request, needs_get);
             let (length, mut headers) = match checks
-                .check(&client_request.upstream_request, needs_get, check)
+                .reuse_grant_or_check(&client_request.upstream_request, needs_get, check)
                 .await
             {
                 AccessResult::Granted { length, headers } => (Some(length), headers),
@@ -115,7 +117,7 @@ impl Adapter for FileAdapter<'_> {
             // The check has added two things to the headers: the URLs to which the file's redirects
             // have led (`destinations`), and in `Content-Location` the path to which the upstream
             // has redirected within its own server, if that URL has no query.
-            let destinations = destination::take(&mut headers);
+            let destinations = destination::take_from_headers(&mut headers);
             // `hints.filter` names the query parameters that do not identify the file.
             let strips_signature = false;
             let without_filtered =
@@ -183,7 +185,7 @@ impl Adapter for FileAdapter<'_> {
                 task,
                 digest,
                 grant: Ok(Grant { length, headers }),
-                guard: Some(guard),
+                version_guard: Some(guard),
             };
             let opened_at = Instant::now();
             let reply = open::open(services, &content).boxed().await?;

@@ -7,8 +7,8 @@ use darter_common::http::BoxError;
 use darter_common::metrics::{Metrics, MissReason};
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::{
-    ProxyBody, Upstream, UpstreamError, UpstreamRequest, error_class_of, is_redirect, resolve,
-    strip_hop_by_hop,
+    Upstream, UpstreamError, UpstreamRequest, UpstreamRequestBody, error_class_of, is_redirect,
+    resolve_location, strip_hop_by_hop,
 };
 use futures_util::{StreamExt as _, future, stream};
 use http::header::{CONTENT_LENGTH, LOCATION};
@@ -54,7 +54,7 @@ impl<B> UpstreamResponse<B> {
         if !self.response.status().is_redirection() {
             return None;
         }
-        resolve(&self.url, location).ok()
+        resolve_location(&self.url, location).ok()
     }
 
     fn map<T>(self, body: impl FnOnce(B) -> T) -> UpstreamResponse<T> {
@@ -112,7 +112,7 @@ impl Forwarder {
         &self,
         method: &Method,
         request: &UpstreamRequest,
-        body: ProxyBody,
+        body: UpstreamRequestBody,
     ) -> SendResult<Incoming> {
         let mut http_request = Request::new(body);
         *http_request.method_mut() = method.clone();
@@ -139,7 +139,9 @@ impl Forwarder {
         request: &UpstreamRequest,
         follows_redirects: bool,
     ) -> SendResult<Incoming> {
-        let first = self.send(method, request, ProxyBody::empty()).await?;
+        let first = self
+            .send(method, request, UpstreamRequestBody::empty())
+            .await?;
         if !follows_redirects || !is_redirect(first.response.status()) {
             return Ok(first);
         }
@@ -164,7 +166,7 @@ impl Forwarder {
     /// Reads a successful response into memory, if it has at most `bytes_max` and the budget of
     /// buffers allows that. Otherwise the response is streamed, beginning with the bytes that were
     /// read. A response with an error class is returned as a failure.
-    pub(crate) async fn buffer(
+    pub(crate) async fn buffer_or_stream(
         &self,
         mut upstream_response: UpstreamResponse,
         bytes_max: usize,
@@ -224,7 +226,7 @@ impl Forwarder {
             .map(|inner| body::counted(inner, count));
         match upstream_response.error {
             None => Ok(response),
-            Some((error_class, status)) => Err(Failure::Answered {
+            Some((error_class, status)) => Err(Failure::ErrorResponse {
                 error_class,
                 status,
                 response: Box::new(response),
@@ -234,9 +236,9 @@ impl Forwarder {
 }
 
 /// Adapts the failure of the agent's own HEAD to a client that has sent `method`.
-pub(crate) fn adapt_head_failure(mut failure: Failure, method: &Method) -> Failure {
+pub(crate) fn adapt_head_failure_to_method(mut failure: Failure, method: &Method) -> Failure {
     if method != Method::HEAD
-        && let Failure::Answered { response, .. } = &mut failure
+        && let Failure::ErrorResponse { response, .. } = &mut failure
     {
         // This is the length of a body that the HEAD did not get.
         response.headers_mut().remove(CONTENT_LENGTH);

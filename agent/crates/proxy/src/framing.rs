@@ -46,7 +46,7 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 }
 
 /// Checks that a request is safe to forward.
-pub(crate) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
+pub(crate) fn check_safe_to_forward<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
     // The listener adds this extension only if the connection has sent an ambiguous head.
     if request.extensions().get::<AmbiguousFraming>().is_some() {
         return Err(Refusal::Malformed(

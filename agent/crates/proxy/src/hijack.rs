@@ -23,7 +23,7 @@ use leaf::{LeafError, LeafIssuer};
 #[derive(Clone)]
 pub struct HijackSettings {
     /// A CA, or a certificate that names the intercepted hosts, with its key.
-    pub pair: CertificatePair,
+    pub certificate_pair: CertificatePair,
     /// The hosts whose TLS is intercepted. An empty list disables interception.
     pub hosts: Vec<HostPattern>,
 }
@@ -74,13 +74,13 @@ enum CertificateSource {
 impl TlsInterceptor {
     /// Treats the certificate as a CA if it may issue other certificates.
     pub(crate) fn new(settings: &HijackSettings) -> Result<Self, HijackError> {
-        let certificates = match LeafIssuer::new(&settings.pair)? {
+        let certificates = match LeafIssuer::new(&settings.certificate_pair)? {
             Some(authority) => CertificateSource::Leaves(Box::new(authority)),
-            None => {
-                CertificateSource::Certificate(ServerIdentity::for_tunnel(settings.pair.clone())?)
-            }
+            None => CertificateSource::Certificate(ServerIdentity::for_tunnel(
+                settings.certificate_pair.clone(),
+            )?),
         };
-        let chain = settings.pair.chain.iter();
+        let chain = settings.certificate_pair.chain.iter();
         let chain = chain.filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
         Ok(Self {
             validities: chain
@@ -108,7 +108,7 @@ impl TlsInterceptor {
         let identity = match &self.certificates {
             CertificateSource::Certificate(identity) => identity.clone(),
             CertificateSource::Leaves(authority) => {
-                authority.leaf(host.host(), SystemTime::now())?
+                authority.get_or_mint_leaf(host.host(), SystemTime::now())?
             }
         };
         // If the client sends a server name (SNI), that name must be the tunnel's host.

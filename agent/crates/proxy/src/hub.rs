@@ -37,7 +37,7 @@ use darter_exchange::pull::PullError;
 use darter_facts::possession::per_upstream_task;
 use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{ProxyBody, UpstreamRequest, content_range};
+use darter_upstream::{UpstreamRequest, UpstreamRequestBody, content_range};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE, RANGE};
@@ -45,13 +45,13 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use tokio::time::timeout;
 
 pub(crate) use self::grants::HubGrants;
-use self::metadata::{ERROR_CODE, HubFile};
+use self::metadata::{ERROR_CODE_HEADER, HubFile};
 use self::outage::HubFacts;
 use self::prepare::OutagePreparation;
 pub(crate) use self::resource::HubResource;
-use self::stale::{FileBody, StaleContent, StaleHubResponse, StaleSearch};
+use self::stale::{FileBodyLocation, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::client_request::{CONDITIONS, ClientRequest, FileHints};
+use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest, FileHints};
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
 use crate::forward::UpstreamResponse;
@@ -99,7 +99,7 @@ struct HubRefusal {
 impl HubRefusal {
     /// Stores `refusal`, if any, in the extensions of the failure's response.
     fn attach(refusal: Option<Self>, mut failure: Failure) -> Failure {
-        if let (Some(refusal), Failure::Answered { response, .. }) = (refusal, &mut failure) {
+        if let (Some(refusal), Failure::ErrorResponse { response, .. }) = (refusal, &mut failure) {
             response.extensions_mut().insert(refusal);
         }
         failure
@@ -212,7 +212,7 @@ impl Adapter for HubRequest<'_> {
             if failure.upstream_refusal_status().is_none() {
                 return;
             }
-            let Failure::Answered { response, .. } = failure else {
+            let Failure::ErrorResponse { response, .. } = failure else {
                 return;
             };
             let client_request = self.client_request;
@@ -223,7 +223,7 @@ impl Adapter for HubRequest<'_> {
             if refusal.is_none()
                 && self
                     .grants
-                    .last_description(client_request.url(), &client_request.upstream_request)
+                    .get_even_if_expired(client_request.url(), &client_request.upstream_request)
                     .is_some()
                 && let Ok(Ok(Err(upstream_response))) = timeout(API_TIMEOUT, self.head_file()).await
             {
@@ -236,7 +236,7 @@ impl Adapter for HubRequest<'_> {
             // may come from a firewall that rejects this one client's headers, and must not revoke
             // the grant for all.
             let may_be_firewall =
-                status == StatusCode::FORBIDDEN && !headers.contains_key(ERROR_CODE);
+                status == StatusCode::FORBIDDEN && !headers.contains_key(ERROR_CODE_HEADER);
             if may_be_firewall
                 && hub_facts.identity.is_anonymous()
                 && self.is_served_to_anyone().await
@@ -267,7 +267,7 @@ impl Adapter for HubRequest<'_> {
                 .await
             {
                 self.grants.revoke(
-                    &hub_facts.resource.repository,
+                    &hub_facts.resource.repository_url_path,
                     &client_request.upstream_request,
                 );
             }
@@ -285,7 +285,7 @@ impl Adapter for HubRequest<'_> {
             // `https`, so it misses an agent without TLS.
             // <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/utils/_http.py>
             let url = client_request.url();
-            if let Failure::Answered {
+            if let Failure::ErrorResponse {
                 status: StatusCode::UNAUTHORIZED,
                 response,
                 ..
@@ -295,7 +295,10 @@ impl Adapter for HubRequest<'_> {
                     .any(|message| message == BAD_TOKEN)
             {
                 let code = HeaderValue::from_static("RepoNotFound");
-                response.headers_mut().entry(ERROR_CODE).or_insert(code);
+                response
+                    .headers_mut()
+                    .entry(ERROR_CODE_HEADER)
+                    .or_insert(code);
             }
             Err(failure)
         })
@@ -353,7 +356,11 @@ impl<'a> HubRequest<'a> {
     }
 
     /// Serves a file while the hub is down. Returns `None` if no node has its bytes.
-    async fn serve_stale_file(&self, file: HubFile, body: Option<FileBody>) -> Option<Outcome> {
+    async fn serve_stale_file(
+        &self,
+        file: HubFile,
+        body: Option<FileBodyLocation>,
+    ) -> Option<Outcome> {
         let client_request = self.client_request;
         if let Some(location) = file_url::commit_location(client_request, &file.headers) {
             return Some(Ok(Reply::redirect(location)));
@@ -362,14 +369,14 @@ impl<'a> HubRequest<'a> {
             return Some(Ok(Reply::head(file.headers, file.length)));
         }
         let bytes = match body {
-            Some(FileBody::Empty) => Bytes::new(),
+            Some(FileBodyLocation::Empty) => Bytes::new(),
             // A *document* is a short response whose body was saved in the cache for an outage.
-            Some(FileBody::Document(saved)) => {
+            Some(FileBodyLocation::Document(saved)) => {
                 documents::read(self.services, &self.hub_facts.as_ref()?.repository, &saved).await?
             }
-            Some(FileBody::Task(_)) | None => {
+            Some(FileBodyLocation::Task(_)) | None => {
                 let mut content = self.content(client_request, file);
-                if let Some(FileBody::Task(task)) = body {
+                if let Some(FileBodyLocation::Task(task)) = body {
                     content.task = Some(task);
                 }
                 let outcome = open::open(self.services, &content).await;
@@ -430,7 +437,7 @@ impl<'a> HubRequest<'a> {
     async fn is_served_to_anyone(&self) -> bool {
         let plain = UpstreamRequest::new(self.client_request.url().clone(), HeaderMap::new());
         let forwarder = &self.services.forwarder;
-        let sent = forwarder.send(&Method::HEAD, &plain, ProxyBody::empty());
+        let sent = forwarder.send(&Method::HEAD, &plain, UpstreamRequestBody::empty());
         let response = match timeout(API_TIMEOUT, sent).await {
             Ok(Ok(upstream_response)) if upstream_response.error.is_none() => {
                 upstream_response.response
@@ -495,7 +502,8 @@ impl<'a> HubRequest<'a> {
         let hub = self.hub;
         let url = client_request.url();
         let mut upstream_request = client_request.upstream_request.clone();
-        let is_listing = paths::is_listing(hub, url) && client_request.method != Method::HEAD;
+        let is_listing =
+            paths::is_file_listing_url(hub, url) && client_request.method != Method::HEAD;
         let is_api = hub
             .relative_path(url)
             .is_some_and(|path| path.starts_with("/api/"));
@@ -539,7 +547,7 @@ impl<'a> HubRequest<'a> {
             response = rewrite::entries(response, EntryScanner::json(1), listing::without_xet_hint);
         } else if names_result
             && is_json
-            && let Some(links) = client_request.links.clone()
+            && let Some(links) = client_request.link_map.clone()
         {
             let hub = hub.clone();
             let edit = move |object: &[u8]| listing::with_agent_urls(&hub, &links, object);
@@ -589,9 +597,9 @@ impl<'a> HubRequest<'a> {
         }
         let length = Some(file.length);
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
-        // a branch's URL could get the rest from the branch's next commit, so `guard` refuses that
-        // request. `file.is_at_commit` is about `file.url`, in which the commit that the hub has
-        // named replaces the client's branch.
+        // a branch's URL could get the rest from the branch's next commit, so `version_guard`
+        // refuses that request. `file.is_at_commit` is about `file.url`, in which the commit that
+        // the hub has named replaces the client's branch.
         let is_requested_by_branch =
             file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
@@ -612,7 +620,7 @@ impl<'a> HubRequest<'a> {
                 length,
                 headers: file.headers,
             }),
-            guard: is_requested_by_branch.then(|| VersionGuard {
+            version_guard: is_requested_by_branch.then(|| VersionGuard {
                 any_version_name: name::for_any_version(&client_request.upstream_request),
                 // These are the errors for wrong bytes.
                 risks_version_change: |error| {
@@ -652,7 +660,7 @@ fn raw_file_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
 /// Returns a request to the hub that the agent makes with the client's credentials.
 fn whole_unconditional_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
     let mut request = raw_file_request(client, url);
-    for name in CONDITIONS.into_iter().chain([RANGE]) {
+    for name in CONDITIONAL_HEADERS.into_iter().chain([RANGE]) {
         request.headers.remove(name);
     }
     request

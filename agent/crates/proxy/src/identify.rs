@@ -23,7 +23,7 @@ use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
 use darter_kubelet::CredentialProviders;
-use darter_upstream::{Credentials, Owner, ProxyBody, Upstream, UpstreamRequest};
+use darter_upstream::{Credentials, Owner, Upstream, UpstreamRequest, UpstreamRequestBody};
 use http::header::RANGE;
 use http::request::Parts;
 use http::{HeaderMap, Uri};
@@ -42,7 +42,7 @@ use crate::links::{LinkMap, has_ns_parameter};
 use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
 use crate::realm::{REALM_PATH, RealmKeys};
-use crate::registry::shared::{is_pull, may_write};
+use crate::registry::shared::{is_pull, might_delete_or_retag};
 use crate::settings::{ProxyError, ProxySettings};
 use crate::{browsers, cookies};
 
@@ -94,7 +94,7 @@ impl RequestIdentifier {
         let endpoints = Endpoints::new(&settings.endpoints).map_err(ProxyError::Endpoint)?;
         Ok(Self {
             mirror,
-            is_mirror_direct: settings.mirror.direct,
+            is_mirror_direct: settings.mirror.bypasses_swarm,
             own_host_names: settings.mirror.accepted_host_names.clone(),
             rules,
             hub: endpoints.find(hub::PREFIX).map(|(hub, _)| hub.clone()),
@@ -128,7 +128,7 @@ impl RequestIdentifier {
                 .trusted_registries
                 .iter()
                 .any(|pattern| server.is_allowed_by(pattern)),
-            prefix => self.mirror.has_via_under(server, prefix),
+            prefix => self.mirror.has_pull_through_cache_under(server, prefix),
         }
     }
 
@@ -167,14 +167,14 @@ impl RequestIdentifier {
     pub(crate) fn identify(
         &self,
         mut head: Parts,
-        body: Option<ProxyBody>,
+        body: Option<UpstreamRequestBody>,
         hints: FileHints,
         inbound: &Inbound,
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
         // Sealed credentials are meant for the agent alone, so they leave the request before
         // anything reads it.
         let url_credentials = sealed_urls::take_credentials(&mut head.uri);
-        let sealed_password = node_credentials::take_sealed(&mut head.headers);
+        let sealed_password = node_credentials::take_sealed_password(&mut head.headers);
         let url = match (&inbound.intercepted_host, head.uri.scheme_str()) {
             (Some(tunnel), _) => Some(tunnel_url(&head, tunnel)?),
             (None, Some("http" | "https")) => Some(head.uri.clone()),
@@ -221,7 +221,7 @@ impl RequestIdentifier {
         };
         for request in iter::once(&mut client_request).chain(&mut via) {
             // A preheat that fills the cache waits for a slow disk, so that its copy is stored.
-            request.waits_for_slow_disk = inbound.keeps_copy;
+            request.waits_for_slow_disk = inbound.preheat_fills_cache;
             request.outage_policy = self
                 .outage_policies
                 .for_registry(&request.named_server, &request.contacted_server);
@@ -232,13 +232,13 @@ impl RequestIdentifier {
         );
         // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
         // and not from the agent's. The first kind uses the agent as an HTTP proxy, so the URLs in
-        // its responses are not rewritten to the agent's paths (`links` is `None`), and one of the
-        // operator's `rules` has sent this request to another registry. That rule may not cover the
-        // client's other requests. The second kind never gets a stale response.
-        let is_rewritten = client_request.links.is_none()
+        // its responses are not rewritten to the agent's paths (`link_map` is `None`), and one of
+        // the operator's `rules` has sent this request to another registry. That rule may not cover
+        // the client's other requests. The second kind never gets a stale response.
+        let is_rewritten = client_request.link_map.is_none()
             && client_request.named_server != client_request.contacted_server;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
-            || client_request.bypass == Some(MissReason::Direct);
+            || client_request.configured_bypass == Some(MissReason::Direct);
         client_request.realm_origin =
             realm_origin.filter(|_| !is_rewritten && !is_never_served_stale);
         self.choose_credentials(
@@ -250,7 +250,7 @@ impl RequestIdentifier {
         for request in iter::once(&mut client_request).chain(&mut via) {
             if node_credentials::may_act_as_node(inbound, has_gateway, request) {
                 request.upstream_request.auth.certificate =
-                    self.upstream.certificate_for(request.url());
+                    self.upstream.client_certificate_for(request.url());
                 if let Some(providers) = &self.credential_providers {
                     request.node_identity =
                         node_credentials::identity(providers, &self.upstream, request);
@@ -310,11 +310,11 @@ impl RequestIdentifier {
     ) -> Result<ClientRequest, Refusal> {
         let uri = &request.head.uri;
         let headers = &request.head.headers;
-        self.check_browser(headers, inbound)?;
+        self.check_not_from_web_page(headers, inbound)?;
         // If the request, its port or the operator names a server to mirror, that takes precedence
         // over an endpoint that still has its default URL.
         let prefers_mirror = !inbound.endpoints_only
-            && (inbound.port_registry.is_some() || self.mirror.is_server_specified(uri));
+            && (inbound.mirror_port_registry.is_some() || self.mirror.is_server_specified(uri));
         let endpoint = self.endpoints.find(uri.path());
         match endpoint.filter(|(endpoint, _)| endpoint.is_url_configured || !prefers_mirror) {
             Some((endpoint, parse)) if inbound.may_use_endpoints() => {
@@ -326,7 +326,7 @@ impl RequestIdentifier {
             None => {
                 // The client may use endpoints, and neither its port nor `ns` names a server.
                 let could_mean_endpoint = inbound.may_use_endpoints()
-                    && inbound.port_registry.is_none()
+                    && inbound.mirror_port_registry.is_none()
                     && !has_ns_parameter(uri);
                 let has_hub_prefix = self
                     .hub
@@ -344,7 +344,7 @@ impl RequestIdentifier {
                 let has_endpoint_elsewhere = self.endpoints.iter().any(is_on_other_server);
                 if could_mean_endpoint
                     && has_endpoint_elsewhere
-                    && client_request.resource().is_none()
+                    && client_request.registry_resource().is_none()
                 {
                     client_request.anonymize();
                 }
@@ -354,7 +354,11 @@ impl RequestIdentifier {
     }
 
     /// Refuses a request for the agent's own origin that a web page may have caused.
-    fn check_browser(&self, headers: &HeaderMap, inbound: &Inbound) -> Result<(), Refusal> {
+    fn check_not_from_web_page(
+        &self,
+        headers: &HeaderMap,
+        inbound: &Inbound,
+    ) -> Result<(), Refusal> {
         browsers::refuse_web_page_request(headers)?;
         // An unknown name in `Host` may be that of a web page which has pointed its name at
         // loopback (DNS rebinding). With TLS, the certificate prevents that. Remote clients are
@@ -375,10 +379,10 @@ impl RequestIdentifier {
         request: RawRequest,
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
-        let target = self.realm_keys.target(request.head.uri.path());
+        let target = self.realm_keys.verified_target(request.head.uri.path());
         let target = target.ok_or(Refusal::UnknownRealm)?;
         let registry = target.registry.clone();
-        let root = format!("{}/v2/", target.prefix);
+        let root = format!("{}/v2/", target.path_before_v2);
         let url = registry.url(&root).ok_or(INVALID_PATH)?;
         let mut client_request = request.into_client_request(
             Item::TokenAtAgentRealm(target.into()),
@@ -390,7 +394,7 @@ impl RequestIdentifier {
         Ok(client_request)
     }
 
-    /// Checks that the client may reach the server, and sets the request's `is_trusted`.
+    /// Checks that the client may reach the server, and sets the request's `is_upstream_trusted`.
     /// `darter_upstream` still checks the IP address when it connects.
     fn check_may_reach(
         &self,
@@ -402,9 +406,9 @@ impl RequestIdentifier {
             .intercepted_host
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
-        client_request.is_trusted = self.is_configured(&client_request.contacted_server);
+        client_request.is_upstream_trusted = self.is_configured(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server.
-        if !inbound.is_trusted_client && !is_tunnelled && !client_request.is_trusted {
+        if !inbound.is_trusted_client && !is_tunnelled && !client_request.is_upstream_trusted {
             let host = address.to_string();
             return Err(Refusal::Forbidden { host });
         }
@@ -461,23 +465,23 @@ impl RequestIdentifier {
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
         let uri = &request.head.uri;
-        let mirrored = self
-            .mirror
-            .resolve(uri, request.quirks, inbound.port_registry.as_ref())?;
+        let mirrored =
+            self.mirror
+                .resolve(uri, request.quirks, inbound.mirror_port_registry.as_ref())?;
         let decision = if self.is_mirror_direct {
             RuleDecision {
-                direct: true,
+                operator_excludes_swarm: true,
                 ..RuleDecision::UNMATCHED
             }
         } else {
             self.rules
-                .decide_mirrored([&mirrored.named_url, &mirrored.url])
+                .decide_mirrored([&mirrored.named_url, &mirrored.contacted_url])
         };
-        let is_at_pull_through_cache = mirrored.url != mirrored.named_url;
+        let is_at_pull_through_cache = mirrored.contacted_url != mirrored.named_url;
         let mut client_request = request.into_client_request(
             Item::Other,
-            mirrored.named,
-            mirrored.url,
+            mirrored.named_server,
+            mirrored.contacted_url,
             Some(mirrored.links),
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
@@ -486,7 +490,7 @@ impl RequestIdentifier {
                 .upstream_request
                 .auth
                 .may_use_credentials_file = true;
-            if client_request.resource().is_some() {
+            if client_request.registry_resource().is_some() {
                 client_request.upstream_request.namespace = self
                     .mirror
                     .pull_through_namespace(&client_request.named_server);
@@ -512,12 +516,12 @@ impl RequestIdentifier {
             // as for those clients.
             let contacted = cache.as_ref().map_or(url, |(url, _)| url);
             let RuleDecision {
-                shares_blobs,
-                direct,
+                shares_registry_content,
+                operator_excludes_swarm,
                 ..
             } = self.rules.decide_mirrored([url, contacted]);
-            decision.shares_blobs = shares_blobs;
-            decision.direct = direct;
+            decision.shares_registry_content = shares_registry_content;
+            decision.operator_excludes_swarm = operator_excludes_swarm;
         }
         // A rule's decision on sharing applies to any request, but its rewrite only to those of a
         // pull. A push must reach the registry that the client has named.
@@ -550,10 +554,11 @@ impl RequestIdentifier {
         self.classify(&mut client_request, &decision, inbound)?;
         let cache = cache.filter(|_| decision.redirect.is_none());
         let namespace = self.mirror.pull_through_namespace(&named);
-        client_request.pull_through_cache = cache.as_ref().map(|(url, _)| UpstreamRequest {
-            namespace: namespace.clone(),
-            ..UpstreamRequest::new(url.clone(), HeaderMap::new())
-        });
+        client_request.pull_through_cache_request =
+            cache.as_ref().map(|(url, _)| UpstreamRequest {
+                namespace: namespace.clone(),
+                ..UpstreamRequest::new(url.clone(), HeaderMap::new())
+            });
         // A client of the HTTP proxy also pushes and signs in through the agent, and cannot fall
         // back to the registry by itself. So the pull-through cache gets only its pulls, without
         // its credentials, and the registry the rest.
@@ -572,7 +577,7 @@ impl RequestIdentifier {
         // wrong image.
         via.is_last_resort = is_tag
             && !inbound.is_preheat
-            && may_write(&client_request.upstream_request, client_request.quirks);
+            && might_delete_or_retag(&client_request.upstream_request, client_request.quirks);
         Ok((client_request, Some(via)))
     }
 
@@ -588,12 +593,12 @@ impl RequestIdentifier {
         // A rule's `filter` lists the query parameters that do not identify a file.
         client_request
             .hints
-            .apply_rule(decision.ignored_query_parameters);
+            .apply_operator_filter(decision.ignored_query_parameters);
         let url = client_request.url();
         let path = RegistryPath::parse(client_request.url().path());
         let may_use_swarm = client_request.hints.is_from_darter_get
             || if path.is_some() {
-                decision.shares_blobs
+                decision.shares_registry_content
             } else {
                 decision.shares_files
             };
@@ -619,22 +624,22 @@ impl RequestIdentifier {
             _ => Item::File,
         };
         if let Item::Registry(path) = &client_request.item {
-            client_request.is_trusted =
+            client_request.is_upstream_trusted =
                 self.is_trusted_registry(&client_request.contacted_server, path);
         }
         // `Direct` means that the operator has excluded the swarm, and `Unruled` that no rule
         // matches.
-        let reason = if decision.direct {
+        let reason = if decision.operator_excludes_swarm {
             MissReason::Direct
         } else {
             MissReason::Unruled
         };
-        client_request.bypass = (!may_use_swarm).then_some(reason);
+        client_request.configured_bypass = (!may_use_swarm).then_some(reason);
         // A client that names the pull-through cache itself must get its challenge at the API's
         // root (`/v2/`), so `credentials_file` does not apply there. `identify_mirrored` allows it
         // for a root that `via` has redirected.
         if client_request
-            .resource()
+            .registry_resource()
             .is_some_and(|resource| *resource != Resource::Root)
         {
             client_request
@@ -662,7 +667,7 @@ impl RequestIdentifier {
 /// A request whose server and item are not yet known.
 struct RawRequest {
     head: Parts,
-    body: Option<ProxyBody>,
+    body: Option<UpstreamRequestBody>,
     hints: FileHints,
     quirks: Quirks,
     client_scheme: &'static str,
@@ -670,13 +675,13 @@ struct RawRequest {
 
 impl RawRequest {
     /// Builds a request to `url`. The fields that depend on the settings get defaults, which the
-    /// later steps of `Identifier::identify` replace.
+    /// later steps of `RequestIdentifier::identify` replace.
     fn into_client_request(
         self,
         item: Item,
         named_server: Server,
         url: Uri,
-        links: Option<LinkMap>,
+        link_map: Option<LinkMap>,
     ) -> Result<ClientRequest, Refusal> {
         Ok(ClientRequest {
             method: self.head.method,
@@ -688,16 +693,16 @@ impl RawRequest {
             item,
             requested_url: self.head.uri,
             named_server,
-            is_trusted: false,
-            pull_through_cache: None,
+            is_upstream_trusted: false,
+            pull_through_cache_request: None,
             is_at_endpoint: false,
             is_last_resort: false,
             has_heartbeats: false,
             waits_for_slow_disk: false,
             notes: Arc::default(),
-            bypass: None,
+            configured_bypass: None,
             hints: self.hints,
-            links,
+            link_map,
             outage_policy: WhenRegistryDown::Deny,
             realm_origin: None,
             node_identity: None,

@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Limited};
 use self::page::IndexPage;
 pub(crate) use self::page::LinkedHosts;
 use crate::adapter::{Adapter, Description, Services};
-use crate::client_request::{CONDITIONS, ClientRequest, RequiredLink};
+use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest, RequiredLink};
 use crate::endpoint::Endpoint;
 use crate::file::FileAdapter;
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
@@ -71,14 +71,17 @@ impl Adapter for IndexRequest<'_> {
                 || list_elements(client_request.headers(), &ACCEPT).any(is_page_type);
             // A URL with a digest is a package's, and one outside the index's base path is not one
             // of its pages. Both are served as files. So is a page for a client that uses the
-            // index's own URLs. Its `links` is `None`, because no link has to be rewritten.
-            if let Some(links) = &client_request.links
+            // index's own URLs. Its `link_map` is `None`, because no link has to be rewritten.
+            if let Some(links) = &client_request.link_map
                 && is_page
                 && client_request.hints.digest.is_none()
                 && self.index.relative_path(client_request.url()).is_some()
             {
                 let reply = self
-                    .page(client_request.upstream_request.clone(), &links.agent_origin)
+                    .fetch_and_rewrite_page(
+                        client_request.upstream_request.clone(),
+                        &links.agent_origin,
+                    )
                     .await?;
                 return Ok(reply.into());
             }
@@ -128,12 +131,12 @@ impl<'a> IndexRequest<'a> {
     async fn check_link(&self, required_link: &RequiredLink) -> Result<(), Failure> {
         let mut request = required_link.page.clone();
         let headers = &mut request.headers;
-        retain_headers(headers, |name| !CONDITIONS.contains(name));
+        retain_headers(headers, |name| !CONDITIONAL_HEADERS.contains(name));
         headers.insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         // No client gets this page, so its links need no origin of the agent. Only a page that is
         // being rewritten has `ServedFrom::NotSwarmContent`.
-        match self.page(request, "").await {
+        match self.fetch_and_rewrite_page(request, "").await {
             Ok(reply) if reply.served_from == ServedFrom::NotSwarmContent => {
                 let mut page = Limited::new(reply.response, SEARCHED_BYTES_MAX);
                 // Rewriting the page records the servers that it links to. Its bytes are discarded.
@@ -141,7 +144,7 @@ impl<'a> IndexRequest<'a> {
             }
             // The client can retry after an outage or a challenge, so these must not look like a
             // final refusal.
-            Err(failure) if failure.is_outage() || failure.challenge().is_some() => {
+            Err(failure) if failure.may_be_outage() || failure.challenge().is_some() => {
                 return Err(failure);
             }
             _ => {}
@@ -157,7 +160,11 @@ impl<'a> IndexRequest<'a> {
 
     /// Fetches a page, and points its links at the agent. The agent follows redirects itself,
     /// because a client that followed them would get the links unchanged.
-    async fn page(&self, mut request: UpstreamRequest, agent_origin: &str) -> Outcome {
+    async fn fetch_and_rewrite_page(
+        &self,
+        mut request: UpstreamRequest,
+        agent_origin: &str,
+    ) -> Outcome {
         rewrite::ask_for_rewritable_response(&mut request.headers);
         let forwarder = &self.services.forwarder;
         let upstream = &self.services.upstream;
@@ -196,12 +203,12 @@ impl<'a> IndexRequest<'a> {
                 page.has_user_text = !kind.contains("vnd.pypi.simple");
                 // In `{"files": [{...}]}`, each file lies inside one object and one array.
                 rewrite::entries(response, EntryScanner::json(2), move |file| {
-                    page.rewrite_file(file)
+                    page.rewrite_json_file_entry(file)
                 })
             }
             Some(mut page) if kind.contains("html") => {
                 rewrite::entries(response, EntryScanner::Html, move |tag| {
-                    page.rewrite_tag(tag)
+                    page.rewrite_html_tag(tag)
                 })
             }
             _ => return Ok(Reply::bypassed(response, MissReason::Unusual)),

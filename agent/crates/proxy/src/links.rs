@@ -6,7 +6,7 @@
 //! This module therefore resolves every URL. URLs on the same server are mapped to paths of the
 //! agent where possible, others become absolute, and invalid ones are dropped.
 
-use darter_upstream::{Upstream, resolve};
+use darter_upstream::{Upstream, resolve_location};
 use http::Uri;
 use http::header::{HeaderMap, HeaderName, HeaderValue, LINK, LOCATION};
 
@@ -25,24 +25,24 @@ pub(crate) fn has_ns_parameter(url: &Uri) -> bool {
 pub(crate) struct LinkMap {
     /// The agent's scheme and host as the client sees them, for clients that need absolute links.
     pub(crate) agent_origin: String,
-    /// The path on the agent that corresponds to `base_path`.
-    pub(crate) prefix: String,
+    /// The path on the agent that corresponds to `upstream_base_path`.
+    pub(crate) agent_path_prefix: String,
     /// The path on the server below which URLs can be mapped.
-    pub(crate) base_path: String,
+    pub(crate) upstream_base_path: String,
     /// The registry as the client named it in the `ns` parameter. Mapped URLs repeat it.
-    pub(crate) namespace: Option<String>,
+    pub(crate) ns_parameter: Option<String>,
 }
 
 impl LinkMap {
     /// Maps a URL of the server to a path of the agent, if possible. A URL with its own `ns`
     /// parameter cannot be mapped, because the agent would read it as another registry.
     pub(crate) fn to_agent_path(&self, url: &Uri) -> Option<String> {
-        let rest = url.path().strip_prefix(&self.base_path)?;
+        let rest = url.path().strip_prefix(&self.upstream_base_path)?;
         if has_ns_parameter(url) || !(rest.is_empty() || rest.starts_with('/')) {
             return None;
         }
         let namespace = self
-            .namespace
+            .ns_parameter
             .as_ref()
             .map(|registry| format!("{NS_PARAMETER_PREFIX}{registry}"));
         let query: Vec<&str> = url
@@ -53,7 +53,7 @@ impl LinkMap {
         let question_mark = if query.is_empty() { "" } else { "?" };
         Some(format!(
             "{}{rest}{question_mark}{}",
-            self.prefix,
+            self.agent_path_prefix,
             query.join("&")
         ))
     }
@@ -61,7 +61,7 @@ impl LinkMap {
     /// Rewrites the headers that contain URLs, in the response to a request for `requested`.
     pub(crate) fn rewrite(&self, headers: &mut HeaderMap, requested: &Uri, upstream: &Upstream) {
         let client_url = |text: &str, origin: &str| {
-            let url = resolve(requested, text).ok()?;
+            let url = resolve_location(requested, text).ok()?;
             Some(match self.to_agent_path(&url) {
                 Some(path) if upstream.is_same_server(&url, requested) => format!("{origin}{path}"),
                 _ => url.to_string(),

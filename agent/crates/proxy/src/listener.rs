@@ -123,7 +123,7 @@ pub struct Proxy {
     /// Performs TLS interception, if any host is configured for it.
     pub(crate) hijack: Option<TlsInterceptor>,
     /// Limits the number of concurrent HTTP/2 requests.
-    streams: Arc<Semaphore>,
+    http2_request_slots: Arc<Semaphore>,
     /// How long clients have to finish at shutdown.
     drain: Duration,
     /// The requests and tunnels that are running.
@@ -155,8 +155,8 @@ impl Proxy {
                 .transpose()?,
             pipeline: Pipeline::new(settings, upstream, blobs, facts, metrics)?,
             hijack: hijack.map(TlsInterceptor::new).transpose()?,
-            streams: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            drain: settings.drain,
+            http2_request_slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            drain: settings.drain_timeout,
             transfers: Transfers::default(),
         })
     }
@@ -227,7 +227,7 @@ impl Proxy {
     ) -> Result<Reply, Failure> {
         let (mut head, mut inbound) = preheat_request(url, headers);
         head.method = method;
-        inbound.keeps_copy = keeps_copy;
+        inbound.preheat_fills_cache = keeps_copy;
         inbound.agent_signs_in = agent_signs_in;
         let span = span::for_request(&head.method);
         let handled = self.pipeline.produce_outcome(head, None, &inbound);
@@ -257,9 +257,9 @@ impl Proxy {
 
     /// Returns the response that a client of `url` would get for a failure.
     #[must_use]
-    pub fn response_to(&self, url: &Uri, failure: Failure) -> Response<ResponseBody> {
+    pub fn response_for_failure(&self, url: &Uri, failure: Failure) -> Response<ResponseBody> {
         let metrics = &self.pipeline.services().metrics;
-        respond::failed(url.host().unwrap_or_default(), failure, metrics)
+        respond::failure_response(url.host().unwrap_or_default(), failure, metrics)
     }
 
     /// Returns `url` as the mirror's clients reach it. An image's name has no scheme, and the
@@ -290,7 +290,7 @@ impl Proxy {
                 is_tls: self.tls.is_some(),
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
-                port_registry: match kind {
+                mirror_port_registry: match kind {
                     // `api_server` replaces `docker.io` with the host of Docker Hub's API.
                     ListenerKind::Mirror(remote) => api_server(remote).ok(),
                     _ => None,
@@ -463,10 +463,10 @@ impl Proxy {
         let is_connect = request.method() == Method::CONNECT && !connection.inbound.endpoints_only;
         let is_local_proxy_request =
             connection.inbound.is_loopback_client && request.uri().authority().is_some();
-        let failure = match framing::check(&request) {
+        let failure = match framing::check_safe_to_forward(&request) {
             Err(refusal) => refusal.into(),
             Ok(()) if connection.inbound.is_pass_through_mode && !is_local_proxy_request => {
-                Refusal::Unconfigured.into()
+                Refusal::PassThroughMode.into()
             }
             Ok(()) if is_connect => match self.connect(&mut request, connection).await {
                 Ok(()) => return Response::new(body::full("")),
@@ -483,7 +483,7 @@ impl Proxy {
         let (head, _) = request.into_parts();
         let requested = unidentified_item(&head);
         respond::record_failure(&requested, &failure, metrics);
-        respond::failed(&requested.host, failure, metrics)
+        respond::failure_response(&requested.host, failure, metrics)
     }
 
     /// Handles a CONNECT. A blind tunnel dials its target first, so that a failure can be reported
@@ -573,7 +573,14 @@ impl Proxy {
                 let paused = async { is_paused.wait_for(|paused| *paused).await.is_ok() };
                 stop.run_until_cancelled(paused).await;
             };
-            http2::serve(client, &connection.activity, &self.streams, stop, handle).await;
+            http2::serve(
+                client,
+                &connection.activity,
+                &self.http2_request_slots,
+                stop,
+                handle,
+            )
+            .await;
         } else {
             http1::serve(client, &connection.activity, stop, handle).await;
         }
@@ -590,7 +597,7 @@ impl Proxy {
 
     /// Returns whether a request passes the framing checks.
     pub fn admits<B: hyper::body::Body>(request: &Request<B>) -> bool {
-        framing::check(request).is_ok()
+        framing::check_safe_to_forward(request).is_ok()
     }
 
     /// Wraps a client's stream to inspect its request heads. The closure returns whether a head had

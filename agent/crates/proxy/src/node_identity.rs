@@ -33,7 +33,7 @@ pub(crate) enum RefusalCause {
     /// The identity's password may have expired. This is the same request with a new one.
     OldPassword(Box<UpstreamRequest>),
     /// The registry has refused the identity itself.
-    Identity,
+    IdentityRefused,
     /// The provider has failed, so the agent cannot tell.
     Unknown,
 }
@@ -52,7 +52,7 @@ impl NodeIdentity {
 
     /// Makes the agent sign in with the identity. Returns `false`, and leaves the request as it is,
     /// if the request has credentials of its own or the provider yields no password in time.
-    pub(crate) async fn sign_in(&self, request: &mut UpstreamRequest) -> bool {
+    pub(crate) async fn try_attach_to(&self, request: &mut UpstreamRequest) -> bool {
         let mut own_credentials = request.headers.clone();
         retain_only_credentials(&mut own_credentials);
         let delegation = request.auth.delegation();
@@ -72,11 +72,11 @@ impl NodeIdentity {
         true
     }
 
-    /// Finds out why the registry has refused a request that [`Self::sign_in`] has prepared.
+    /// Finds out why the registry has refused a request that [`Self::try_attach_to`] has prepared.
     /// Registries refuse an expired password as they do a role without permission.
     pub(crate) async fn explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
         // This form of the request has the refused password in `Authorization`.
-        let plain = refused.undelegated();
+        let plain = refused.as_sent_by_delegation_owner();
         let Some(password) = plain.and_then(|mut plain| plain.headers.remove(AUTHORIZATION)) else {
             return RefusalCause::Unknown;
         };
@@ -86,7 +86,7 @@ impl NodeIdentity {
                 request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));
                 RefusalCause::OldPassword(Box::new(request))
             }
-            Renewal::NotExpired => RefusalCause::Identity,
+            Renewal::NotExpired => RefusalCause::IdentityRefused,
             Renewal::Unavailable => RefusalCause::Unknown,
         }
     }

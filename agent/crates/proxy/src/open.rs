@@ -15,17 +15,17 @@ use bytes::Bytes;
 use darter_common::http::BoxError;
 use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::error_chain;
-use darter_exchange::pull::{BlobRequest, Evidence, PullError, Takeover};
+use darter_exchange::pull::{BlobRequest, Evidence, PullError, UpstreamTakeover};
 use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{Credentials, UpstreamError, content_range, is_encoded};
+use darter_upstream::{Credentials, UpstreamError, content_range, has_content_encoding};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::{ACCEPT_RANGES, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderMap, Method, Response, StatusCode};
 use tokio::time::timeout;
 
 use crate::adapter::{Content, ContentKind, Grant, Services, VersionGuard};
-use crate::authorize::headers::{DIGEST, is_html_or_xml};
+use crate::authorize::headers::{CONTENT_DIGEST_HEADER, is_html_or_xml};
 use crate::body::{self, AbortError, ResponseBody};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::range::{self, RangeRequest, ranged_response};
@@ -68,15 +68,15 @@ impl From<PullError> for NotServed {
 
 /// Opens content for the client whose request is `content.upstream_request`.
 pub(crate) async fn open(services: &Services, content: &Content) -> Outcome {
-    open_with_takeover(services, content, None).await
+    open_with_upstream_takeover(services, content, None).await
 }
 
 /// Like [`open`]. With a `takeover`, the upstream finishes a response that the swarm has begun and
 /// cannot finish.
-pub(crate) async fn open_with_takeover(
+pub(crate) async fn open_with_upstream_takeover(
     services: &Services,
     content: &Content,
-    takeover: Option<Takeover>,
+    takeover: Option<UpstreamTakeover>,
 ) -> Outcome {
     if let Some(task) = &content.task {
         // The span of the pull has the same field, so one search finds the log lines of both.
@@ -97,7 +97,10 @@ pub(crate) async fn open_with_takeover(
         tracing::warn!(%task, error = detail, "falling back to the {what}");
         services.metrics.record_fallback(FallbackReason::NoCache);
         // The swarm may have failed because the file has changed, so its cached grant is dropped.
-        services.authorizer.files.forget(&content.upstream_request);
+        services
+            .authorizer
+            .file_checks
+            .forget(&content.upstream_request);
     }
     let response = from_upstream(services, content, reason).await?;
     Ok(Reply::new(response, ServedFrom::Missed(reason, detail)))
@@ -106,7 +109,7 @@ pub(crate) async fn open_with_takeover(
 async fn from_swarm(
     services: &Services,
     content: &Content,
-    takeover: Option<Takeover>,
+    takeover: Option<UpstreamTakeover>,
 ) -> Result<Reply, NotServed> {
     // Content without a grant has the reason for which the upstream must serve it.
     let Grant { length, headers } = content.grant.as_ref().map_err(|reason| *reason)?;
@@ -163,7 +166,7 @@ async fn from_swarm(
     if let Some(VersionGuard {
         any_version_name,
         risks_version_change,
-    }) = content.guard
+    }) = content.version_guard
     {
         let authorizer = services.authorizer.clone();
         let upstream_request = content.upstream_request.clone();
@@ -174,7 +177,7 @@ async fn from_swarm(
         // resuming the download with another version.
         let report = move |error: &BoxError, sent_bytes| {
             // The file may have changed, which the client's retry must find out.
-            authorizer.files.forget(&upstream_request);
+            authorizer.file_checks.forget(&upstream_request);
             let evidence = Evidence::wrong_bytes_sent_up_to(start + sent_bytes);
             let is_aborted = error.downcast_ref().is_some_and(risks_version_change);
             is_aborted.then(|| blobs.clone().found_wrong(any_version_name, evidence))
@@ -197,7 +200,7 @@ pub(crate) async fn open_ranges(
     // A response for short ranges waits for all its bytes before it starts, so that it need not be
     // broken off if the file has changed.
     let is_short = request.is_file
-        && length <= range::SHORT_BYTES_MAX
+        && length <= range::SHORT_RANGES_BYTES_MAX
         && range::requested(&request.upstream_request.headers).is_short();
     let mut rest = services.blobs.clone().open(request).await?;
     let mut first = Vec::new();
@@ -205,7 +208,7 @@ pub(crate) async fn open_ranges(
         let mut awaited_bytes: u64 = if is_short { length } else { 1 };
         while awaited_bytes > 0 {
             let Some(chunk) = rest.try_next().await? else {
-                let reason = AbortError::Short(length).to_string();
+                let reason = AbortError::MissingBytes(length).to_string();
                 return Err(PullError::Unavailable { reason });
             };
             awaited_bytes = awaited_bytes.saturating_sub(chunk.len() as u64);
@@ -225,11 +228,14 @@ pub(crate) async fn open_ranges(
     let sent = services.metrics.client_bytes.clone();
     let chunks = stream::iter(first).chain(rest).inspect_ok(move |chunk| {
         // The metric counts only bytes from the swarm.
-        if !takeover.as_deref().is_some_and(Takeover::has_started) {
+        if !takeover
+            .as_deref()
+            .is_some_and(UpstreamTakeover::has_started)
+        {
             sent.inc_by(chunk.len() as u64);
         }
     });
-    Ok(body::logging_abort(chunks, Some(length), task))
+    Ok(body::streamed_with_abort_log(chunks, Some(length), task))
 }
 
 /// Serves a file that is in memory, or the ranges of it that `request_headers` ask for.
@@ -333,8 +339,8 @@ async fn from_upstream(
     // A response of a pull-through cache that names no digest, and is HTML, XML or compressed, is
     // taken for a web page, for example one for signing in.
     if is_pull_through_cache
-        && !headers.contains_key(DIGEST)
-        && (is_html_or_xml(headers) || is_encoded(headers))
+        && !headers.contains_key(CONTENT_DIGEST_HEADER)
+        && (is_html_or_xml(headers) || has_content_encoding(headers))
     {
         return Err(UpstreamError::InvalidResponse("it is no blob").into());
     }
@@ -349,7 +355,7 @@ async fn from_upstream(
         }
         _ => {}
     }
-    let is_whole = response.status() == StatusCode::OK && !is_encoded(response.headers());
+    let is_whole = response.status() == StatusCode::OK && !has_content_encoding(response.headers());
     match content.digest {
         Some(digest) if is_whole => {
             // The response's own header for the digest is a confirmation too, unless the URL has a
@@ -357,7 +363,7 @@ async fn from_upstream(
             let names_digest = upstream_request.url.query().is_none()
                 && response
                     .headers()
-                    .get(DIGEST)
+                    .get(CONTENT_DIGEST_HEADER)
                     .is_some_and(|named| *named == digest.to_string());
             verify_response(
                 services,
@@ -384,7 +390,7 @@ async fn verify_response(
     is_the_blob: bool,
 ) -> Result<Response<ResponseBody>, Failure> {
     let task_to_discard = content.task.filter(|_| is_the_blob);
-    let guard = content.guard.as_ref();
+    let guard = content.version_guard.as_ref();
     // A guard that counts a digest mismatch (`Poisoned`) as an abort gets a record under its name
     // too, so that the client cannot resume this download.
     let guard = guard.filter(|guard| (guard.risks_version_change)(&PullError::Poisoned));
@@ -425,7 +431,7 @@ async fn check_resumption(
 ) -> Result<(), Refusal> {
     // A client that sends `If-Range` checks the version itself.
     let checks_version = content.upstream_request.headers.contains_key(IF_RANGE);
-    let guard = content.guard.as_ref().filter(|_| !checks_version);
+    let guard = content.version_guard.as_ref().filter(|_| !checks_version);
     let guard = guard.map(|guard| guard.any_version_name);
     for name in guard.into_iter().chain(content.task) {
         let checked = services

@@ -29,7 +29,7 @@ impl Adapter for OtherAdapter<'_> {
             // check is dropped.
             self.services
                 .authorizer
-                .files
+                .file_checks
                 .forget(&client_request.upstream_request);
             Ok(outcome?.into())
         })

@@ -50,8 +50,9 @@ pub(crate) struct RouteInfo {
     pub(crate) needs_token_service: bool,
     /// The registry behind a pull-through cache, to which the client turns by itself after an
     /// error.
-    pub(crate) fallback: Option<ProbeTarget>,
-    /// The requested tag at the `fallback` registry, where it may point to a newer image.
+    pub(crate) client_fallback_registry: Option<ProbeTarget>,
+    /// The requested tag at the `client_fallback_registry` registry, where it may point to a newer
+    /// image.
     pub(crate) fallback_tag: Option<ProbeTarget>,
     /// Whether the operator has listed the upstream. The name of any other may be a typing mistake,
     /// so its outage is shown to the operator only if the cluster has a stale response for it.
@@ -77,7 +78,7 @@ impl RouteInfo {
             upstream: probe_target,
             token_service: None,
             needs_token_service: false,
-            fallback: None,
+            client_fallback_registry: None,
             fallback_tag: None,
             is_trusted: true,
             repository,
@@ -103,7 +104,10 @@ impl RouteInfo {
 
     /// Returns the fallback's root (`/v2/`) and then the tag there, if the request has both.
     fn fallback_root_and_tag(&self) -> impl Iterator<Item = &ProbeTarget> {
-        let both = self.fallback.as_ref().zip(self.fallback_tag.as_ref());
+        let both = self
+            .client_fallback_registry
+            .as_ref()
+            .zip(self.fallback_tag.as_ref());
         both.into_iter().flat_map(<[&ProbeTarget; 2]>::from)
     }
 }

@@ -89,7 +89,7 @@ impl Reply {
 pub enum Failure {
     /// The upstream has answered, but not with the content. This variant also holds the response of
     /// a gateway in front of the upstream, and a challenge that the agent sends in an outage.
-    Answered {
+    ErrorResponse {
         /// The kind of failure. It follows from `status`, except that the response of a gateway
         /// whose upstream is gone has the class `Down` with any status.
         error_class: ErrorClass,
@@ -109,7 +109,7 @@ impl Failure {
     /// Wraps an upstream's refusal. If `response` is a redirect, an extension holds the status of
     /// its target.
     pub(crate) fn refused_by_upstream(response: Response<Bytes>) -> Self {
-        Self::Answered {
+        Self::ErrorResponse {
             error_class: ErrorClass::Refused,
             status: *response.extensions().get().unwrap_or(&response.status()),
             response: Box::new(response.map(body::full)),
@@ -119,7 +119,7 @@ impl Failure {
     /// Returns the class of the upstream's error, or `None` if the agent itself has refused.
     pub(crate) fn error_class(&self) -> Option<ErrorClass> {
         match self {
-            Self::Answered { error_class, .. } => Some(*error_class),
+            Self::ErrorResponse { error_class, .. } => Some(*error_class),
             Self::NoUsableResponse(error) => Some(error.error_class()),
             Self::RefusedByAgent(_) => None,
         }
@@ -134,7 +134,7 @@ impl Failure {
 
     /// Returns whether the failure suggests that the upstream is down, overloaded or limiting the
     /// rate of requests.
-    pub(crate) fn is_outage(&self) -> bool {
+    pub(crate) fn may_be_outage(&self) -> bool {
         match self {
             Self::NoUsableResponse(error) => error.is_outage(),
             _ => self.error_class().is_some_and(ErrorClass::is_outage),
@@ -149,7 +149,7 @@ impl Failure {
     /// Returns the upstream's status, or the status that represents the failure to reach it.
     pub(crate) fn status(&self) -> Option<StatusCode> {
         match self {
-            Self::Answered { status, .. } => Some(*status),
+            Self::ErrorResponse { status, .. } => Some(*status),
             Self::NoUsableResponse(error) => Some(error.status()),
             Self::RefusedByAgent(_) => None,
         }
@@ -159,7 +159,7 @@ impl Failure {
     #[must_use]
     pub fn upstream_refusal_status(&self) -> Option<StatusCode> {
         match self {
-            Self::Answered {
+            Self::ErrorResponse {
                 error_class: ErrorClass::Refused,
                 status,
                 ..
@@ -180,7 +180,9 @@ impl Failure {
     #[must_use]
     pub fn challenge(&self) -> Option<&Response<ResponseBody>> {
         match self {
-            Self::Answered { response, .. } if response.status() == StatusCode::UNAUTHORIZED => {
+            Self::ErrorResponse { response, .. }
+                if response.status() == StatusCode::UNAUTHORIZED =>
+            {
                 Some(response)
             }
             _ => None,
@@ -224,7 +226,7 @@ pub enum Refusal {
          configuration to the intended registry, or give it a dedicated port under \
          registry_mirror.listeners"
     )]
-    NoRegistry,
+    NoRegistryNamed,
     /// The `Host` is unknown and may come from DNS rebinding. The operator must list any custom
     /// names.
     #[error(
@@ -234,7 +236,7 @@ pub enum Refusal {
     UnknownHostName,
     /// A web page has caused the request.
     #[error("this agent serves no web pages")]
-    WebPage,
+    RequestFromWebPage,
     /// The request would write to a host that the agent knows only from a link in a page of a
     /// package index.
     #[error("packages can only be read")]
@@ -252,7 +254,7 @@ pub enum Refusal {
         "the agent cannot use its configuration, and is only a plain proxy for this host: see \
          darter status"
     )]
-    Unconfigured,
+    PassThroughMode,
     /// Models and packages are served only to local clients and on their dedicated port.
     #[error(
         "models and packages are served only to this host, and only if proxy.listen is on \
@@ -280,7 +282,7 @@ pub enum Refusal {
     /// A signed S3 request would go to AWS without TLS, because the operator has not listed its
     /// host.
     #[error("add {host} to endpoints.s3_hosts in the agent's configuration")]
-    UnlistedStore {
+    UnlistedS3Host {
         /// The requested host.
         host: String,
     },

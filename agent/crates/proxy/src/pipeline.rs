@@ -12,7 +12,7 @@ use darter_common::registry::RegistryPath;
 use darter_common::runtime::Runtime;
 use darter_common::url::redact;
 use darter_facts::FactStore;
-use darter_upstream::{ProxyBody, Upstream};
+use darter_upstream::{Upstream, UpstreamRequestBody};
 use futures_util::future::join_all;
 use http::request::Parts;
 use http::{HeaderMap, Method, Response, StatusCode};
@@ -88,7 +88,7 @@ impl Pipeline {
         Ok(Self {
             identifier,
             resolver: OutcomeResolver::new(Adapters::new(services, registries, &settings.sizes)),
-            admin: settings.admin,
+            admin: settings.admin_address,
         })
     }
 
@@ -108,7 +108,7 @@ impl Pipeline {
     pub(crate) async fn serve(
         &self,
         mut head: Parts,
-        body: Option<ProxyBody>,
+        body: Option<UpstreamRequestBody>,
         inbound: &Inbound,
     ) -> Response<ResponseBody> {
         self.identifier.normalize(&mut head, inbound);
@@ -133,7 +133,7 @@ impl Pipeline {
                 response
             }
             // The request could not be identified, so it has no host.
-            Err(failure) => respond::failed("", failure, metrics),
+            Err(failure) => respond::failure_response("", failure, metrics),
         };
         if is_head {
             // A response to a HEAD has no body, but hyper would send an error's text over HTTP/2.
@@ -150,18 +150,18 @@ impl Pipeline {
     pub(crate) async fn produce_outcome(
         &self,
         mut head: Parts,
-        body: Option<ProxyBody>,
+        body: Option<UpstreamRequestBody>,
         inbound: &Inbound,
     ) -> Result<(Arc<ClientRequest>, Outcome), Failure> {
         let metrics = &self.services().metrics;
         let unidentified = unidentified_item(&head);
         let is_from_agent = inbound.is_preheat || inbound.is_image_confirmation;
         // This is `None` unless the request can come from this host's own container runtime.
-        let runtime = runtime_requests::host_runtime(&head, inbound);
+        let runtime = runtime_requests::sender_if_host_runtime(&head, inbound);
         // CRI-O's credentials for a mirror let every pod pull private images, so a health check
         // warns of them.
         if runtime == Some(Runtime::Crio) {
-            runtime_requests::record_mirror_credentials(&head, inbound, metrics);
+            runtime_requests::record_crio_mirror_sign_in(&head, inbound, metrics);
         }
         let is_darter_get = head.headers.contains_key(FILE_REQUEST_HEADER);
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
@@ -187,7 +187,7 @@ impl Pipeline {
         if let Some(identity) = &own.node_identity
             && is_from_agent
         {
-            identity.sign_in(&mut own.upstream_request).await;
+            identity.try_attach_to(&mut own.upstream_request).await;
         }
         let own = Arc::new(own);
         let (client_request, mut outcome) =
@@ -203,7 +203,7 @@ impl Pipeline {
             return Ok((client_request, outcome));
         }
         let requested = client_request.requested_item(self.services().blobs.names());
-        outcome = respond::record(&client_request, &requested, outcome, metrics);
+        outcome = respond::record_outcome(&client_request, &requested, outcome, metrics);
         // The cluster has the content, but this client was not allowed a stale response. For that
         // case, `darter status` tells whether the upstream is down for other members too.
         if matches!(outcome, Err(Failure::NoUsableResponse(_)))

@@ -48,7 +48,7 @@ pub trait BlobProvider: Send + Sync {
         range: &Range<u64>,
     ) -> Result<(), PullError>;
 
-    /// Has the cluster discard a task whose bytes were wrong. See [`pull::found_wrong`].
+    /// Has the cluster discard a task whose bytes were wrong. See [`pull::report_wrong_bytes`].
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
     /// Chooses between a file's task ID and the ID that earlier releases give the same file. See
@@ -60,7 +60,7 @@ pub trait BlobProvider: Send + Sync {
     /// [`Pulls::read_or_write_note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
-    /// Returns the map from blobs to the names of their images. See [`Pulls::names`].
+    /// Returns the map from blobs to the names of their images. See [`Pulls::image_names`].
     fn names(&self) -> &TaskNames;
 }
 
@@ -117,6 +117,6 @@ impl BlobProvider for Pulls {
     }
 
     fn names(&self) -> &TaskNames {
-        Self::names(self)
+        Self::image_names(self)
     }
 }

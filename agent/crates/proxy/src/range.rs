@@ -23,7 +23,7 @@ const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 /// upstream. Their response starts only once all its bytes have arrived, unless that takes too long
 /// (see `open::open_ranges`). So if the file has changed since the check, the agent finds out
 /// before the response starts, and does not have to break it off.
-pub(crate) const SHORT_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const SHORT_RANGES_BYTES_MAX: u64 = 1 << 20;
 
 /// A parsed `Range` header, not yet resolved against a length.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,8 +48,8 @@ impl RangeRequest {
         matches!(self, Self::Whole | Self::One(_) | Self::Several(_))
     }
 
-    /// Returns whether the ranges add up to at most [`SHORT_BYTES_MAX`], whatever the content's
-    /// length.
+    /// Returns whether the ranges add up to at most [`SHORT_RANGES_BYTES_MAX`], whatever the
+    /// content's length.
     pub(crate) fn is_short(&self) -> bool {
         let specs = match self {
             Self::One(spec) => std::slice::from_ref(spec),
@@ -61,7 +61,7 @@ impl RangeRequest {
             RangeSpec::From(_, None) => u64::MAX,
             RangeSpec::Last(bytes) => bytes,
         });
-        bytes.fold(0, u64::saturating_add) <= SHORT_BYTES_MAX
+        bytes.fold(0, u64::saturating_add) <= SHORT_RANGES_BYTES_MAX
     }
 }
 

@@ -47,7 +47,7 @@ pub(crate) struct RealmTarget {
     /// The registry that has sent the challenge.
     pub(crate) registry: Server,
     /// The path before the registry's `/v2/`.
-    pub(crate) prefix: String,
+    pub(crate) path_before_v2: String,
     /// The registry's path that the client's `/v2` is mapped to, followed by any
     /// [`UpstreamRequest::repository_name_suffix`], which tells apart two registries behind one
     /// pull-through cache. The field is empty if the client uses the registry's own URLs.
@@ -126,10 +126,10 @@ impl RealmKeys {
     }
 
     /// Returns the path for a target.
-    pub(crate) fn path(&self, target: &RealmTarget) -> String {
+    pub(crate) fn signed_path(&self, target: &RealmTarget) -> String {
         let RealmTarget {
             registry,
-            prefix,
+            path_before_v2: prefix,
             base_path,
             repository_name: name,
             realm,
@@ -147,7 +147,7 @@ impl RealmKeys {
     }
 
     /// Returns the target of a path, if an agent of this cluster has signed that path.
-    pub(crate) fn target(&self, path: &str) -> Option<RealmTarget> {
+    pub(crate) fn verified_target(&self, path: &str) -> Option<RealmTarget> {
         let (signature, text) = path.strip_prefix(REALM_PATH)?.split_once('/')?;
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
         let [registry, prefix, base_path, name, realm, client] =
@@ -164,7 +164,7 @@ impl RealmKeys {
         }
         Some(RealmTarget {
             registry: registry.parse().ok()?,
-            prefix: prefix.to_owned(),
+            path_before_v2: prefix.to_owned(),
             base_path: base_path.to_owned(),
             repository_name: name.to_owned(),
             realm: realm.parse().ok(),
@@ -192,12 +192,16 @@ impl RealmKeys {
     }
 
     /// Returns the delegation in a substitute token, if that is valid for `registry`.
-    pub(crate) fn open_substitute(&self, registry: &Server, token: &str) -> Option<Delegation> {
+    pub(crate) fn open_substitute_token(
+        &self,
+        registry: &Server,
+        token: &str,
+    ) -> Option<Delegation> {
         let mut copies = token.strip_prefix(SUBSTITUTE_PREFIX)?.splitn(2, '~');
         let audience = registry.to_string();
         let open = |sealed| {
             self.all()
-                .find_map(|keys| keys.tokens.open(sealed, &audience))
+                .find_map(|keys| keys.tokens.unseal(sealed, &audience))
         };
         let password = copies.find_map(open)?.remove(AUTHORIZATION);
         // The client has got this token by sending all its credentials to the agent's realm, so the
@@ -208,7 +212,7 @@ impl RealmKeys {
     /// If the request has a substitute token for `registry`, makes the agent sign in for it.
     pub(crate) fn use_substitute_token(&self, registry: &Server, request: &mut UpstreamRequest) {
         if let Some(token) = bearer_token(&request.headers)
-            && let Some(delegation) = self.open_substitute(registry, token)
+            && let Some(delegation) = self.open_substitute_token(registry, token)
         {
             request.delegate(delegation);
         }
@@ -235,7 +239,7 @@ impl RealmKeys {
         let scope = Scope::for_server(server);
         let subject = Subject::Document("node login".to_owned());
         let stored = self.facts.get(&scope, &subject);
-        let open = |key: &SealKey| key.open(sealed, &scope.server)?.remove(AUTHORIZATION);
+        let open = |key: &SealKey| key.unseal(sealed, &scope.server)?.remove(AUTHORIZATION);
         for keys in self.shared() {
             if let Some(password) = open(&keys.node_passwords) {
                 let SealKey(key) = keys.node_passwords;
@@ -315,7 +319,7 @@ mod tests {
     fn target(realm: &str) -> RealmTarget {
         RealmTarget {
             registry: "https://r.example".parse().unwrap(),
-            prefix: String::new(),
+            path_before_v2: String::new(),
             base_path: String::new(),
             repository_name: "team/app".into(),
             realm: realm.parse().ok(),
@@ -329,20 +333,30 @@ mod tests {
         let [real, other] =
             ["https://auth.example/token?a=b", "https://other.example/"].map(target);
         for target in [real.clone(), target("")] {
-            assert_eq!(keys.target(&keys.path(&target)), Some(target));
+            assert_eq!(
+                keys.verified_target(&keys.signed_path(&target)),
+                Some(target)
+            );
         }
-        let real = keys.path(&real);
-        let other_path = keys_of(&["secret"]).path(&other);
+        let real = keys.signed_path(&real);
+        let other_path = keys_of(&["secret"]).signed_path(&other);
         let signed = real.rsplit_once('/');
         let text = other_path.rsplit_once('/');
-        assert!(keys_of(&["next", "secret"]).target(&real).is_some());
+        assert!(
+            keys_of(&["next", "secret"])
+                .verified_target(&real)
+                .is_some()
+        );
         let spliced = format!("{}/{}", signed.unwrap().0, text.unwrap().1);
-        assert_eq!(keys.target(&spliced), None);
+        assert_eq!(keys.verified_target(&spliced), None);
         let (signature, text) = signed.unwrap();
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text).unwrap()).unwrap();
         let edited = URL_SAFE_NO_PAD.encode(text.replace("auth.", "other."));
-        assert_eq!(keys.target(&format!("{signature}/{edited}")), None);
-        assert_eq!(keys.target(&keys_of(&["guess"]).path(&other)), None);
+        assert_eq!(keys.verified_target(&format!("{signature}/{edited}")), None);
+        assert_eq!(
+            keys.verified_target(&keys_of(&["guess"]).signed_path(&other)),
+            None
+        );
     }
 
     #[test]
@@ -354,8 +368,8 @@ mod tests {
             client_signature: before.client_signature(&tenant),
             ..target("https://auth.example/")
         };
-        let path = before.path(&real);
-        assert_eq!(after.target(&path).as_ref(), Some(&real));
+        let path = before.signed_path(&real);
+        assert_eq!(after.verified_target(&path).as_ref(), Some(&real));
         assert!(after.matches_client_signature(&real, &tenant));
         assert!(
             !after.matches_client_signature(&real, &other)
@@ -368,7 +382,9 @@ mod tests {
             .replace("auth.", "other.");
         let signature = before.current.sign(text.as_bytes());
         let forged = format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text));
-        assert!(before.target(&forged).is_some() && after.target(&forged).is_none());
+        assert!(
+            before.verified_target(&forged).is_some() && after.verified_target(&forged).is_none()
+        );
     }
 
     #[test]
@@ -381,7 +397,7 @@ mod tests {
             let bearer = format!("Bearer {token}");
             let mut request = origin("https://r/", &[("authorization", &bearer)]);
             keys_of(&["next", "secret"]).use_substitute_token(registry, &mut request);
-            Some(request.undelegated()?.headers[AUTHORIZATION].clone())
+            Some(request.as_sent_by_delegation_owner()?.headers[AUTHORIZATION].clone())
         };
         assert_eq!((redeemed(&real), redeemed(&other)), (Some(password), None));
     }

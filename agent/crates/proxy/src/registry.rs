@@ -49,9 +49,11 @@ use http::{HeaderMap, Method, StatusCode};
 use self::request::RegistryRequest;
 use self::withdraw::Denial;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
-use crate::authorize::headers::{API_VERSION, DIGEST, is_html_or_xml, known_manifest_type};
+use crate::authorize::headers::{
+    API_VERSION_HEADER, CONTENT_DIGEST_HEADER, is_html_or_xml, known_manifest_type,
+};
 use crate::authorize::{AccessResult, IdentityProof, RepositoryItem, StaleTerms};
-use crate::client_request::{CONDITIONS, ClientRequest};
+use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outage::{RouteInfo, SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Outcome, Refusal, ServedFrom};
@@ -74,12 +76,12 @@ impl Adapter for RegistryRequest<'_> {
                     return Err(Refusal::MalformedDigest.into());
                 }
                 (Resource::Blob(digest), _)
-                    if client_request.is_get() && client_request.bypass.is_none() =>
+                    if client_request.is_get() && client_request.configured_bypass.is_none() =>
                 {
                     return Ok(blob(self, *digest).await?.into());
                 }
                 (Resource::Blob(_), _) if client_request.is_get() => {
-                    forward(client_request.bypass).await?
+                    forward(client_request.configured_bypass).await?
                 }
                 // A query may contain credentials or change the response, so a request with one is
                 // only forwarded.
@@ -100,7 +102,7 @@ impl Adapter for RegistryRequest<'_> {
                 | (Resource::Tag(_) | Resource::ManifestByDigest(_), &Method::PUT) => {
                     let reply = forward(None).await?;
                     if reply.response.status().is_success() {
-                        withdraw::after_write(self).await;
+                        withdraw::forget_pushed_or_deleted(self).await;
                     }
                     reply
                 }
@@ -142,14 +144,14 @@ impl Adapter for RegistryRequest<'_> {
             }
             if let Some(denial) = Denial::classify(self, failure) {
                 identity_grants::check_after_refusal(self);
-                withdraw::learn(self, denial).await;
+                withdraw::forget_denied_grant_or_item(self, denial).await;
             }
             if let Some(challenge) = &challenge {
-                withdraw::check_for_rejected_password(self, challenge).await;
+                withdraw::revoke_if_password_rejected(self, challenge).await;
                 let challenges = &self.state.challenges;
                 let root = self.route_info().map(|route_info| route_info.upstream);
                 challenges
-                    .find_token_service(
+                    .learn_token_service(
                         &self.services.monitor,
                         root,
                         self.client_request,
@@ -194,11 +196,14 @@ impl Adapter for RegistryRequest<'_> {
                 .challenges
                 .token_service(&client_request.contacted_server),
             needs_token_service: matches!(principal.proof, IdentityProof::Delegated { .. }),
-            fallback: fallback("/v2/", ProbeRole::Fallback),
+            client_fallback_registry: fallback("/v2/", ProbeRole::ClientFallback),
             fallback_tag: self.tag().and_then(|_| {
-                fallback(client_request.requested_url.path(), ProbeRole::FallbackTag)
+                fallback(
+                    client_request.requested_url.path(),
+                    ProbeRole::ClientFallbackTag,
+                )
             }),
-            is_trusted: client_request.is_trusted,
+            is_trusted: client_request.is_upstream_trusted,
             repository: self.repository.clone(),
             identity: principal.identity,
             mutable_ref: self.tag().map(str::to_owned),
@@ -216,12 +221,13 @@ impl Adapter for RegistryRequest<'_> {
                 return Some(stale);
             }
             let configured = StaleTerms {
-                policy: self.repository.policy,
+                policy: self.repository.when_registry_down,
                 has_node_identity: self.client_request.node_identity.is_some(),
             };
             // A client can provoke a rate limit on itself, which must not widen its access. So
             // unless the verdict is `Down`, the node identity does not apply, and the caller has
-            // reduced `policy` from `allow` (any client) to `seen` (clients with a grant).
+            // reduced `when_registry_down` from `allow` (any client) to `seen` (clients with a
+            // grant).
             let terms = StaleTerms {
                 policy,
                 has_node_identity: configured.has_node_identity && verdict == Verdict::Down,
@@ -253,7 +259,7 @@ impl Adapter for RegistryRequest<'_> {
             if is_missing && let Some(reply) = shared::search_and_serve(self).await? {
                 return Ok(reply);
             }
-            if failure.is_outage() {
+            if failure.may_be_outage() {
                 outage::record_why_stale_was_denied(self);
             }
             Err(failure)
@@ -273,7 +279,7 @@ impl Adapter for RegistryRequest<'_> {
             });
         }
         let request = &self.client_request.upstream_request;
-        let Failure::Answered { status, .. } = failure else {
+        let Failure::ErrorResponse { status, .. } = failure else {
             return None;
         };
         let may_hide_repository = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
@@ -297,7 +303,8 @@ impl Adapter for RegistryRequest<'_> {
         Box::pin(async move {
             match outcome {
                 Ok(reply) if matches!(reply.served_from, ServedFrom::Swarm(_)) => {
-                    // Some clients need a `Location` for each blob (`Quirk::NeedsLocation`).
+                    // Some clients need a `Location` for each blob
+                    // (`Quirk::NeedsLocationForBlobs`).
                     reply.agent_location = self.services.sealed_urls.location(client_request);
                 }
                 Ok(_) => {}
@@ -310,7 +317,8 @@ impl Adapter for RegistryRequest<'_> {
 /// Returns whether a response for `/v2/` is a registry's. Other servers may have a folder or a
 /// package feed at that path too.
 fn is_api_root(client_request: &ClientRequest, headers: &HeaderMap) -> bool {
-    headers.contains_key(API_VERSION) || client_request.is_trusted && !is_html_or_xml(headers)
+    headers.contains_key(API_VERSION_HEADER)
+        || client_request.is_upstream_trusted && !is_html_or_xml(headers)
 }
 
 /// Authorizes the client for a blob, and describes that blob. With a `MissReason` in place of its
@@ -320,7 +328,7 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
     let grant = match range::requested(client_request.headers()) {
         RangeRequest::TooMany => return Err(Refusal::UnservableRanges.into()),
         RangeRequest::Unsupported => Err(MissReason::Unusual),
-        _ if client_request.has_any(&CONDITIONS) => Err(MissReason::Unusual),
+        _ if client_request.has_any_header(&CONDITIONAL_HEADERS) => Err(MissReason::Unusual),
         _ => match request.authorize(RepositoryItem::blob(digest)).await {
             AccessResult::Granted { length, headers } => {
                 request
@@ -348,7 +356,8 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
         }
     ) && let Some(delegation) = token_refresh::delegation(request)
     {
-        content.upstream_request.auth.credentials = Credentials::Refreshable(delegation);
+        content.upstream_request.auth.credentials =
+            Credentials::ForwardedWithTokenRefresh(delegation);
     }
     Ok(content)
 }
@@ -356,13 +365,14 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
 /// Finds a manifest, lists it among this node's images, and starts to get the further grants and
 /// proofs that an outage would need.
 async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
-    let served = lookup::find(request).await?;
+    let served = lookup::serve_manifest(request).await?;
     // A pull-through cache that gets no credentials may respond with a sign-in page. The error
     // below makes `pipeline::answer` ask the registry instead.
     let response = &served.reply.response;
     let status = response.status();
     let headers = response.headers();
-    let is_manifest = headers.contains_key(DIGEST) || known_manifest_type(headers).is_some();
+    let is_manifest =
+        headers.contains_key(CONTENT_DIGEST_HEADER) || known_manifest_type(headers).is_some();
     if request.client_request.is_anonymized()
         && (is_redirect(status) || status.is_success() && !is_manifest)
     {

@@ -44,7 +44,7 @@ const ATTACHMENT_TAG: &str = "sha256-";
 
 /// Records the outcome of a request for `requested`, including any reason why the swarm has not
 /// served it.
-pub(crate) fn record(
+pub(crate) fn record_outcome(
     client_request: &ClientRequest,
     requested: &RequestedItem,
     outcome: Outcome,
@@ -56,11 +56,11 @@ pub(crate) fn record(
         Err(failure) => {
             let why_stale_was_denied = client_request.notes.why_stale_was_denied.get();
             match (&failure, why_stale_was_denied) {
-                (_, Some(why)) if failure.is_outage() => {
+                (_, Some(why)) if failure.may_be_outage() => {
                     record_stale_refused(requested, &failure, why, metrics);
                 }
                 (
-                    Failure::Answered {
+                    Failure::ErrorResponse {
                         status, response, ..
                     },
                     _,
@@ -80,7 +80,7 @@ pub(crate) fn record(
     if client_request.is_read() && requested.is_registry_request && !requested.name.is_empty() {
         let mut is_layer_from_swarm = false;
         if client_request.method == Method::GET
-            && let Some(Resource::Blob(digest)) = client_request.resource()
+            && let Some(Resource::Blob(digest)) = client_request.registry_resource()
         {
             // Without this record, a blob that the runtime stores counts as a bypass.
             metrics.runtime_bypasses.record_served(*digest);
@@ -132,7 +132,7 @@ fn record_error_response(
     let challenges = &metrics.misses.challenges;
     // Only a runtime's request for `/v2/` begins a pull. Others, such as the probe of
     // `darter node configure`, just check that the registry responds.
-    let is_ping = client_request.resource() == Some(&Resource::Root)
+    let is_ping = client_request.registry_resource() == Some(&Resource::Root)
         && quirks::runtime(client_request.headers()).is_none();
     if status == StatusCode::UNAUTHORIZED && requested.is_registry_request && !is_ping {
         challenges.record(&requested.host, &requested.name);
@@ -183,7 +183,7 @@ fn advice_for(status: StatusCode) -> &'static str {
 
 /// Returns whether an error is a normal step of a pull or a push.
 fn is_routine_error(client_request: &ClientRequest, status: StatusCode) -> bool {
-    let resource = client_request.resource();
+    let resource = client_request.registry_resource();
     let is_challenge =
         status == StatusCode::UNAUTHORIZED && !client_request.upstream_request.has_authorization();
     // A push begins with a HEAD for each blob, to find those that the registry lacks.
@@ -232,9 +232,9 @@ fn record_mirror_sign_in(
         Item::TokenAtAgentRealm(_) if outcome.is_err() => {
             challenges.forget_challenge(&requested.host)
         }
-        // Without `links`, the client uses the registry's own URLs. It has thus turned to the
+        // Without `link_map`, the client uses the registry's own URLs. It has thus turned to the
         // registry through the agent's proxy, so it bypasses nothing.
-        Item::Registry(_) if client_request.links.is_none() => {
+        Item::Registry(_) if client_request.link_map.is_none() => {
             challenges.forget_challenge(&requested.host)
         }
         _ if !client_request.is_mirrored() => {}
@@ -262,7 +262,7 @@ pub(crate) fn record_stale_response(
 ) {
     let headers = match outcome {
         Ok(reply) => reply.response.headers_mut(),
-        Err(Failure::Answered { response, .. }) => response.headers_mut(),
+        Err(Failure::ErrorResponse { response, .. }) => response.headers_mut(),
         Err(_) => return,
     };
     let is_down = verdict == Verdict::Down;
@@ -306,9 +306,9 @@ pub(crate) fn record_failure(requested: &RequestedItem, failure: &Failure, metri
 fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(MissReason, String)> {
     let description = match failure {
         Failure::RefusedByAgent(
-            refusal @ (Refusal::NoRegistry
+            refusal @ (Refusal::NoRegistryNamed
             | Refusal::UnknownHostName
-            | Refusal::UnlistedStore { .. }),
+            | Refusal::UnlistedS3Host { .. }),
         ) => (MissReason::Refused, refusal.to_string()),
         Failure::RefusedByAgent(refusal @ Refusal::Forbidden { .. }) => (
             MissReason::Refused,
@@ -337,7 +337,7 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
             };
             (reason, detail)
         }
-        Failure::RefusedByAgent(_) | Failure::Answered { .. } => return None,
+        Failure::RefusedByAgent(_) | Failure::ErrorResponse { .. } => return None,
     };
     Some(description)
 }
@@ -358,7 +358,7 @@ pub(crate) fn response(
         if let Some(reply) = redirect_to_registry(client_request, &failure) {
             return reply;
         }
-        let response = failed(
+        let response = failure_response(
             &client_request.contacted_server.authority(),
             failure,
             metrics,
@@ -366,7 +366,7 @@ pub(crate) fn response(
         Reply::new(response, ServedFrom::NotSwarmContent)
     });
     let headers = response.headers_mut();
-    if let Some(links) = &client_request.links {
+    if let Some(links) = &client_request.link_map {
         links.rewrite(headers, client_request.url(), upstream);
     }
     // The request had none of the client's credentials, so a session cookie in the response is not
@@ -411,7 +411,11 @@ fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Op
 }
 
 /// Logs and counts a failed request for `host`, and writes its response.
-pub(crate) fn failed(host: &str, failure: Failure, metrics: &Metrics) -> Response<ResponseBody> {
+pub(crate) fn failure_response(
+    host: &str,
+    failure: Failure,
+    metrics: &Metrics,
+) -> Response<ResponseBody> {
     // These responses repeat the upstream's status, or are the ones that it would send. All others
     // are marked as the agent's own with `Proxy-Status`. `UpstreamError::ServerErrorStatus` is a
     // server error that the upstream has sent.
@@ -426,10 +430,10 @@ pub(crate) fn failed(host: &str, failure: Failure, metrics: &Metrics) -> Respons
             refusal,
             Refusal::MalformedDigest | Refusal::RangeSyntax | Refusal::RangePastEnd { .. }
         ),
-        Failure::Answered { .. } => true,
+        Failure::ErrorResponse { .. } => true,
     };
     let (mut response, reason) = match failure {
-        Failure::Answered { response, .. } => return *response,
+        Failure::ErrorResponse { response, .. } => return *response,
         Failure::NoUsableResponse(error) => {
             let reason = format!("{}: {}", summary(host, &error), error_chain(&*error));
             (upstream_error_response(host, &error), reason)
@@ -503,7 +507,7 @@ fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<Respon
 /// Builds the response for a request that the agent refuses.
 fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
     let was_logged = match refusal {
-        Refusal::NoRegistry => Some(&NO_REGISTRY_LOGGED),
+        Refusal::NoRegistryNamed => Some(&NO_REGISTRY_LOGGED),
         Refusal::UnknownHostName => Some(&UNKNOWN_HOST_NAME_LOGGED),
         _ => None,
     };
@@ -521,19 +525,19 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
         }
         Refusal::Malformed(_) => (StatusCode::BAD_REQUEST, close()),
         Refusal::ClientStalled(_) => (StatusCode::REQUEST_TIMEOUT, close()),
-        Refusal::NoRegistry | Refusal::UnservableRanges => (StatusCode::BAD_REQUEST, None),
+        Refusal::NoRegistryNamed | Refusal::UnservableRanges => (StatusCode::BAD_REQUEST, None),
         Refusal::TooManyHeaders => (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, None),
         Refusal::WriteToLinkedHost => (
             StatusCode::METHOD_NOT_ALLOWED,
             Some((ALLOW, "GET, HEAD".to_owned())),
         ),
         Refusal::UnknownHostName
-        | Refusal::WebPage
+        | Refusal::RequestFromWebPage
         | Refusal::NotAnEndpoint
         | Refusal::EndpointsNotOnThisPort
         | Refusal::ExpiredUrl
         | Refusal::UnknownRealm
-        | Refusal::UnlistedStore { .. }
+        | Refusal::UnlistedS3Host { .. }
         | Refusal::Forbidden { .. } => (StatusCode::FORBIDDEN, None),
         Refusal::Misdirected { .. } => (StatusCode::MISDIRECTED_REQUEST, None),
         Refusal::RangeSyntax => (StatusCode::RANGE_NOT_SATISFIABLE, None),
@@ -541,7 +545,7 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
             StatusCode::RANGE_NOT_SATISFIABLE,
             Some((CONTENT_RANGE, format!("bytes */{length}"))),
         ),
-        Refusal::NoSubstituteToken | Refusal::Unconfigured => {
+        Refusal::NoSubstituteToken | Refusal::PassThroughMode => {
             (StatusCode::SERVICE_UNAVAILABLE, None)
         }
         Refusal::DeleteAfterStaleTag => (StatusCode::CONFLICT, None),

@@ -10,7 +10,7 @@ use std::io::Write as _;
 use bytes::{Buf as _, Bytes};
 use darter_common::headers::list_elements;
 use darter_common::http::BoxError;
-use darter_upstream::is_encoded;
+use darter_upstream::has_content_encoding;
 use flate2::write::MultiGzDecoder;
 use futures_util::stream;
 use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, RANGE};
@@ -147,7 +147,7 @@ pub(crate) fn entries(
         // The client would add this header to its cached copy, which the agent has decompressed.
         response.headers_mut().remove(CONTENT_ENCODING);
     }
-    if response.status() != StatusCode::OK || is_encoded(response.headers()) && !is_gzip {
+    if response.status() != StatusCode::OK || has_content_encoding(response.headers()) && !is_gzip {
         return response;
     }
     for name in [CONTENT_LENGTH, CONTENT_ENCODING, ACCEPT_RANGES] {

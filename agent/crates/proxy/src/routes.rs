@@ -87,9 +87,9 @@ fn pull_route(proxy: &Proxy, client_request: ClientRequest) -> Option<PullRoute>
     Some(PullRoute {
         has_node_identity: client_request.node_identity.is_some(),
         node_identity_grantees: grants.node_identity_names(&repository),
-        scope: repository.scope(),
-        policy: repository.policy,
-        is_trusted: client_request.is_trusted,
-        is_bypassed: client_request.bypass.is_some(),
+        scope: repository.fact_scope(),
+        policy: repository.when_registry_down,
+        is_trusted: client_request.is_upstream_trusted,
+        is_bypassed: client_request.configured_bypass.is_some(),
     })
 }

@@ -24,12 +24,12 @@ const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 /// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls. The
 /// host's runtime connects from this host to the *runtime address*, which `darter node configure`
 /// gives it: loopback, or the listener's only address.
-pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
+pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     // `darter node configure` gives only CRI-O and podman a port that mirrors one further registry,
     // which `inbound.port_registry` then names.
     let is_configured_port = match runtime {
-        Runtime::Containerd | Runtime::Docker => inbound.port_registry.is_none(),
+        Runtime::Containerd | Runtime::Docker => inbound.mirror_port_registry.is_none(),
         Runtime::Crio | Runtime::Podman => true,
     };
     (inbound.is_at_runtime_address && is_configured_port && !inbound.endpoints_only)
@@ -38,7 +38,7 @@ pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
 
 /// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
 /// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
-pub(crate) fn record_mirror_credentials(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
+pub(crate) fn record_crio_mirror_sign_in(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
     let Some(mirror) = inbound
         .agent_address
         .filter(|_| inbound.is_addressed_to_agent(head))
@@ -60,7 +60,7 @@ pub(crate) fn record_mirror_credentials(head: &Parts, inbound: &Inbound, metrics
 
 /// Records a runtime's request, if it is for a registry.
 pub(crate) fn record(runtime: Runtime, client_request: &ClientRequest, metrics: &Metrics) {
-    if client_request.resource().is_some()
+    if client_request.registry_resource().is_some()
         && let Ok(registry) = client_request.named_server.authority().parse::<HostPort>()
     {
         let registry = registry.image_name_host();
@@ -118,11 +118,15 @@ mod tests {
         ] {
             let inbound = Inbound {
                 is_at_runtime_address,
-                port_registry: is_mirror_port.then(|| Server::https("r.example").unwrap()),
+                mirror_port_registry: is_mirror_port.then(|| Server::https("r.example").unwrap()),
                 ..Inbound::default()
             };
             let head = request(Method::GET, "/v2/", &[("user-agent", client)]);
-            assert_eq!(host_runtime(&head, &inbound), expected, "{client}");
+            assert_eq!(
+                sender_if_host_runtime(&head, &inbound),
+                expected,
+                "{client}"
+            );
         }
     }
 
@@ -151,7 +155,7 @@ mod tests {
                 false,
             ),
         ] {
-            record_mirror_credentials(&request(method, uri, headers), &inbound, &metrics);
+            record_crio_mirror_sign_in(&request(method, uri, headers), &inbound, &metrics);
             let mirrors = metrics.runtime_requests.mirrors_with_credentials();
             assert_eq!(!mirrors.is_empty(), expected, "{uri} {headers:?}");
         }

@@ -26,8 +26,10 @@ use darter_common::expiring::Expiring;
 use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
 use darter_common::readable::error_chain;
-use darter_exchange::pull::{BlobRequest, PullError, Takeover};
-use darter_upstream::{FilePart, FileVersion, ProxyBody, UpstreamRequest, Verbatim, content_range};
+use darter_exchange::pull::{BlobRequest, PullError, UpstreamTakeover};
+use darter_upstream::{
+    FilePart, FileVersion, UpstreamRequest, UpstreamRequestBody, VerbatimHeaders, content_range,
+};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http::header::{DATE, IF_MATCH, IF_NONE_MATCH, RANGE};
@@ -42,7 +44,7 @@ use self::signature::Signature;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::background::BackgroundTasks;
 use crate::body::{self, ResponseBody};
-use crate::client_request::{CONDITIONS, ClientRequest};
+use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest};
 use crate::documents;
 use crate::file::if_match_holds;
 use crate::open::{self, SWARM_FILE_BYTES_MIN};
@@ -159,10 +161,10 @@ impl S3Request<'_> {
             return self.head(signature).await;
         }
         // The configuration may keep the object out of the swarm.
-        if let Some(reason) = client_request.bypass {
+        if let Some(reason) = client_request.configured_bypass {
             return self.bypass(reason).await;
         }
-        let has_condition = CONDITIONS
+        let has_condition = CONDITIONAL_HEADERS
             .iter()
             .any(|name| *name != IF_MATCH && client_request.headers().contains_key(name));
         let selects_part = parameters(client_request.url()).any(|name| name == PART_NUMBER);
@@ -191,7 +193,7 @@ impl S3Request<'_> {
     /// Sends a GET. An error response of the store becomes the client's response.
     async fn get(&self, request: &UpstreamRequest) -> Result<Response<ResponseBody>, Failure> {
         let forwarder = &self.services.forwarder;
-        let response = forwarder.send(&Method::GET, request, ProxyBody::empty());
+        let response = forwarder.send(&Method::GET, request, UpstreamRequestBody::empty());
         forwarder.require_success(response.await?)
     }
 
@@ -208,7 +210,7 @@ impl S3Request<'_> {
         if let Some(object) = ObjectVersion::from_response(&reply.response)
             && !object.needs_kms()
             && let Some(signature) = signature
-            && !client_request.has_any(&[RANGE])
+            && !client_request.has_any_header(&[RANGE])
         {
             self.state
                 .objects
@@ -298,7 +300,7 @@ impl S3Request<'_> {
     /// Returns the object that the store has described to this signer on another node. Returns
     /// `None` if the bucket is known not to be strict, because its 304 would prove no access.
     async fn ask_members(&self, signer: &str) -> Option<ObjectVersion> {
-        let is_strict = self.state.strict.get(&bucket(self.client_request));
+        let is_strict = self.state.strict.get(&bucket_hash(self.client_request));
         if is_strict.is_some_and(|is_strict| is_strict.get() == Some(&false)) {
             return None;
         }
@@ -318,7 +320,7 @@ impl S3Request<'_> {
             matches!(response, Ok(Err(failure)) if failure.upstream_refusal_status() == Some(StatusCode::FORBIDDEN))
         };
         let buckets = &self.state.strict;
-        let bucket = bucket(self.client_request);
+        let bucket = bucket_hash(self.client_request);
         let is_strict = buckets.get(&bucket).unwrap_or_else(|| {
             let unknown = Arc::<OnceCell<_>>::default();
             buckets.insert(bucket, unknown.clone());
@@ -367,7 +369,7 @@ impl S3Request<'_> {
                 start: range.start,
                 of: object.length,
             }),
-            verbatim: Some(Verbatim::WithRange),
+            verbatim: Some(VerbatimHeaders::WithRange),
             ..client_request.upstream_request.clone()
         };
         let request = BlobRequest::whole(task, range.end - range.start, upstream_request);
@@ -399,7 +401,7 @@ impl S3Request<'_> {
         // Only a client that gets heartbeats (interim responses, see `listener::heartbeat`) can
         // wait in a queue without timing out.
         let queue_slot = if self.client_request.has_heartbeats {
-            Some(self.state.queues.enter(signer).await)
+            Some(self.state.queues.wait_for_slot(signer).await)
         } else {
             None
         };
@@ -440,7 +442,7 @@ impl S3Request<'_> {
         access_check.headers.insert(RANGE, first_byte);
         let mut response = match self.get(&access_check).await {
             // The object is empty.
-            Err(Failure::Answered { status, .. })
+            Err(Failure::ErrorResponse { status, .. })
                 if status == StatusCode::RANGE_NOT_SATISFIABLE =>
             {
                 return self.bypass(MissReason::Small).await;
@@ -449,7 +451,7 @@ impl S3Request<'_> {
         };
         // A listing ignores the range, and is then the complete response to a request without one.
         if response.status() != StatusCode::PARTIAL_CONTENT {
-            return if client_request.has_any(&[RANGE]) {
+            return if client_request.has_any_header(&[RANGE]) {
                 self.bypass(MissReason::Unsuited).await
             } else {
                 Ok(Reply::new(response, ServedFrom::NotSwarmContent))
@@ -495,7 +497,7 @@ impl S3Request<'_> {
         let mut upstream_request = client_request.upstream_request.clone();
         upstream_request.version = Some(FileVersion::Tag(object.etag));
         let must_not_abort = (SWARM_FILE_BYTES_MIN..=SINGLE_REQUEST_BYTES_MAX).contains(&length)
-            && !client_request.has_any(&[RANGE])
+            && !client_request.has_any_header(&[RANGE])
             && client_request.quirks.has(Quirk::AppendsOnRetry);
         if must_not_abort {
             let request = BlobRequest::whole(task, length, upstream_request.clone());
@@ -514,13 +516,18 @@ impl S3Request<'_> {
             }),
             // If the response is aborted because the object has been replaced, the guard refuses a
             // request that would resume it. `risks_version_change` selects that error.
-            guard: may_resume(client_request).then(|| VersionGuard {
+            version_guard: may_resume(client_request).then(|| VersionGuard {
                 any_version_name: versionless_id(&upstream_request, signer),
                 risks_version_change: |error| matches!(error, PullError::Replaced { .. }),
             }),
             upstream_request,
         };
-        open::open_with_takeover(self.services, &content, Some(Takeover::new(deadline))).await
+        open::open_with_upstream_takeover(
+            self.services,
+            &content,
+            Some(UpstreamTakeover::new(deadline)),
+        )
+        .await
     }
 
     /// Pulls an object into the cache, and returns whether that has succeeded in time.
@@ -537,12 +544,12 @@ impl S3Request<'_> {
 /// known S3 clients (`Quirk::SpeaksS3`), such as AWS's own, count as never doing so, although the
 /// request for their last range looks like a resumption.
 fn may_resume(client_request: &ClientRequest) -> bool {
-    !client_request.has_any(&[IF_MATCH]) && !client_request.quirks.has(Quirk::SpeaksS3)
+    !client_request.has_any_header(&[IF_MATCH]) && !client_request.quirks.has(Quirk::SpeaksS3)
 }
 
 /// Returns a key for the request's bucket. If the bucket's name is in the host, the key stands for
 /// a top-level folder of the bucket.
-fn bucket(client_request: &ClientRequest) -> blake3::Hash {
+fn bucket_hash(client_request: &ClientRequest) -> blake3::Hash {
     let path = client_request.url().path().trim_start_matches('/');
     let (folder, _) = path.split_once('/').unwrap_or_default();
     blake3::hash(format!("{}/{folder}", client_request.contacted_server).as_bytes())

@@ -63,7 +63,7 @@ impl SealKey {
     }
 
     /// Returns the headers that were sealed for `audience`, unless they have expired.
-    pub(crate) fn open(&self, sealed: &str, audience: &str) -> Option<HeaderMap> {
+    pub(crate) fn unseal(&self, sealed: &str, audience: &str) -> Option<HeaderMap> {
         let mut sealed = URL_SAFE_NO_PAD.decode(sealed).ok()?;
         let (nonce, text) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);

@@ -69,9 +69,9 @@ pub struct ProxySettings {
     /// Shares the registry's grants for manifests among nodes. `None` if `manifest_ttl` is zero.
     pub grant_sharing: Option<GrantSharing>,
     /// The admin address, where clients can follow a file's progress.
-    pub admin: Option<SocketAddr>,
+    pub admin_address: Option<SocketAddr>,
     /// How long clients have to finish at shutdown.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
 }
 
 /// An invalid setting. The proxy has not started.
@@ -117,7 +117,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         // A host's own entry comes first, and an alias fills in only if that entry has set nothing.
         if *policy == ConnectionPolicy::default() {
             policy.insecure_http = registry.insecure_http;
-            policy.authorities.clone_from(&registry.ca_certificates);
+            policy.ca_certificates.clone_from(&registry.ca_certificates);
             let client = registry.client_tls_identity.as_ref();
             policy.client_certificate = client.and_then(|identity| {
                 ClientCertificate::new(&identity.chain, identity.key.expose())
@@ -128,7 +128,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
     // they have local addresses.
     let mut hosts_allowed_local_addresses: BTreeSet<HostPattern> =
         config.hijack.hosts.iter().cloned().collect();
-    let endpoints = endpoint_list::configured(config);
+    let endpoints = endpoint_list::enabled_endpoints(config);
     let mirror = &config.registry_mirror;
     let configured_hosts = mirror
         .remote
@@ -165,7 +165,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         .collect();
     UpstreamSettings {
         policies,
-        extra_authorities: config.imported_cas.by_server(),
+        extra_ca_certificates: config.imported_cas.by_server(),
         own_listen_addresses,
         hosts_allowed_local_addresses,
         cluster_resolv_conf: config.node.cluster_resolv_conf.clone(),
@@ -208,7 +208,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
     let hosts = config.intercepted_hosts();
     let hijack = config.hijack.identity.as_deref();
     let hijack = hijack.map(|identity| HijackSettings {
-        pair: pair(identity),
+        certificate_pair: pair(identity),
         hosts,
     });
     let mirror = &config.registry_mirror;
@@ -221,15 +221,15 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         mirror: MirrorSettings {
             remote: mirror.remote.as_ref().map(ToString::to_string),
             is_remote_explicit: config.is_set_explicitly("registry_mirror.remote"),
-            // `direct` keeps mirrored blobs out of the swarm.
-            direct: mirror.direct,
+            // `bypasses_swarm` keeps mirrored blobs out of the swarm.
+            bypasses_swarm: mirror.direct,
             accepted_host_names: HostNames::new(&config.node.name, &config.node.host_names),
             via: registries(config)
                 .into_iter()
                 .filter_map(|(host, registry)| Some((host.into(), registry.via.clone()?)))
                 .collect(),
         },
-        endpoints: endpoint_list::configured(config),
+        endpoints: endpoint_list::enabled_endpoints(config),
         s3: S3Stores {
             default: config
                 .endpoints
@@ -238,7 +238,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
                 .map(Server::from_url)
                 .transpose()?,
             hosts: config.endpoints.s3_hosts.clone(),
-            own_names: config.node.host_names.clone(),
+            agent_host_names: config.node.host_names.clone(),
         },
         rules: config.rules.clone(),
         hijack,
@@ -264,8 +264,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         ),
         // The agent replaces this key with one that survives a hot restart, in `app::start`.
         sealed_url_key: rand::random(),
-        admin: Some(config.admin.listen),
-        drain: config.drain_timeout,
+        admin_address: Some(config.admin.listen),
+        drain_timeout: config.drain_timeout,
         trusted_registries: registries(config)
             .into_iter()
             .map(|(host, _)| host.into())
@@ -460,7 +460,7 @@ mod tests {
         ] {
             let rules = rules_of(text);
             let expected = RuleDecision {
-                direct: true,
+                operator_excludes_swarm: true,
                 ..RuleDecision::UNMATCHED
             };
             assert_eq!(

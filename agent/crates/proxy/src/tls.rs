@@ -48,7 +48,7 @@ impl Clone for CertificatePair {
 pub enum TlsError {
     /// The certificate and key do not match, or are of an unsupported kind.
     #[error("certificate and key cannot be used together")]
-    Pair(#[source] rustls::Error),
+    UnusableCertificatePair(#[source] rustls::Error),
     /// The client requested a server name other than its tunnel's host.
     #[error("the client requested {0:?}, which is not its tunnel's host")]
     OtherName(String),
@@ -103,7 +103,7 @@ impl ServerIdentity {
             ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
                 .with_safe_default_protocol_versions()
                 .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-                .map_err(TlsError::Pair)?;
+                .map_err(TlsError::UnusableCertificatePair)?;
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(Self {
             config: Arc::new(config),

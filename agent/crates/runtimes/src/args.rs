@@ -171,7 +171,7 @@ pub enum ContainerdFlavour {
 }
 
 /// Returns the command-line name of a value.
-pub(super) fn name(value: &impl ValueEnum) -> String {
+pub(super) fn command_line_name(value: &impl ValueEnum) -> String {
     value
         .to_possible_value()
         .map_or_else(String::new, |value| value.get_name().to_owned())

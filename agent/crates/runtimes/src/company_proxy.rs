@@ -5,8 +5,8 @@ use super::args::RuntimeKind;
 use super::containerd;
 use super::problem::{Condition, Problem};
 use super::setup::{CRIO_SERVICE, RuntimeSetup};
-use super::unit::Unit;
-use super::upstream::shown_host;
+use super::unit::SystemdUnit;
+use super::upstream::redacted_host_url;
 
 /// Returns a problem if the runtime has such a proxy. This does not check whether the agent has one
 /// too: the agent does that itself before it reports the problem.
@@ -20,7 +20,7 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
         // For docker, `proxy::refuse_other_proxy` already fails if another proxy is set.
         RuntimeKind::Docker => return None,
     };
-    let unit = Unit::read(&setup.root, service).ok()?;
+    let unit = SystemdUnit::read(&setup.root, service).ok()?;
     let proxy = unit.proxy_variable("HTTPS_PROXY")?;
     if proxy.value.is_empty() || proxy.value == setup.agent_url() {
         return None;
@@ -35,7 +35,7 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
             "{} reaches registries through the proxy {}, which {} sets. Without that proxy, the \
              agent may reach no registry",
             setup.runtime(),
-            shown_host(&proxy.value),
+            redacted_host_url(&proxy.value),
             proxy.file.display()
         ),
         remedy: format!("put the same HTTPS_PROXY and NO_PROXY into {place}"),

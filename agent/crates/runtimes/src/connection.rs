@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use darter_common::readable::abbreviated_list;
-use darter_common::runtime::{Runtime, TEST_DIGEST, TEST_REPOSITORY};
+use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY, Runtime};
 use darter_config::HostPort;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -41,7 +41,7 @@ pub(super) struct ConnectionTestResult {
     /// has to do to connect the runtime.
     pub(super) is_tested: bool,
     /// Whether the test was left out, because nothing could report the runtime's requests.
-    pub(super) lacks_observer: bool,
+    pub(super) was_skipped_as_unobservable: bool,
     /// A line for the operator. It names the connected registries, or says why nothing could report
     /// the runtime's requests.
     pub(super) summary: Option<String>,
@@ -54,9 +54,13 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
     let runtime = setup.runtime();
     let hosts = hosts_to_test(setup, plan);
     let mut unconnected: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
-    // Each registry gets the first cause that explains it. `plan.preceded` has the registries for
-    // which the runtime asks another host before the agent.
-    let mut causes = [&plan.hosts_before_agent[..], &plan.likely_causes].concat();
+    // Each registry gets the first cause that explains it. `plan.hosts_before_agent` has the
+    // registries for which the runtime asks another host before the agent.
+    let mut causes = [
+        &plan.hosts_before_agent[..],
+        &plan.likely_test_failure_causes,
+    ]
+    .concat();
     let mut connection = ConnectionTestResult::default();
     match run(setup, &hosts).await {
         Ok(Tested {
@@ -77,14 +81,14 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
             connection.is_tested = true;
             connection.summary = summary(setup, &connected);
             causes.extend(more_causes);
-            let default = plan.default_cause.clone();
+            let default = plan.default_test_failure_cause.clone();
             causes.push(LikelyCause::for_all(
                 default.unwrap_or_else(|| usual_cause(setup)),
             ));
         }
         Err(Untested::Failed(error)) => causes.push(LikelyCause::for_all(untested(setup, &error))),
         Err(Untested::Unobservable(error)) => {
-            connection.lacks_observer = true;
+            connection.was_skipped_as_unobservable = true;
             connection.summary = Some(format!(
                 "{runtime} was not tested, because no agent reports its requests: {error:#}"
             ));
@@ -189,8 +193,8 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
     let observer = Observer::start(setup).await.map_err(observer_error)?;
     let mut pulls = JoinSet::new();
     for host in hosts {
-        let repository = format!("{}/{TEST_REPOSITORY}", registry_name(host));
-        pulls.spawn(api.clone().pull(repository, TEST_DIGEST));
+        let repository = format!("{}/{CONNECTION_TEST_REPOSITORY}", registry_name(host));
+        pulls.spawn(api.clone().pull(repository, CONNECTION_TEST_DIGEST));
     }
     let deadline = Instant::now() + TEST_TIMEOUT;
     let seen = loop {

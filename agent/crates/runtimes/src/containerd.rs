@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use darter_config::HostPort;
 
-use super::args::{ContainerdFlavour, name};
+use super::args::{ContainerdFlavour, command_line_name};
 use super::problem::{LikelyCause, Problem};
 use super::rancher;
 use super::setup::{ALL_REGISTRIES_LABEL, RuntimePlan, RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 use credentials::NodeCredentials;
 use lookup::HostsLookup;
-use mirror_entry::add;
-use settings::{CONFIG, ContainerdSettings, PLUGIN_V2, PLUGIN_V3};
+use mirror_entry::plan_registry_files;
+use settings::{ContainerdSettings, MAIN_CONFIG_FILE, PLUGIN_V2, PLUGIN_V3};
 
 /// The configuration file of k0s's containerd.
 const K0S: &str = "/etc/k0s/containerd.toml";
@@ -36,7 +36,7 @@ const K0S: &str = "/etc/k0s/containerd.toml";
 /// <https://github.com/k0sproject/k0s/blob/0e245d0e43f670fe50b3f3b43e4ccb6717ac4a47/docs/runtime.md>
 const K0S_DROP_INS: &str = "/etc/k0s/containerd.d";
 
-const K0S_RESTART: &str = ContainerdFlavour::K0s.layout().restart;
+const K0S_RESTART: &str = ContainerdFlavour::K0s.layout().restart_command;
 
 /// The directory with the configuration and the `certs.d` of MicroK8s.
 const MICROK8S: &str = "/var/snap/microk8s/current/args";
@@ -69,11 +69,11 @@ fn flavour(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
 pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
     let root = &setup.root;
     let kind = flavour(setup);
-    let settings = ContainerdSettings::read(root, &[CONFIG.into()]).ok();
+    let settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()]).ok();
     let settings = settings.filter(|_| kind == ContainerdFlavour::System);
     let address = settings.as_ref().and_then(ContainerdSettings::socket_path);
     let address = address.unwrap_or(kind.layout().socket);
-    root.locate(&root.resolved(Path::new(address)))
+    root.locate(&root.resolve_symlinks(Path::new(address)))
 }
 
 /// Returns the command that restarts containerd.
@@ -96,7 +96,7 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
             (HostsLookup::with_folder(args.join("certs.d")), settings)
         }
         ContainerdFlavour::K0s => k0s_lookup(setup)?,
-        ContainerdFlavour::System => system::lookup(setup)?,
+        ContainerdFlavour::System => system::hosts_lookup_and_settings(setup)?,
     };
     lookup.credentials = NodeCredentials::from_settings(&settings, &setup.config)?;
     let mut plan = RuntimePlan::default();
@@ -117,7 +117,7 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
             bail!(
                 "the containerd of {} has no config_path, so the agent's configuration must name \
                  the registries",
-                name(&kind)
+                command_line_name(&kind)
             );
         }
         plan = rancher::plan(setup, kind, &others)?;
@@ -126,7 +126,9 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
     if !lookup.folders.is_empty() {
         // A registry that cannot be configured goes into `plan.refused`, and the others go on.
         for host in &registries {
-            plan.add_or_refuse(setup, host, |plan| add(setup, &lookup, host, plan));
+            plan.add_or_refuse(setup, host, |plan| {
+                plan_registry_files(setup, &lookup, host, plan)
+            });
         }
         if setup.includes_unnamed_registries {
             let label = if setup.registries.is_empty() {
@@ -140,16 +142,17 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
     plan.notes
         .extend(rancher::regeneration_warnings(kind, &plan.files));
     // Some snapshotters fetch layers themselves, and ignore the mirrors.
-    snapshotter::check(root, &settings, &mut plan);
+    snapshotter::add_findings_to_plan(root, &settings, &mut plan);
     // The plan also notes the certificates that containerd has for registries.
     plan.tls
         .add_from_hosts_folders(root, &lookup.folders, &setup.registries);
     for (host, tls) in settings.tls() {
-        plan.tls.add_settings(host, |key| tls.get(key)?.as_str());
+        plan.tls
+            .add_from_tls_table(host, |key| tls.get(key)?.as_str());
     }
-    plan.refused.extend(lookup.refused);
+    plan.refused.extend(lookup.unconfigurable_registries);
     plan.notes.extend(lookup.notes);
-    plan.likely_causes
+    plan.likely_test_failure_causes
         .extend(lookup.problem.map(LikelyCause::for_all));
     plan.next_steps = lookup.next_steps;
     Ok(plan)

@@ -27,10 +27,10 @@ use super::desired::DesiredFile;
 use super::hosts::AGENT_CERT_FILE;
 use super::names::{local_address, registry_name, same_registry};
 use super::problem::Problem;
-use super::read::{certificate, toml};
+use super::read::{parse_toml, read_certificate};
 use super::root::FsRoot;
 use super::setup::{CRIO_SERVICE, RuntimePlan, RuntimeSetup};
-use super::unit::Unit;
+use super::unit::SystemdUnit;
 use super::{docker, proxy};
 
 /// The main configuration. The first file that exists is used.
@@ -95,8 +95,8 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
     on_proxy_port.chain(extra).filter_map(mirror).collect()
 }
 
-/// Plans the files for CRI-O. A `DesiredFile::exclusive` is a file whose whole content comes from
-/// `darter node configure`.
+/// Plans the files for CRI-O. A `DesiredFile::wholly_owned` is a file whose whole content comes
+/// from `darter node configure`.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
     let available = mirrors(&setup.config);
@@ -171,7 +171,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             if let Some(cert) = setup.tls_cert() {
                 let path = Path::new(CERTS).join(address).join(AGENT_CERT_FILE);
                 plan.files
-                    .push(DesiredFile::exclusive(path, certificate(cert)?));
+                    .push(DesiredFile::wholly_owned(path, read_certificate(cert)?));
             }
             Ok(())
         });
@@ -179,7 +179,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     // The plan notes the runtime's certificates for registries, so that the agent can import the
     // CAs among them.
     plan.tls
-        .add_directories(root, &[CERTS.into(), docker::CERTS_DIR.into()]);
+        .add_from_certs_dirs(root, &[CERTS.into(), docker::CERTS_DIR.into()]);
     plan.files.extend(signatures::plan(root, &used_mirrors)?);
     // An existing drop-in is rewritten even without entries, so that those of an earlier run
     // disappear.
@@ -189,7 +189,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     if !entries.is_empty() || has_drop_in {
         plan.files.insert(
             0,
-            DesiredFile::exclusive(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
+            DesiredFile::wholly_owned(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
         );
     } else if plan.skipped.len() == setup.registries.len() && !setup.uses_agent_as_proxy() {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
@@ -215,11 +215,11 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
     proxy::add_drop_in(
         setup,
         CRIO_SERVICE,
-        &Unit::read(root, CRIO_SERVICE)?,
+        &SystemdUnit::read(root, CRIO_SERVICE)?,
         "", // CRI-O's drop-in needs no further lines.
         plan,
     )?;
-    let certificate = certificate(&identity.cert_file)?;
+    let certificate = read_certificate(&identity.cert_file)?;
     for name in proxy::folder_names_needing_ca(&setup.config, &setup.registries) {
         // CRI-O reads only the first of these directories that exists, so a new one must not hide
         // the certificates in docker's. See `dockerCertDir` in
@@ -228,7 +228,7 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
         let existing = folders.iter().find(|folder| root.locate(folder).exists());
         let path = existing.unwrap_or(&folders[0]).join(AGENT_CERT_FILE);
         plan.files
-            .push(DesiredFile::exclusive(path, certificate.clone()));
+            .push(DesiredFile::wholly_owned(path, certificate.clone()));
     }
     plan.notes.push(
         "the agent becomes CRI-O's proxy, so that private images are shared too. CRI-O then cannot \
@@ -256,7 +256,7 @@ fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
         .into_values()
         .filter(|file| file != Path::new(DROP_IN));
     let read = |file: PathBuf| {
-        let document = toml(&file, root.read(&file)?.as_deref())?;
+        let document = parse_toml(&file, root.read(&file)?.as_deref())?;
         Ok((file, document))
     };
     main.into_iter().chain(others).map(read).collect()
@@ -345,18 +345,18 @@ fn first_mirror_in(
     }
     let registry = registry_name(&mirror.registry);
     let existing = rules::tables(document, "registry")
-        .find(|entry| rules::name(entry).as_ref() == Some(&registry));
+        .find(|entry| rules::prefix_or_location(entry).as_ref() == Some(&registry));
     let Some(existing) = existing else {
         return Ok(None);
     };
     let mirrors = rules::tables(existing, "mirror");
     let mut hosts_in_order: Vec<String> = mirrors
-        .filter_map(|mirror| rules::text(mirror, "location"))
+        .filter_map(|mirror| rules::non_empty_string(mirror, "location"))
         .collect();
     if hosts_in_order.contains(&mirror.address.to_string()) {
         return Ok(hosts_in_order.into_iter().next());
     }
-    hosts_in_order.extend(rules::text(existing, "location"));
+    hosts_in_order.extend(rules::non_empty_string(existing, "location"));
     bail!(
         "{shown} already has settings for {registry}, which a second entry would override. Add \
          this there as the first mirror, and run this again:\n{}{}",

@@ -25,7 +25,7 @@ pub(super) struct DesiredFile {
 
 impl DesiredFile {
     /// A file whose whole content comes from this command.
-    pub(super) fn exclusive(path: impl Into<PathBuf>, text: String) -> Self {
+    pub(super) fn wholly_owned(path: impl Into<PathBuf>, text: String) -> Self {
         Self {
             path: path.into(),
             text,
@@ -45,7 +45,7 @@ impl DesiredFile {
         let to = format!("{up}{}", to.display().to_string().trim_start_matches('/'));
         Self {
             is_symlink: true,
-            ..Self::exclusive(path, to)
+            ..Self::wholly_owned(path, to)
         }
     }
 
@@ -54,7 +54,7 @@ impl DesiredFile {
         Self {
             preserves_existing: true,
             mode,
-            ..Self::exclusive(path, text)
+            ..Self::wholly_owned(path, text)
         }
     }
 }

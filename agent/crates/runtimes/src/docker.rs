@@ -18,11 +18,11 @@ use super::hosts::{AGENT_CERT_FILE, HOSTS_FILE, HostsConfig, hosts_in_order};
 use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, registry_name, same_registry};
 use super::problem::{LikelyCause, Problem};
 use super::proxy::{self, is_intercepted};
-use super::read::certificate;
+use super::read::read_certificate;
 use super::root::FsRoot;
 use super::setup::{RuntimePlan, RuntimeSetup};
-use super::unit::{Setting, Unit};
-use super::upstream::shown_host;
+use super::unit::{Setting, SystemdUnit};
+use super::upstream::redacted_host_url;
 
 /// The name of docker's systemd unit.
 const SERVICE: &str = "docker";
@@ -60,23 +60,23 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
              Remove it from --no-proxy or from the registries"
         );
     }
-    let unit = Unit::read(root, SERVICE)?;
+    let unit = SystemdUnit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
     proxy::refuse_other_proxy(setup, daemon_proxy(&daemon, "https-proxy").as_ref())?;
     if let Some(no_proxy) = daemon_proxy(&daemon, "no-proxy") {
-        let cause = proxy::no_proxy_cause(setup, DAEMON, &no_proxy.value);
-        plan.likely_causes.extend(cause);
+        let cause = proxy::cause_from_no_proxy_list(setup, DAEMON, &no_proxy.value);
+        plan.likely_test_failure_causes.extend(cause);
     }
     let http_proxy = http_proxy_lines(setup, &unit, &daemon, &plain, &mut plan);
     proxy::add_drop_in(setup, SERVICE, &unit, &http_proxy, &mut plan)?;
     if let Some(identity) = &config.hijack.identity {
-        let certificate = certificate(&identity.cert_file)?;
+        let certificate = read_certificate(&identity.cert_file)?;
         for name in proxy::folder_names_needing_ca(config, &registries) {
             trust(root, &name, config, &certificate, &mut plan)?;
         }
     }
     // The plan also notes the certificates that docker has for registries.
-    plan.tls.add_directories(root, &[CERTS_DIR.into()]);
+    plan.tls.add_from_certs_dirs(root, &[CERTS_DIR.into()]);
     plan.tls
         .add_from_hosts_folders(root, &[CERTS_DIR.into()], &registries);
     Ok(plan)
@@ -99,7 +99,7 @@ pub(super) fn plain_http_registries(
     let mut plain: Vec<String> = listed
         .filter_map(|entry| Some(entry.as_str()?.to_owned()))
         .collect();
-    let flags = Unit::read(root, SERVICE)?.command_line();
+    let flags = SystemdUnit::read(root, SERVICE)?.command_line();
     for (index, flag) in flags.iter().enumerate() {
         match flag.strip_prefix("--insecure-registry") {
             Some("") => plain.extend(flags.get(index + 1).cloned()),
@@ -202,13 +202,13 @@ fn trust(
     let hosts = HostsConfig::find(root, certs, &[], name)?;
     let cert = certs.join(name).join(AGENT_CERT_FILE);
     plan.files
-        .push(DesiredFile::exclusive(&cert, certificate.to_owned()));
+        .push(DesiredFile::wholly_owned(&cert, certificate.to_owned()));
     // The settings are inherited if they come from `_default`, and not from the registry's own
     // directory.
     let is_inherited = hosts.inherited_from().is_some();
     // containerd's lookup prefers a directory named `HOST_PORT_`, so that one needs the CA too.
     if hosts.folder != certs.join(name) {
-        plan.files.push(DesiredFile::exclusive(
+        plan.files.push(DesiredFile::wholly_owned(
             hosts.folder.join(AGENT_CERT_FILE),
             certificate.to_owned(),
         ));
@@ -284,7 +284,7 @@ fn add_ca(host: &mut Table, cert: &str) {
 /// no lines, and `plan` notes that proxy as the likely cause if those registries bypass the agent.
 fn http_proxy_lines(
     setup: &RuntimeSetup<'_>,
-    unit: &Unit,
+    unit: &SystemdUnit,
     daemon: &Value,
     plain: &[String],
     plan: &mut RuntimePlan,
@@ -305,7 +305,7 @@ fn http_proxy_lines(
     let problem = Problem::new(
         format!(
             "docker sends plain HTTP through {}, since {file} sets that",
-            shown_host(&value)
+            redacted_host_url(&value)
         ),
         format!("remove the HTTP proxy from {file}"),
     );
@@ -313,7 +313,7 @@ fn http_proxy_lines(
         .iter()
         .filter_map(|entry| entry.parse().ok())
         .collect();
-    plan.likely_causes
+    plan.likely_test_failure_causes
         .push(LikelyCause::for_registries(&hosts, problem));
     String::new()
 }
@@ -339,7 +339,7 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
         return vec![restart];
     }
     let no_proxy = info["NoProxy"].as_str().unwrap_or_default();
-    let mut causes = Vec::from_iter(proxy::no_proxy_cause(
+    let mut causes = Vec::from_iter(proxy::cause_from_no_proxy_list(
         setup,
         "docker's environment",
         no_proxy,
@@ -381,7 +381,7 @@ fn live_restore(root: &FsRoot) -> anyhow::Result<bool> {
     if read_daemon_json(root)?.get("live-restore") == Some(&Value::Bool(true)) {
         return Ok(true);
     }
-    Ok(Unit::read(root, SERVICE)?
+    Ok(SystemdUnit::read(root, SERVICE)?
         .command_line()
         .iter()
         .any(|flag| matches!(flag.as_str(), "--live-restore" | "--live-restore=true")))

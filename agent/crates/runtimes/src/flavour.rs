@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::bail;
 use clap::ValueEnum as _;
 
-use super::args::{ContainerdFlavour, name};
+use super::args::{ContainerdFlavour, command_line_name};
 use super::root::FsRoot;
 
 /// The paths and commands of one kind of installation.
@@ -16,10 +16,10 @@ pub(crate) struct Layout {
     pub(crate) data_dir: &'static str,
     pub(super) socket: &'static str,
     /// The command that restarts containerd.
-    pub(super) restart: &'static str,
+    pub(super) restart_command: &'static str,
     /// k3s and RKE2 have one service for server nodes and another for worker nodes, which they call
-    /// agents. `restart` suits one of these roles. This field has a path that exists only in the
-    /// other role, and that role's restart command.
+    /// agents. `restart_command` suits one of these roles. This field has a path that exists only
+    /// in the other role, and that role's restart command.
     other_role: Option<(&'static str, &'static str)>,
 }
 
@@ -31,14 +31,14 @@ impl ContainerdFlavour {
                 markers: &["/etc/containerd/config.toml"],
                 data_dir: "/var/lib/containerd",
                 socket: "/run/containerd/containerd.sock",
-                restart: "systemctl restart containerd",
+                restart_command: "systemctl restart containerd",
                 other_role: None,
             },
             Self::K3s => Layout {
                 markers: &["/etc/rancher/k3s", "/var/lib/rancher/k3s/agent"],
                 data_dir: "/var/lib/rancher/k3s/agent/containerd",
                 socket: "/run/k3s/containerd/containerd.sock",
-                restart: "systemctl restart k3s",
+                restart_command: "systemctl restart k3s",
                 other_role: Some((
                     "/etc/systemd/system/k3s-agent.service",
                     "systemctl restart k3s-agent",
@@ -48,7 +48,7 @@ impl ContainerdFlavour {
                 markers: &["/etc/rancher/rke2", "/var/lib/rancher/rke2/agent"],
                 data_dir: "/var/lib/rancher/rke2/agent/containerd",
                 socket: "/run/k3s/containerd/containerd.sock",
-                restart: "systemctl restart rke2-agent",
+                restart_command: "systemctl restart rke2-agent",
                 other_role: Some((
                     "/var/lib/rancher/rke2/server",
                     "systemctl restart rke2-server",
@@ -58,14 +58,14 @@ impl ContainerdFlavour {
                 markers: &["/etc/k0s/containerd.toml"],
                 data_dir: "/var/lib/k0s/containerd",
                 socket: "/run/k0s/containerd.sock",
-                restart: "k0s stop && k0s start",
+                restart_command: "k0s stop && k0s start",
                 other_role: None,
             },
             Self::Microk8s => Layout {
                 markers: &["/var/snap/microk8s/current/args"],
                 data_dir: "/var/snap/microk8s/common/var/lib/containerd",
                 socket: "/var/snap/microk8s/common/run/containerd.sock",
-                restart: "snap restart microk8s.daemon-containerd",
+                restart_command: "snap restart microk8s.daemon-containerd",
                 other_role: None,
             },
         }
@@ -75,7 +75,7 @@ impl ContainerdFlavour {
     pub(super) fn restart_command(self, root: &FsRoot) -> &'static str {
         match self.layout().other_role {
             Some((marker, restart)) if root.locate(Path::new(marker)).exists() => restart,
-            _ => self.layout().restart,
+            _ => self.layout().restart_command,
         }
     }
 
@@ -86,7 +86,7 @@ impl ContainerdFlavour {
         let mut found = Self::value_variants().to_vec();
         found.retain(|kind| kind.layout().markers.iter().any(exists));
         if found.len() > 1 {
-            let names: Vec<_> = found.iter().map(name).collect();
+            let names: Vec<_> = found.iter().map(command_line_name).collect();
             bail!(
                 "this host has more than one containerd; choose one with --containerd {}",
                 names.join(" or --containerd ")

@@ -19,7 +19,7 @@ use darter_tools::atomic_file;
 use http::Uri;
 use toml_edit::{Array, DocumentMut, Item, Table, Value, value};
 
-use super::read::toml;
+use super::read::parse_toml;
 use super::root::FsRoot;
 
 /// The file in a registry's directory.
@@ -83,7 +83,7 @@ impl HostsConfig {
         match root.read(&file)?.filter(|text| !text.is_empty()) {
             Some(text) => {
                 hosts.is_from_toml = true;
-                hosts.document = toml(&file, Some(&text))?;
+                hosts.document = parse_toml(&file, Some(&text))?;
                 // containerd 1.7.31 and earlier reject a file without a `host` table, and read the
                 // certificate files instead. The agent's entry adds that table, so the file must
                 // then list those certificates. See `getSortedHosts` in

@@ -58,7 +58,7 @@ use captured::{print, print_error};
 use names::registry_name;
 pub use problem::forget_problems;
 use problem::{PROBLEMS_FILE, Problem};
-pub use proxy::ca_copies;
+pub use proxy::possible_ca_copy_paths;
 use record::ChangeRecord;
 use root::FsRoot;
 pub use root::locate_below;
@@ -125,7 +125,7 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
 fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()> {
     let root = FsRoot::new(&args.root);
     let done = record::undo(&root, args.runtime)?;
-    if let Some(cas_file) = cas_file(args, config) {
+    if let Some(cas_file) = imported_ca_file(args, config) {
         tls::save_imported_cas(&cas_file, args.runtime, Vec::new())?;
     }
     if let Some(config) = config {
@@ -140,7 +140,7 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
 /// configuration lies outside `--root`, because files there may belong to this host's own agent.
 /// Returns `None` if the working directory is unknown, or if the cache is chosen and `config` is
 /// `None`.
-fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
+fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
     let root = FsRoot::new(&args.root);
     let absolute = |path| std::path::absolute(path).ok();
     if absolute(&args.config)?.starts_with(absolute(&args.root)?) {
@@ -154,7 +154,8 @@ fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf
 
 /// Makes the runtime pull through the agent, in the four steps of this crate's overview.
 async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {
-    let cas_file = cas_file(args, Some(&config)).context("the working directory is unknown")?;
+    let cas_file =
+        imported_ca_file(args, Some(&config)).context("the working directory is unknown")?;
     let mut setup = RuntimeSetup::new(args, config)?;
     if args.pull.is_some() && !setup.root.is_host() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
@@ -172,7 +173,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
         if args.registries.is_empty() || args.selects_all_registries() {
             setup.save_problems(vec![problem.clone()]);
         }
-        problem.clone().followed_by("run this again").into()
+        problem.clone().with_remedy_step("run this again").into()
     })?;
     let certificate_warnings = plan
         .tls
@@ -297,7 +298,7 @@ fn write(
     if setup.args.mirrors_only && !record.exists() {
         record.save(root, runtime)?;
     }
-    done.extend(record.write(root, runtime, &plan.files)?);
+    done.extend(record.write_changed_files(root, runtime, &plan.files)?);
     Ok(done)
 }
 
@@ -325,7 +326,10 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         ("--as-proxy", args.as_proxy, RuntimeKind::Crio),
     ] {
         if given && args.runtime != runtime {
-            bail!("{option} requires --runtime {}", args::name(&runtime));
+            bail!(
+                "{option} requires --runtime {}",
+                args::command_line_name(&runtime)
+            );
         }
     }
     if !args.no_proxy.is_empty() && !setup.uses_agent_as_proxy() {
@@ -357,7 +361,8 @@ fn report_lines(
             || path.starts_with(docker::CERTS_DIR)
             || path.ends_with(hosts::AGENT_CERT_FILE)
     });
-    if needs_no_new_restart && let Some(how) = instructions.strip_prefix(restart::ACTION_PREFIX) {
+    if needs_no_new_restart && let Some(how) = instructions.strip_prefix(restart::NEXT_STEP_PREFIX)
+    {
         let has_new_certificates = done.iter().any(|(_, result)| *result != "unchanged");
         instructions = if has_new_certificates {
             "new certificates need no restart".to_owned()

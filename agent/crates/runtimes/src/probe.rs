@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use darter_common::image::accept_any_manifest;
+use darter_common::image::manifest_accept_header;
 use darter_common::readable::sanitized;
 use darter_common::terminal::print_error;
 use darter_config::{Config, HostPort, TlsIdentity};
@@ -147,7 +147,7 @@ async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<
     if !status.is_server_error() {
         return None;
     }
-    let missed = admin(setup).get("/api/v1/missed").await.ok()?;
+    let missed = admin_port_client(setup).get("/api/v1/missed").await.ok()?;
     let latest = missed
         .as_array()?
         .iter()
@@ -249,7 +249,7 @@ pub(super) fn mirror_client(
 }
 
 /// Returns a client for the agent's admin port.
-pub(super) fn admin(setup: &RuntimeSetup<'_>) -> AdminArgs {
+pub(super) fn admin_port_client(setup: &RuntimeSetup<'_>) -> AdminArgs {
     AdminArgs {
         admin: local_address(setup.config.admin.listen),
         token_file: setup.config.admin.token_file.clone(),
@@ -290,7 +290,8 @@ async fn get_status(
     path: &str,
     target: &str,
 ) -> anyhow::Result<StatusCode> {
-    let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::try_from(accept_any_manifest())?)]);
+    let headers =
+        HeaderMap::from_iter([(ACCEPT, HeaderValue::try_from(manifest_accept_header())?)]);
     let response = client.request(Method::GET, path, headers).await;
     Ok(response.with_context(|| target.to_owned())?.status())
 }

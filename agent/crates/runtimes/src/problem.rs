@@ -254,7 +254,7 @@ impl Problem {
 
     /// Appends a step to the remedy. Callers append the step that configures the node again,
     /// because that clears a saved problem.
-    pub(crate) fn followed_by(mut self, step: &str) -> Self {
+    pub(crate) fn with_remedy_step(mut self, step: &str) -> Self {
         // This problem stops applying once the agent has an HTTP proxy, so nothing has to clear it.
         if self.condition == Condition::AgentLacksProxy {
             return self;

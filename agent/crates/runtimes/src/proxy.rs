@@ -13,8 +13,8 @@ use super::hosts::AGENT_CERT_FILE;
 use super::names::{DOCKER_HUB_NAME, api_host, registry_name};
 use super::problem::{LikelyCause, Problem};
 use super::setup::{RuntimePlan, RuntimeSetup};
-use super::unit::{Setting, Unit, drop_in_path};
-use super::upstream::shown_host;
+use super::unit::{Setting, SystemdUnit, drop_in_path};
+use super::upstream::redacted_host_url;
 
 /// The default `NO_PROXY`: requests to the local host bypass the agent.
 const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
@@ -67,7 +67,7 @@ pub(super) fn folder_names_needing_ca(config: &Config, selected: &[HostPort]) ->
 
 /// Returns the paths at which docker or CRI-O may have a copy of the agent's CA.
 #[must_use]
-pub fn ca_copies(config: &Config) -> Vec<PathBuf> {
+pub fn possible_ca_copy_paths(config: &Config) -> Vec<PathBuf> {
     let paths = |name: String| {
         [DOCKER_CERTS, CRIO_CERTS].map(|certs| Path::new(certs).join(&name).join(AGENT_CERT_FILE))
     };
@@ -87,7 +87,7 @@ pub(super) fn refuse_other_proxy(
     else {
         return Ok(());
     };
-    let value = shown_host(value);
+    let value = redacted_host_url(value);
     let alternative = if setup.runtime() == Runtime::Crio {
         ". To keep that proxy for CRI-O and share only public images, add --mirrors-only"
     } else {
@@ -106,7 +106,7 @@ pub(super) fn refuse_other_proxy(
 pub(super) fn add_drop_in(
     setup: &RuntimeSetup<'_>,
     service: &str,
-    unit: &Unit,
+    unit: &SystemdUnit,
     more: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
@@ -122,8 +122,8 @@ pub(super) fn add_drop_in(
                     "{file} sets NO_PROXY already: add {missing} there, and leave out --no-proxy"
                 );
             }
-            plan.likely_causes
-                .extend(no_proxy_cause(setup, &file, value));
+            plan.likely_test_failure_causes
+                .extend(cause_from_no_proxy_list(setup, &file, value));
             String::new()
         }
         None => no_proxy_lines(setup, service)?,
@@ -136,7 +136,7 @@ pub(super) fn add_drop_in(
          {more}{no_proxy}"
     );
     plan.files
-        .push(DesiredFile::exclusive(drop_in_path(service), text));
+        .push(DesiredFile::wholly_owned(drop_in_path(service), text));
     let runtime = setup.runtime();
     let patterns = setup.config.hijack.hosts.iter();
     for pattern in patterns.filter(|pattern| pattern.matches_subdomains) {
@@ -181,7 +181,7 @@ fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<Str
 
 /// Returns the explanation to show if a registry that this `NO_PROXY` list covers fails the test
 /// pull. `place` says where the list is set.
-pub(super) fn no_proxy_cause(
+pub(super) fn cause_from_no_proxy_list(
     setup: &RuntimeSetup<'_>,
     place: &str,
     list: &str,

@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail};
 use darter_tools::atomic_file;
 use serde::{Deserialize, Serialize};
 
-use super::args::{RuntimeKind, name};
+use super::args::{RuntimeKind, command_line_name};
 use super::desired::DesiredFile;
 use super::root::FsRoot;
 
@@ -82,7 +82,7 @@ impl ChangeRecord {
                 "{} has version {version} of its format: run `darter node configure --runtime {} \
                  --undo` with the later release that wrote it",
                 path.display(),
-                name(&runtime)
+                command_line_name(&runtime)
             );
         }
         serde_json::from_value(record).with_context(corrupt)
@@ -196,7 +196,7 @@ impl ChangeRecord {
     }
 
     /// Writes the changed files and returns the outcome for each file.
-    pub(super) fn write(
+    pub(super) fn write_changed_files(
         mut self,
         root: &FsRoot,
         runtime: RuntimeKind,
@@ -361,7 +361,7 @@ fn restore(
 
 /// Returns the path of a runtime's record.
 fn record_path(runtime: RuntimeKind) -> PathBuf {
-    Path::new(RECORDS_DIRECTORY).join(format!("{}.json", name(&runtime)))
+    Path::new(RECORDS_DIRECTORY).join(format!("{}.json", command_line_name(&runtime)))
 }
 
 #[cfg(test)]

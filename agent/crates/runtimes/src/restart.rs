@@ -9,7 +9,7 @@ use super::setup::CRIO_SERVICE;
 use super::{docker, rancher, unit};
 
 /// The prefix of instructions that require action.
-pub(super) const ACTION_PREFIX: &str = "next step: ";
+pub(super) const NEXT_STEP_PREFIX: &str = "next step: ";
 
 /// Makes CRI-O read its mirrors and its environment.
 pub(super) const CRIO_RESTART_STEP: &str =
@@ -41,5 +41,5 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path])
                 .to_owned()
         }
     };
-    format!("{ACTION_PREFIX}{step}")
+    format!("{NEXT_STEP_PREFIX}{step}")
 }

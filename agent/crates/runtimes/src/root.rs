@@ -29,7 +29,7 @@ pub(super) struct FsRoot {
 #[must_use]
 pub fn locate_below(root: &Path, path: &Path) -> PathBuf {
     let root = FsRoot::new(root);
-    root.locate(&root.resolved(path))
+    root.locate(&root.resolve_symlinks(path))
 }
 
 impl FsRoot {
@@ -57,7 +57,7 @@ impl FsRoot {
     }
 
     /// Returns the path at which this process finds the host's `path`. A `..` is dropped and not
-    /// followed, so a path that may contain one needs `resolved` first.
+    /// followed, so a path that may contain one needs `resolve_symlinks` first.
     pub(super) fn locate(&self, path: &Path) -> PathBuf {
         if self.is_hidden(path) {
             // No file has the empty path.
@@ -103,7 +103,7 @@ impl FsRoot {
 
     /// Lists the files that match a pattern, sorted by name. The last component may contain one
     /// `*`. A pattern without one is returned as it is, even if no such file exists.
-    pub(super) fn matching(&self, pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    pub(super) fn files_matching_glob(&self, pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let name = pattern
             .file_name()
             .map(|name| name.to_string_lossy().into_owned())
@@ -140,7 +140,7 @@ impl FsRoot {
     }
 
     /// Resolves the symlinks in a path as the host would: an absolute target starts at this root.
-    pub(super) fn resolved(&self, path: &Path) -> PathBuf {
+    pub(super) fn resolve_symlinks(&self, path: &Path) -> PathBuf {
         let mut resolved = PathBuf::new();
         let mut remaining: Vec<_> = path.iter().rev().map(ToOwned::to_owned).collect();
         let mut links = 0;

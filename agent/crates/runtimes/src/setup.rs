@@ -53,13 +53,13 @@ pub(super) struct RuntimePlan {
     /// The reasons why pulls bypass the agent even after the files are written.
     pub(super) problems: Vec<Problem>,
     /// The explanations for a registry that fails the test, most likely first.
-    pub(super) likely_causes: Vec<LikelyCause>,
+    pub(super) likely_test_failure_causes: Vec<LikelyCause>,
     /// The registries for which the runtime asks another host before the agent. They would pass
     /// the test, since that host lacks the test image, but real images never reach the agent.
     pub(super) hosts_before_agent: Vec<LikelyCause>,
-    /// The explanation for a registry that fails the test and has no entry in `likely_causes`, if
-    /// it differs from `connection::usual_cause`.
-    pub(super) default_cause: Option<Problem>,
+    /// The explanation for a registry that fails the test and has no entry in
+    /// `likely_test_failure_causes`, if it differs from `connection::usual_cause`.
+    pub(super) default_test_failure_cause: Option<Problem>,
     /// Whether the registries that the configuration does not name are left out. `notes` says why.
     pub(super) skips_unnamed_registries: bool,
     /// The steps that make the files take effect, if they differ from `restart::instructions`.
@@ -169,11 +169,11 @@ impl RuntimeSetup<'_> {
         ];
         let given = flags.into_iter().filter(|(is_given, _)| *is_given);
         let flags: String = given.map(|(_, flag)| flag).collect();
-        let runtime = args::name(&self.args.runtime);
+        let runtime = args::command_line_name(&self.args.runtime);
         let again = format!("run `darter node configure --runtime {runtime}{flags}` again");
         let mut problems: Vec<_> = problems
             .into_iter()
-            .map(|problem| problem.followed_by(&again))
+            .map(|problem| problem.with_remedy_step(&again))
             .collect();
         let cache = self.root.locate(&self.config.cache.dir);
         problems.extend(self.untested_problems(&cache));

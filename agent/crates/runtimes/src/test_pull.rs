@@ -32,7 +32,7 @@ pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
     let Some(image) = pull else {
         return Ok(());
     };
-    let agent = probe::admin(setup);
+    let agent = probe::admin_port_client(setup);
     let before = served_bytes(&agent).await?;
     let program = pull_image(*runtime, image).await?;
     let bytes = served_bytes(&agent).await?.saturating_sub(before);
@@ -80,7 +80,7 @@ async fn pull_image(runtime: RuntimeKind, image: &str) -> anyhow::Result<&'stati
 
 /// Returns the bytes served to clients so far, excluding tunnelled ones.
 async fn served_bytes(agent: &AdminArgs) -> anyhow::Result<u64> {
-    let metrics = agent.text("/metrics").await?;
+    let metrics = agent.get_text("/metrics").await?;
     let sum_of = |names: &[&str]| -> u64 {
         let lines = metrics.lines().filter_map(|line| line.split_once(' '));
         lines

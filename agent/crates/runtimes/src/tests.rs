@@ -107,7 +107,7 @@ impl NodeFixture {
         let mut record = ChangeRecord::load(&self.root, runtime)?;
         record.mark_and_record_changes(&self.root, &mut plan.files)?;
         Ok(record
-            .write(&self.root, runtime, &plan.files)?
+            .write_changed_files(&self.root, runtime, &plan.files)?
             .into_iter()
             .map(|(_, done)| done)
             .collect())

@@ -18,7 +18,7 @@ use darter_config::{Config, HostPort, RegistryConfig};
 use darter_tools::{atomic_file, keys};
 use toml_edit::{DocumentMut, Item, Value};
 
-use super::args::{RuntimeKind, name};
+use super::args::{RuntimeKind, command_line_name};
 use super::hosts::{self, AGENT_CERT_FILE, HostsConfig, api_base_url, hosts_in_order};
 use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, local_address, registry_name};
 use super::root::FsRoot;
@@ -36,14 +36,14 @@ pub(super) struct RuntimeTls {
 impl RuntimeTls {
     /// Adds the certificates in each registry's directory. If several of `folders` have a directory
     /// for a registry, only the first counts.
-    pub(super) fn add_directories(&mut self, root: &FsRoot, folders: &[PathBuf]) {
+    pub(super) fn add_from_certs_dirs(&mut self, root: &FsRoot, folders: &[PathBuf]) {
         let mut seen = BTreeSet::new();
         for (host, folder) in directories(root, folders) {
             // `hosts::settings_from_certificate_files` describes the directory's files as a
             // `hosts.toml` would.
             if seen.insert(host.clone())
                 && let Ok(document) =
-                    hosts::settings_from_certificate_files(root, &root.resolved(&folder))
+                    hosts::settings_from_certificate_files(root, &root.resolve_symlinks(&folder))
             {
                 self.add_document(&host, &folder, &document);
             }
@@ -72,7 +72,11 @@ impl RuntimeTls {
 
     /// Adds the certificates in `configs.HOST.tls`, a table with the same keys in containerd's
     /// configuration and in the `registries.yaml` of k3s. `get` returns a key's value.
-    pub(super) fn add_settings<'a>(&mut self, host: &str, get: impl Fn(&str) -> Option<&'a str>) {
+    pub(super) fn add_from_tls_table<'a>(
+        &mut self,
+        host: &str,
+        get: impl Fn(&str) -> Option<&'a str>,
+    ) {
         let Some(server) = host.parse().ok().and_then(|host| server(&host)) else {
             return;
         };
@@ -120,10 +124,11 @@ impl RuntimeTls {
     ) -> Vec<ListedCa> {
         let agent = local_address(config.proxy.listen).to_string();
         let listed = |(server, file): &(Server, PathBuf)| {
-            // `resolved` follows symlinks as the host would, and `locate` gives the path at which
-            // this process finds the host's file.
+            // `resolve_symlinks` follows symlinks as the host would, and `locate` gives the path at
+            // which this process finds the host's file.
             let mut cas =
-                darter_config::read_ca_certificates(&root.locate(&root.resolved(file))).ok()?;
+                darter_config::read_ca_certificates(&root.locate(&root.resolve_symlinks(file)))
+                    .ok()?;
             cas.retain(|ca| {
                 keys::generated_ca_common_name(ca).is_none()
                     && !agent_settings(config, server)
@@ -132,7 +137,7 @@ impl RuntimeTls {
             let server = server.address().to_string();
             let is_agents_certificate = server == agent || file.ends_with(AGENT_CERT_FILE);
             (!is_agents_certificate && !cas.is_empty()).then(|| ListedCa {
-                runtime: name(&runtime),
+                runtime: command_line_name(&runtime),
                 server,
                 file: file.clone(),
                 // The agent can watch the file for changes only if this path is valid for it too.
@@ -185,7 +190,8 @@ pub(super) fn save_imported_cas(
     let list = imported_cas::read(path);
     let is_usable = list.is_ok();
     let list = list.unwrap_or_default().into_iter();
-    let (earlier, others): (Vec<_>, Vec<_>) = list.partition(|ca| ca.runtime == name(&runtime));
+    let (earlier, others): (Vec<_>, Vec<_>) =
+        list.partition(|ca| ca.runtime == command_line_name(&runtime));
     cas.sort();
     cas.dedup();
     if is_usable && cas == earlier {

@@ -56,7 +56,7 @@ pub(crate) async fn configure(
     }
     let problems: Vec<_> = problems
         .into_iter()
-        .map(|problem| problem.followed_by(rerun_step))
+        .map(|problem| problem.with_remedy_step(rerun_step))
         .collect();
     // An empty list would tell the agent that the runtime pulls through it, which has not been
     // tested. So the list is removed instead.
@@ -130,7 +130,7 @@ async fn write(
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));
     let mut record = ChangeRecord::load(&root, args.runtime)?;
     record.mark_and_record_changes(&root, &mut plan.files)?;
-    let done = record.write(&root, args.runtime, &plan.files)?;
+    let done = record.write_changed_files(&root, args.runtime, &plan.files)?;
     if let Err(error) = list_images(&setup).await {
         lines.push(format!(
             "an outage may not cover the images that containerd already has: {error}"
@@ -153,7 +153,7 @@ async fn write(
     lines.extend(report_lines(&setup.root, args.runtime, &done, next_steps));
     Ok(Written {
         lines,
-        is_unobserved: connection.lacks_observer,
+        is_unobserved: connection.was_skipped_as_unobservable,
     })
 }
 

@@ -22,7 +22,7 @@ pub(super) struct Setting {
 
 /// A service, such as `docker`, without the drop-in that `darter node configure` writes for it.
 #[derive(Debug, Default)]
-pub(super) struct Unit {
+pub(super) struct SystemdUnit {
     environment: BTreeMap<String, Setting>,
     /// The words of each `ExecStart=`, before their variables are expanded.
     words: Vec<String>,
@@ -33,7 +33,7 @@ pub(super) fn drop_in_path(service: &str) -> PathBuf {
     format!("/etc/systemd/system/{service}.service.d/darter.conf").into()
 }
 
-impl Unit {
+impl SystemdUnit {
     /// Reads a service's files as systemd does (systemd.unit(5)): the unit file first, and then the
     /// drop-ins by name. A file replaces one of the same name in a directory of lower precedence. A
     /// service that does not exist has no settings.

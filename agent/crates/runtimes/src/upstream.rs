@@ -31,7 +31,7 @@ pub(super) struct UpstreamHost {
     /// Whether the host is the operator's mirror rather than the registry.
     pub(super) is_operator_mirror: bool,
     /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
-    pub(super) excludes_registry: bool,
+    pub(super) forbids_registry_fallback: bool,
     /// Notes about settings that the agent does not support.
     pub(super) notes: Vec<String>,
 }
@@ -99,7 +99,7 @@ pub(super) fn find(
         return Ok(upstream);
     }
     upstream.is_operator_mirror = true;
-    upstream.excludes_registry = !hosts_in_order
+    upstream.forbids_registry_fallback = !hosts_in_order
         .iter()
         .any(|(url, table)| resolves_at_registry(url, table, host));
     let via = config
@@ -107,7 +107,7 @@ pub(super) fn find(
         .iter()
         .find(|(name, _)| same_registry(name, host))
         .and_then(|(_, registry)| registry.via.as_ref());
-    let url = shown_host(url);
+    let url = redacted_host_url(url);
     if skips_verify(table) {
         upstream.notes.push(format!(
             "skip_verify of {url} is not supported: the agent verifies every certificate; use \
@@ -151,11 +151,11 @@ pub(super) fn host_before_agent(text: &str, agent_url: &str) -> Option<String> {
     let position = hosts.iter().position(|(url, _)| is_agent(url))?;
     let mut earlier = hosts[..position].iter();
     let (url, _) = earlier.find(|(_, table)| has_capability(table, "pull"))?;
-    Some(shown_host(url))
+    Some(redacted_host_url(url))
 }
 
 /// Returns a host's URL without its secrets. The URL may lack a scheme.
-pub(super) fn shown_host(url: &str) -> String {
+pub(super) fn redacted_host_url(url: &str) -> String {
     if url.contains("://") || !url.contains('@') {
         url::redact(url)
     } else {

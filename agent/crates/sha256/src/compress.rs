@@ -27,7 +27,7 @@ macro_rules! choose {
 /// Returns whether this crate hashes about as fast on this processor as a SHA-256 that is written
 /// in assembly. If not, midstates cost more than they save.
 #[must_use]
-pub fn is_fast() -> bool {
+pub fn is_fast_on_this_cpu() -> bool {
     #[cfg(target_arch = "x86_64")]
     return is_x86_feature_detected!("sha")
         || !cfg!(target_feature = "avx2")

@@ -19,7 +19,7 @@ mod compress;
 #[cfg(test)]
 mod tests;
 
-pub use compress::is_fast;
+pub use compress::is_fast_on_this_cpu;
 use compress::{compress, compress_lanes};
 
 /// The number of slices into which a piece is divided, to be hashed in parallel.

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::checks::CheckMemo;
 use super::directory::CacheArea;
 use super::error::StoreError;
-use super::guarantees::Statement;
+use super::guarantees::SignedPieceStatement;
 use super::memory::BlobId;
 use super::midstates::PieceMidstates;
 use super::partial::BlobFiles;
@@ -49,10 +49,11 @@ pub struct Blob {
     /// shrinks its reservation of space holds it too.
     ///
     /// The map has the dropped pieces with their former digests, where those are known. A rewrite
-    /// compares the new digest with the former one to decide whether `revision` must grow.
+    /// compares the new digest with the former one to decide whether `changed_piece_count` must
+    /// grow.
     pub(super) write_lock: Mutex<BTreeMap<PieceIndex, Option<PieceDigest>>>,
     /// How many dropped pieces were replaced with bytes that differ, or may differ.
-    pub(crate) revision: AtomicU64,
+    pub(crate) changed_piece_count: AtomicU64,
     /// The pieces that were known to match their proofs when the files were last open. Reads need
     /// not hash them again.
     pub(super) check_memo: Arc<CheckMemo>,
@@ -64,7 +65,7 @@ pub struct Blob {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobVersion {
     blob: BlobId,
-    pub(crate) revision: u64,
+    pub(crate) changed_piece_count: u64,
 }
 
 impl Blob {
@@ -80,7 +81,7 @@ impl Blob {
     ) -> Self {
         let state = BlobState::new(*task.digest(), geometry, held, area, idle);
         Self {
-            id: context.piece_cache.next_id(),
+            id: context.piece_cache.allocate_blob_id(),
             task,
             geometry,
             created_at: SystemTime::now(),
@@ -88,7 +89,7 @@ impl Blob {
             state: Mutex::new(state),
             files: Mutex::new(Weak::new()),
             write_lock: Mutex::default(),
-            revision: AtomicU64::new(0),
+            changed_piece_count: AtomicU64::new(0),
             check_memo: Arc::default(),
             context: Arc::clone(context),
         }
@@ -112,7 +113,7 @@ impl Blob {
     pub fn version(&self) -> BlobVersion {
         BlobVersion {
             blob: self.id,
-            revision: self.revision.load(Ordering::SeqCst),
+            changed_piece_count: self.changed_piece_count.load(Ordering::SeqCst),
         }
     }
 
@@ -147,7 +148,7 @@ impl Blob {
     /// Blocks the thread to read the journal. It is meant for the rare case in which a blob is
     /// wrong, and the caller must find the member that is to blame.
     #[must_use]
-    pub fn statements(&self) -> Vec<Statement> {
+    pub fn signed_piece_statements(&self) -> Vec<SignedPieceStatement> {
         match self.files() {
             Ok(files) if self.with_state(|state| state.ensure_usable()).is_ok() => {
                 self.statements_in(&files)
@@ -157,14 +158,14 @@ impl Blob {
     }
 
     /// Reads the statements about the stored pieces from `files`. Blocking.
-    pub(super) fn statements_in(&self, files: &BlobFiles) -> Vec<Statement> {
+    pub(super) fn statements_in(&self, files: &BlobFiles) -> Vec<SignedPieceStatement> {
         let proofs = files.proofs().unwrap_or_else(|error| {
             tracing::warn!(task = %self.task, %error, "the proofs of a blob cannot be read");
             Vec::new()
         });
         let held = self.with_state(|state| state.stored_pieces().clone());
         let proofs = proofs.into_iter();
-        let statement = |(piece, proof)| Statement {
+        let statement = |(piece, proof)| SignedPieceStatement {
             piece,
             proof,
             guarantor: self.with_state(|state| state.guarantees.guarantor(piece)),
@@ -204,7 +205,7 @@ impl Blob {
     /// future is dropped.
     ///
     /// # Errors
-    /// [`StoreError::Mismatch`] or [`StoreError::NoSuchPiece`] if the sender is at fault.
+    /// [`StoreError::ProofMismatch`] or [`StoreError::NoSuchPiece`] if the sender is at fault.
     /// [`StoreError::Full`], [`StoreError::Unwritable`] or [`StoreError::Unreadable`] if the disk
     /// is. [`StoreError::Poisoned`] or [`StoreError::Gone`] if the blob no longer accepts pieces.
     /// [`StoreError::Stopped`] if the agent is shutting down. The piece is not stored in these
@@ -217,7 +218,7 @@ impl Blob {
         bytes: HashedBytes,
         origin: PieceOrigin,
     ) -> Result<bool, StoreError> {
-        self.write_all([(piece, *proof, bytes)], origin).await
+        self.write_pieces([(piece, *proof, bytes)], origin).await
     }
 
     /// Returns a piece and its proof for an upload. The bytes are verified again unless they were
@@ -285,7 +286,11 @@ impl Blob {
                     .ensure_usable()
                     .map(|()| (state.area, state.held_file_offset, state.always_verify))
             })?;
-            match self.context.directory.open_pair(area, self.task.digest()) {
+            match self
+                .context
+                .directory
+                .open_data_and_journal(area, self.task.digest())
+            {
                 Ok(pair) => {
                     let mut opened =
                         BlobFiles::new(self.task, self.geometry, pair, &self.check_memo);
@@ -316,7 +321,10 @@ impl Blob {
         // A poisoned blob has no files.
         status == BlobStatus::Poisoned
             || files.strong_count() > 0
-            || self.context.directory.has(area, self.task.digest())
+            || self
+                .context
+                .directory
+                .has_blob_files(area, self.task.digest())
     }
 
     /// Returns whether this is the store's current blob for its task.
@@ -346,7 +354,7 @@ impl Blob {
 
     /// Returns whether the task's id is not just the digest of its bytes. Such an id includes an
     /// upstream (`TaskId::claimed`), or a file's version (`TaskId::file`).
-    pub(super) fn has_compound_id(&self) -> bool {
+    pub(super) fn is_named_by_more_than_digest(&self) -> bool {
         self.task.content() != Some(*self.task.digest())
     }
 
@@ -357,11 +365,11 @@ impl Blob {
 
     /// Returns whether the bytes belong to a container runtime.
     pub(super) fn is_in_runtime(&self) -> bool {
-        self.is_external() && !self.is_in_held_file()
+        self.is_in_runtime_or_held_file() && !self.is_in_held_file()
     }
 
     /// Returns whether the bytes are outside the cache: in the runtime's store, or in a held file.
-    pub(super) fn is_external(&self) -> bool {
+    pub(super) fn is_in_runtime_or_held_file(&self) -> bool {
         self.with_state(|state| state.area) == CacheArea::External
     }
 }

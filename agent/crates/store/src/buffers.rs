@@ -63,7 +63,7 @@ impl BufferPool {
 
     /// Copies `parts` into one buffer, in order.
     #[must_use]
-    pub fn join(self: &Arc<Self>, parts: &[impl AsRef<[u8]>]) -> Bytes {
+    pub fn concat_into_buffer(self: &Arc<Self>, parts: &[impl AsRef<[u8]>]) -> Bytes {
         let mut buffer = self.take(parts.iter().map(|part| part.as_ref().len()).sum());
         let mut at = 0;
         for part in parts.iter().map(AsRef::as_ref) {
@@ -131,7 +131,7 @@ impl Buffer {
     #[must_use]
     pub fn freeze(mut self, length: usize) -> Bytes {
         if mapped_size(length) != mapped_size(self.length) {
-            return self.pool.join(&[&self[..length]]);
+            return self.pool.concat_into_buffer(&[&self[..length]]);
         }
         self.length = length;
         Bytes::from_owner(self)
@@ -186,13 +186,13 @@ mod tests {
     #[test]
     fn a_buffer_is_reused_once_its_last_slice_is_dropped() {
         let pool = Arc::new(BufferPool::default());
-        let first = pool.join(&[vec![1; CHUNK_BYTES], vec![2; 5]]);
+        let first = pool.concat_into_buffer(&[vec![1; CHUNK_BYTES], vec![2; 5]]);
         let part = first.slice(CHUNK_BYTES - 1..CHUNK_BYTES + 1);
         drop(first);
         assert_eq!((chunks(&pool), &part[..]), ([2, 0], &[1, 2][..]));
         drop(part);
         assert_eq!(chunks(&pool), [0, 2]);
-        let second = pool.join(&[vec![3; CHUNK_BYTES + 1]]);
+        let second = pool.concat_into_buffer(&[vec![3; CHUNK_BYTES + 1]]);
         assert!(second == vec![3; CHUNK_BYTES + 1]);
         assert_eq!(chunks(&pool), [2, 0]);
     }

@@ -74,13 +74,13 @@ impl CheckedPieces {
 
     /// Begins a change by this agent, which leaves the checks valid. Any other change of the file
     /// invalidates them.
-    pub(super) fn begin_change(&mut self, file: &File) {
+    pub(super) fn begin_own_change(&mut self, file: &File) {
         self.clear_if_changed(file);
         self.own_changes += 1;
     }
 
     /// Ends a change by this agent, and accepts the file's new modification time as its own.
-    pub(super) fn end_change(&mut self, file: &File) {
+    pub(super) fn end_own_change(&mut self, file: &File) {
         self.own_changes -= 1;
         self.version = stamp(file);
     }

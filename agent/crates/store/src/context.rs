@@ -30,7 +30,7 @@ pub struct StoreSettings {
     pub dir: PathBuf,
     /// The blob directory of a container runtime, whose blobs are served from there without a copy
     /// in the cache.
-    pub runtime_blobs: Option<PathBuf>,
+    pub runtime_blob_dir: Option<PathBuf>,
     /// The limit on the total space of all blobs. 0 disables the cache.
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.
@@ -44,9 +44,9 @@ pub struct StoreSettings {
     /// Whether readers wait until the whole blob has matched its digest.
     pub verify_before_stream: bool,
     /// Bytes of recently received pieces to keep in memory.
-    pub memory_bytes: u64,
+    pub piece_cache_bytes: u64,
     /// The most bytes of new blobs to hold in memory instead of on disk.
-    pub write_buffer: u64,
+    pub write_buffer_bytes: u64,
     /// A blob below this size does not use the write buffer, and is never replaced by the runtime's
     /// copy (offloaded) or dropped because other nodes keep it. See the module `writeback`.
     pub buffered_blob_bytes_min: u64,
@@ -65,7 +65,7 @@ impl StoreSettings {
             max_bytes,
             max_blobs: evict::BLOBS_MAX,
             min_free_bytes,
-            kubelet_threshold_bytes: evict::KUBELET_THRESHOLD.bytes(total_bytes),
+            kubelet_threshold_bytes: evict::KUBELET_EVICTION_THRESHOLD.bytes(total_bytes),
             idle_timeout: self.idle_timeout,
         }
     }
@@ -77,13 +77,13 @@ pub struct Store {
     /// The *index*: all blobs, complete or partial.
     pub(crate) index: Mutex<BTreeMap<TaskId, Arc<Blob>>>,
     /// The blobs that were opened for writing and may still be in use. Lock it after the index.
-    pub(crate) writing: Mutex<BTreeSet<TaskId>>,
+    pub(crate) opened_for_write: Mutex<BTreeSet<TaskId>>,
     /// The last blob for which a sweep ([`Store::sweep`], the periodic clean-up) has checked that
     /// its files exist. The next sweep continues after it.
     pub(crate) files_checked_up_to: Mutex<Option<TaskId>>,
     /// Tells the subscribers of [`Store::subscribe_to_removals`] about the blobs that have left the
     /// store.
-    pub(crate) removed: broadcast::Sender<TaskId>,
+    pub(crate) removal_sender: broadcast::Sender<TaskId>,
     /// The blobs in the runtime's store that are needed soon, and so are to be imported (read,
     /// verified and signed) first. See [`Store::request_import`].
     pub(crate) import_requests: broadcast::Sender<TaskId>,
@@ -99,11 +99,11 @@ pub struct Store {
     /// An upper bound on the bytes of all blobs in the cache, or `u64::MAX` if none is known. While
     /// it is within the limits, a new blob needs no scan of the index. It changes only under
     /// `StoreContext::disk_lock`.
-    pub(crate) size_bound: AtomicU64,
+    pub(crate) used_bytes_upper_bound: AtomicU64,
     /// The pinned blobs by owner, such as an entry of the `hold` list (see `pins`). Lock it before
     /// `pinned`.
-    pub(crate) pins: Mutex<BTreeMap<String, BTreeSet<TaskId>>>,
-    /// The union of all sets in `pins`.
+    pub(crate) pins_by_owner: Mutex<BTreeMap<String, BTreeSet<TaskId>>>,
+    /// The union of all sets in `pins_by_owner`.
     pub(crate) pinned: Mutex<BTreeSet<TaskId>>,
 }
 
@@ -128,10 +128,10 @@ pub(crate) struct StoreContext {
     /// When the store last received a piece of any blob.
     pub(crate) last_piece_received_at: Mutex<Instant>,
     /// The number of running `writeback` jobs. Each manages one blob.
-    pub(crate) writeback_jobs: AtomicUsize,
+    pub(crate) writeback_job_count: AtomicUsize,
     /// The number of those jobs that have replaced their blob's bytes with the runtime's copy, and
     /// hold the runtime's file open.
-    pub(crate) open_runtime_files: AtomicUsize,
+    pub(crate) open_runtime_file_count: AtomicUsize,
     /// Reserved disk space that blobs have given back to the file system while their pieces are in
     /// the write buffer. They will need it again when they are written. The store does not count it
     /// as free.

@@ -56,8 +56,8 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         // All pieces are hashed, so the digest can be compared. A task without a digest always
         // matches. The result is not settled if a piece was dropped meanwhile, or is dropped here.
         let Some(piece) = piece else {
-            let is_settled = if hasher.matches(blob.task().digest()) {
-                publish::complete(blob, files, generation)
+            let is_settled = if hasher.matches_or_has_no_digest(blob.task().digest()) {
+                publish::mark_complete_and_publish(blob, files, generation)
             // The digest differs, but the disk may have caused that by corrupting a piece. No
             // member is blamed then: the piece is fetched again.
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {
@@ -104,7 +104,7 @@ fn hash_piece(
     // A piece that is known to be intact need not be read if there is no digest to compute, or if
     // its midstates start from the hasher's present state. The hasher can then jump to their last
     // state.
-    if cached.is_some() || files.is_checked(piece) {
+    if cached.is_some() || files.is_recently_checked(piece) {
         if hasher.has_no_digest() {
             return Ok(());
         }
@@ -119,7 +119,7 @@ fn hash_piece(
         // This hasher will compute midstates. Peers rely on those, so they must come from freshly
         // verified bytes.
         None if hasher.computes_midstates() => read_and_verify_piece(files, piece)?,
-        // This skips the verification if the piece was verified recently (`is_checked`).
+        // This skips the verification if the piece was verified recently (`is_recently_checked`).
         None => read_piece(files, piece)?,
     };
     if let Some(states) = hasher.hash_recording_midstates(&[verified.bytes()]) {

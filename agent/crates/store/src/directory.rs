@@ -69,7 +69,7 @@ const PROBE: &str = "probe";
 
 /// The file name under which the last unreadable journal is kept. Keeping more would use space that
 /// nothing accounts for.
-pub(super) const UNREADABLE_JOURNAL: &str = "journal.unreadable";
+pub(super) const QUARANTINED_JOURNAL_FILE: &str = "journal.unreadable";
 
 /// The subdirectory that holds a blob's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,7 +258,7 @@ impl CacheDirectory {
 
     /// Returns whether the runtime has a whole file for a blob. A file that is shorter than
     /// `length` may still grow.
-    pub(super) fn runtime_has(&self, digest: &Digest, length: u64) -> bool {
+    pub(super) fn runtime_has_whole_blob(&self, digest: &Digest, length: u64) -> bool {
         let path = self.runtime_blob_path(digest);
         path.is_ok_and(|path| {
             path.symlink_metadata()
@@ -321,7 +321,7 @@ impl CacheDirectory {
 
     /// Returns whether a blob's files still exist. Any error other than a missing file gives
     /// `true`.
-    pub(super) fn has(&self, area: CacheArea, digest: &Digest) -> bool {
+    pub(super) fn has_blob_files(&self, area: CacheArea, digest: &Digest) -> bool {
         let [bytes, journal] = file_names(area, digest);
         let result = self.dir(area, digest, None).and_then(|dir| {
             match area {
@@ -340,7 +340,11 @@ impl CacheDirectory {
     }
 
     /// Opens a blob's data file and journal, read-only if the disk is read-only.
-    pub(super) fn open_pair(&self, area: CacheArea, digest: &Digest) -> io::Result<(File, File)> {
+    pub(super) fn open_data_and_journal(
+        &self,
+        area: CacheArea,
+        digest: &Digest,
+    ) -> io::Result<(File, File)> {
         let dir = self.dir(area, digest, None)?;
         let [bytes, journal] = file_names(area, digest);
         let pair = |flags: OFlags| -> io::Result<(File, File)> {
@@ -366,14 +370,14 @@ impl CacheDirectory {
     }
 
     /// Creates empty files for a partial blob, replacing any existing ones.
-    pub(super) fn create_pair(&self, digest: &Digest) -> io::Result<(File, File)> {
+    pub(super) fn create_data_and_journal(&self, digest: &Digest) -> io::Result<(File, File)> {
         let dir = self.clear_files(CacheArea::Partial, digest)?;
         let [bytes, journal] = file_names(CacheArea::Partial, digest);
         Ok((create(&dir, &bytes)?, create(&dir, &journal)?))
     }
 
     /// Creates an empty journal for an external blob, replacing any existing one.
-    pub(super) fn create_journal(&self, digest: &Digest) -> io::Result<File> {
+    pub(super) fn create_external_journal(&self, digest: &Digest) -> io::Result<File> {
         let dir = self.clear_files(CacheArea::External, digest)?;
         let [_, journal] = file_names(CacheArea::External, digest);
         create(&dir, &journal)
@@ -402,7 +406,7 @@ impl CacheDirectory {
         Ok(())
     }
 
-    /// Moves a blob's journal to [`UNREADABLE_JOURNAL`], replacing the previous one.
+    /// Moves a blob's journal to [`QUARANTINED_JOURNAL_FILE`], replacing the previous one.
     pub(super) fn quarantine_journal(&self, area: CacheArea, digest: &Digest) -> io::Result<()> {
         let dir = self.dir(area, digest, None)?;
         let [_, journal] = file_names(area, digest);
@@ -410,7 +414,7 @@ impl CacheDirectory {
             dir,
             journal,
             self.root()?,
-            UNREADABLE_JOURNAL,
+            QUARANTINED_JOURNAL_FILE,
         )?)
     }
 

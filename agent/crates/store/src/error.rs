@@ -63,7 +63,7 @@ pub enum StoreError {
     /// The length or digest of the bytes does not match the proof. The sender is at fault. Nothing
     /// was stored. Fetch the piece elsewhere.
     #[error("piece {} does not match its proof", piece.0)]
-    Mismatch {
+    ProofMismatch {
         /// The piece.
         piece: PieceIndex,
     },
@@ -97,7 +97,7 @@ pub enum StoreError {
     /// The disk is too slow, so the blob is streamed to one reader without being kept (see
     /// `stream_only`). Stream without the cache.
     #[error("the cache's disk is too slow to keep the blob")]
-    Transient,
+    BlobIsTransient,
     /// The store has the blob with a different length or piece size, and cannot replace it. The
     /// caller or a peer is at fault. Nothing changed.
     #[error("the blob is held with another length or piece size, as {} bytes", held.length())]
@@ -114,7 +114,7 @@ impl StoreError {
     /// Returns whether the disk is at fault. The caller then continues without the cache and does
     /// not blame a peer.
     #[must_use]
-    pub fn is_disk(&self) -> bool {
+    pub fn is_disk_at_fault(&self) -> bool {
         matches!(
             self,
             Self::Full { .. } | Self::Unwritable { .. } | Self::Unreadable { .. } | Self::PieceLost

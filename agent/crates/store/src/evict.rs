@@ -54,10 +54,10 @@ const RELAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The free space below which a kubelet deletes images and evicts pods. It is the default of
 /// `imagefs.available` in Kubernetes 1.33:
 /// <https://github.com/kubernetes/kubernetes/blob/v1.33.0/pkg/kubelet/eviction/defaults_linux.go>
-pub(super) const KUBELET_THRESHOLD: DiskSpace = DiskSpace::Percent(15);
+pub(super) const KUBELET_EVICTION_THRESHOLD: DiskSpace = DiskSpace::Percent(15);
 
-/// Relayed blobs leave a margin of free space above [`KUBELET_THRESHOLD`]. The margin is the
-/// threshold divided by this number.
+/// Relayed blobs leave a margin of free space above [`KUBELET_EVICTION_THRESHOLD`]. The margin is
+/// the threshold divided by this number.
 const THRESHOLD_MARGIN_DIVISOR: u64 = 30;
 
 /// The most blobs that a *sweep*, the store's periodic clean-up, leaves in the cache, unless more
@@ -88,7 +88,7 @@ pub(super) struct EvictionCandidate {
     /// The space that the blob takes in the cache. It is 0 if the blob is worthless, or if its
     /// bytes are outside the cache.
     pub(super) bytes: u64,
-    pub(super) idle: Duration,
+    pub(super) idle_time: Duration,
     /// Whether the blob is in use.
     pub(super) in_use: bool,
     /// Whether the blob is pinned, because this node has to keep it for an image or for an entry of
@@ -119,7 +119,7 @@ pub(super) fn expected_free_bytes(
 
 /// Returns the blobs to evict so that `needed_bytes` fit. Returns `None` if eviction cannot free
 /// enough, and then nothing should be evicted.
-pub(super) fn select_for_space(
+pub(super) fn select_to_fit(
     needed_bytes: u64,
     candidates: Vec<EvictionCandidate>,
     limits: &CacheLimits,
@@ -166,12 +166,12 @@ pub(super) fn select_for_sweep(
 ) -> Vec<TaskId> {
     // The list is split in place, because a copy takes 10 MB for 100,000 blobs.
     let has_expired = |blob: &mut EvictionCandidate| {
-        !blob.in_use && (blob.is_worthless || !blob.pinned && blob.idle > limits.idle_timeout)
+        !blob.in_use && (blob.is_worthless || !blob.pinned && blob.idle_time > limits.idle_timeout)
     };
     let mut expired: Vec<_> = remaining_blobs.extract_if(.., has_expired).collect();
     let surplus = remaining_blobs.len().saturating_sub(limits.max_blobs);
     if surplus > 0 {
-        remaining_blobs.sort_unstable_by_key(|blob| Reverse(blob.idle));
+        remaining_blobs.sort_unstable_by_key(|blob| Reverse(blob.idle_time));
         let oldest = remaining_blobs.extract_if(.., |blob| !blob.in_use && !blob.pinned);
         expired.extend(oldest.take(surplus));
     }
@@ -205,9 +205,9 @@ fn without_relayed(
     free_bytes: u64,
 ) -> Vec<EvictionCandidate> {
     let mut allowance = relay_allowance(limits, &candidates, free_bytes);
-    candidates.sort_by_key(|blob| blob.idle);
+    candidates.sort_by_key(|blob| blob.idle_time);
     candidates.retain(|blob| {
-        let is_relayed = blob.idle < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance;
+        let is_relayed = blob.idle_time < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance;
         if is_relayed {
             allowance -= blob.bytes;
         }
@@ -275,7 +275,7 @@ fn select_lru(candidates: Vec<EvictionCandidate>, mut excess_bytes: u64) -> Vec<
         .iter()
         .enumerate()
         .filter(|(_, blob)| !blob.in_use && blob.bytes > 0)
-        .map(|(at, blob)| (blob.idle, Reverse(at)))
+        .map(|(at, blob)| (blob.idle_time, Reverse(at)))
         .collect();
     let mut evicted = Vec::new();
     while excess_bytes > 0
@@ -307,7 +307,7 @@ mod tests {
         EvictionCandidate {
             task,
             bytes,
-            idle: Duration::from_secs(idle),
+            idle_time: Duration::from_secs(idle),
             in_use,
             pinned: false,
             is_worthless: false,
@@ -334,10 +334,10 @@ mod tests {
         };
         assert!(select_for_sweep(cache(), &LIMITS, 1000).is_empty());
         assert_eq!(
-            select_for_space(60, cache(), &LIMITS, 1000).map(ids),
+            select_to_fit(60, cache(), &LIMITS, 1000).map(ids),
             Some(vec![2])
         );
-        assert_eq!(select_for_space(61, cache(), &LIMITS, 1000), None);
+        assert_eq!(select_to_fit(61, cache(), &LIMITS, 1000), None);
         let pressured = CacheLimits {
             min_free_bytes: 100,
             ..LIMITS
@@ -398,7 +398,7 @@ mod tests {
             (u64::MAX, 1000, None),
         ] {
             assert_eq!(
-                select_for_space(needed_bytes, cache(), &LIMITS, free).map(ids),
+                select_to_fit(needed_bytes, cache(), &LIMITS, free).map(ids),
                 evicted,
                 "{needed_bytes} {free}"
             );
@@ -429,7 +429,7 @@ mod tests {
             (61, 4000, Some(vec![1])),
         ] {
             assert_eq!(
-                select_for_space(needed_bytes, cache(), &limits, free).map(ids),
+                select_to_fit(needed_bytes, cache(), &limits, free).map(ids),
                 evicted,
                 "{needed_bytes} {free}"
             );
@@ -456,7 +456,7 @@ mod tests {
             ..LIMITS
         };
         for (free, most) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
-            let fits = |bytes| select_for_space(bytes, Vec::new(), &limits, free).is_some();
+            let fits = |bytes| select_to_fit(bytes, Vec::new(), &limits, free).is_some();
             assert!(fits(most) && !fits(most + 1), "{free}");
         }
     }
@@ -477,7 +477,7 @@ mod tests {
                 ..LIMITS
             };
             let soon = expected_free_bytes(100, &limits, free, closing);
-            let evicted = select_for_space(100, Vec::new(), &limits, soon);
+            let evicted = select_to_fit(100, Vec::new(), &limits, soon);
             assert_eq!(evicted.is_some(), fits, "{free} {closing}");
         }
     }
@@ -492,8 +492,8 @@ mod tests {
             pinned: true,
             ..blob(1, 40, 9, false)
         };
-        assert_eq!(select_for_space(101, Vec::new(), &limits, 100_000), None);
-        assert_eq!(select_for_space(61, vec![kept], &limits, 100_000), None);
+        assert_eq!(select_to_fit(101, Vec::new(), &limits, 100_000), None);
+        assert_eq!(select_to_fit(61, vec![kept], &limits, 100_000), None);
         let recent = vec![kept, blob(2, 40, 2, false), blob(3, 40, 1, false)];
         assert_eq!(ids(select_for_sweep(recent, &limits, 100_000)), [2]);
     }
@@ -554,7 +554,7 @@ mod tests {
             };
             let evictable: Vec<_> =
                 cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();
-            match select_for_space(needed_bytes, cache.clone(), &LIMITS, free) {
+            match select_to_fit(needed_bytes, cache.clone(), &LIMITS, free) {
                 Some(evicted) => {
                     prop_assert!(fits(&evicted));
                     prop_assert!(evicted.iter().all(|task| evictable.contains(task)));

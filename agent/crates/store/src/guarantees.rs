@@ -15,7 +15,7 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceProof};
 
 /// What members have signed about one piece.
 #[derive(Clone, Debug)]
-pub struct Statement {
+pub struct SignedPieceStatement {
     /// The piece.
     pub piece: PieceIndex,
     /// Its proof.
@@ -74,7 +74,7 @@ impl Guarantees {
     }
 
     /// Records that this node has computed the piece's digest itself.
-    pub(super) fn confirm(&mut self, piece: PieceIndex) {
+    pub(super) fn mark_digest_confirmed(&mut self, piece: PieceIndex) {
         if let Some(pieces) = &mut self.unconfirmed {
             pieces.remove(piece);
         }

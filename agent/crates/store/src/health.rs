@@ -193,7 +193,10 @@ impl Store {
         missing.retain(|blob| !blob.exists_on_disk());
         // A container runtime is free to delete its own blobs, so a missing external blob, whose
         // bytes were outside the cache, causes no warning.
-        let removed = missing.iter().filter(|blob| !blob.is_external()).count();
+        let removed = missing
+            .iter()
+            .filter(|blob| !blob.is_in_runtime_or_held_file())
+            .count();
         if removed > 0 {
             tracing::warn!(
                 blobs = removed,
@@ -211,9 +214,9 @@ impl Store {
     pub(super) fn remove_missing(&self, task: &TaskId) {
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
-            self.erase(&blob);
+            self.delete_blob_files(&blob);
             // Having no listener is not an error.
-            let _ = self.removed.send(*task);
+            let _ = self.removal_sender.send(*task);
         }
     }
 

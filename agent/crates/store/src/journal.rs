@@ -35,12 +35,12 @@ pub(super) const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + CHECKSUM_BYTES;
 pub(super) const RECORD_BYTES: usize = 4 + 8 + 32 + 32 + 16 + 64 + CHECKSUM_BYTES;
 
 /// Encodes the header of a journal.
-pub(super) fn header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
+pub(super) fn encode_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     header_with(MAGIC, task, geometry)
 }
 
-/// Like [`header`], with [`SPARSE_MAGIC`].
-pub(super) fn sparse_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
+/// Like [`encode_header`], with [`SPARSE_MAGIC`].
+pub(super) fn encode_sparse_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     header_with(SPARSE_MAGIC, task, geometry)
 }
 
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn header_is_bound_to_its_task_and_version() {
         let (task, geometry) = task_with_pieces(3);
-        let bytes = header(&task, &geometry);
+        let bytes = encode_header(&task, &geometry);
         assert_eq!(read_header(&task, &bytes), Some(geometry));
         assert_eq!(
             read_header(&TaskId::blob(Digest::Sha256([8; 32])), &bytes),
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn holes_are_not_records() {
         let (task, geometry) = task_with_pieces(2);
-        let mut bytes = header(&task, &geometry);
+        let mut bytes = encode_header(&task, &geometry);
         bytes.extend([0; RECORD_BYTES]);
         bytes.extend(encode_record(&task, &geometry, PieceIndex(1), &proof(9)));
         assert_eq!(
@@ -236,7 +236,7 @@ mod tests {
             pieces in 1..20u32, keep in 0.0..1.0f64, flip in any::<prop::sample::Index>(),
         ) {
             let (task, geometry) = task_with_pieces(pieces);
-            let mut bytes = header(&task, &geometry);
+            let mut bytes = encode_header(&task, &geometry);
             for piece in 0..pieces {
                 bytes.extend(encode_record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));
             }

@@ -95,7 +95,7 @@ pub use self::blob::{Blob, BlobVersion};
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
 pub use self::evict::{DiskSpace, RELAY_ALLOWANCE_BYTES};
-pub use self::guarantees::Statement;
+pub use self::guarantees::SignedPieceStatement;
 pub use self::health::CacheHealth;
 pub use self::midstates::PieceMidstates;
 pub use self::read::BlobReader;
@@ -123,7 +123,7 @@ const REMOVED_BACKLOG: usize = 1024;
 
 /// The capacity of the cache of recently received pieces (see `memory`), which is separate from the
 /// write buffer. Only large pieces fill it, because the number of pieces is limited too.
-pub const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
+pub const RECENT_PIECE_CACHE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The files of a blob that was used this recently are assumed to exist.
 const EXISTENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -152,17 +152,17 @@ impl Store {
         let store = Arc::new_cyclic(|store| {
             let context = StoreContext {
                 store: store.clone(),
-                directory: CacheDirectory::new(&settings.dir, settings.runtime_blobs.as_deref()),
+                directory: CacheDirectory::new(&settings.dir, settings.runtime_blob_dir.as_deref()),
                 metrics,
-                piece_cache: PieceCache::new(settings.memory_bytes),
+                piece_cache: PieceCache::new(settings.piece_cache_bytes),
                 buffers: Arc::default(),
                 blocking_read_permits: tokio::sync::Semaphore::new(read::READS_MAX),
                 buffer_usage: BufferUsage::default(),
                 disk_latency: disk_latency::DiskLatency::default(),
                 requires_every_blob_cached: AtomicBool::new(false),
                 last_piece_received_at: Mutex::new(clock::now()),
-                writeback_jobs: AtomicUsize::new(0),
-                open_runtime_files: AtomicUsize::new(0),
+                writeback_job_count: AtomicUsize::new(0),
+                open_runtime_file_count: AtomicUsize::new(0),
                 released_reservation_bytes: AtomicU64::new(0),
                 deleted_open_file_space: closing::DeletedOpenFileSpace::default(),
                 slow_disk_drop_count: AtomicU64::default(),
@@ -177,16 +177,16 @@ impl Store {
             Self {
                 context: Arc::new(context),
                 index: Mutex::default(),
-                writing: Mutex::default(),
+                opened_for_write: Mutex::default(),
                 files_checked_up_to: Mutex::default(),
                 corrupt_runtime_files: Mutex::default(),
                 import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG),
-                removed: broadcast::Sender::new(REMOVED_BACKLOG),
+                removal_sender: broadcast::Sender::new(REMOVED_BACKLOG),
                 unwritable_reason: Mutex::default(),
                 free_after_sweep: AtomicU64::new(u64::MAX),
-                size_bound: AtomicU64::new(u64::MAX),
+                used_bytes_upper_bound: AtomicU64::new(u64::MAX),
                 disk_pressure_logged: AtomicBool::new(false),
-                pins: Mutex::default(),
+                pins_by_owner: Mutex::default(),
                 pinned: Mutex::default(),
             }
         });
@@ -196,7 +196,7 @@ impl Store {
             store.reopen_and_test_disk()
         };
         match opened {
-            Err(error) if error.is_disk() => store.set_fault(Some(&error)),
+            Err(error) if error.is_disk_at_fault() => store.set_fault(Some(&error)),
             opened => opened?,
         }
         Ok(store)
@@ -209,8 +209,8 @@ impl Store {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
         // An external blob is always checked, because a container runtime deletes its files at any
         // time.
-        let may_be_gone = blob.is_external()
-            || blob.with_state(|state| state.idle(clock::now())) > EXISTENCE_CHECK_INTERVAL;
+        let may_be_gone = blob.is_in_runtime_or_held_file()
+            || blob.with_state(|state| state.idle_time(clock::now())) > EXISTENCE_CHECK_INTERVAL;
         if may_be_gone && !blob.exists_on_disk() {
             return None;
         }
@@ -225,7 +225,7 @@ impl Store {
         let _disk = lock(&self.context.disk_lock);
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
-            self.erase(&blob);
+            self.delete_blob_files(&blob);
         }
     }
 
@@ -234,11 +234,11 @@ impl Store {
     pub fn discard_and_report(&self, task: &TaskId) {
         self.discard(task);
         // Having no listener is not an error.
-        let _ = self.removed.send(*task);
+        let _ = self.removal_sender.send(*task);
     }
 
     /// Evicts one blob on request, unless it is in use. A pin does not prevent this.
-    pub fn remove(&self, task: &TaskId) -> Removal {
+    pub fn remove_unless_in_use(&self, task: &TaskId) -> Removal {
         let _disk = lock(&self.context.disk_lock);
         let mut removal = Removal::NotStored;
         // The check runs inside `evict`, under the index's lock, so the blob cannot come into use
@@ -294,7 +294,7 @@ impl Store {
     pub fn recent_tasks(&self, count: usize) -> Vec<(TaskId, Geometry)> {
         let index = lock(&self.index);
         let now = clock::now();
-        let idle = |blob: &&Arc<Blob>| blob.with_state(|state| state.idle(now));
+        let idle = |blob: &&Arc<Blob>| blob.with_state(|state| state.idle_time(now));
         let recent = least_by_key(index.values(), count, idle).into_iter();
         let held = recent.filter(|blob| !blob.stored_pieces().is_empty());
         held.map(|blob| (*blob.task(), *blob.geometry())).collect()
@@ -313,7 +313,7 @@ impl Store {
     /// externally.
     #[must_use]
     pub fn subscribe_to_removals(&self) -> broadcast::Receiver<TaskId> {
-        self.removed.subscribe()
+        self.removal_sender.subscribe()
     }
 
     /// Returns the memory for arriving pieces.
@@ -428,8 +428,9 @@ impl Store {
                     // may include an upstream (`TaskId::claimed`), so any client can add any number
                     // of tasks for one of the runtime's files. Such tasks must expire, or their
                     // number would have no bound.
-                    let is_evictable =
-                        is_in_cache || (blob.has_compound_id() && state.held_file_offset.is_none());
+                    let is_evictable = is_in_cache
+                        || (blob.is_named_by_more_than_digest()
+                            && state.held_file_offset.is_none());
                     if !is_evictable {
                         return None;
                     }
@@ -445,7 +446,7 @@ impl Store {
                     Some(EvictionCandidate {
                         task: *task,
                         bytes,
-                        idle: state.idle(now),
+                        idle_time: state.idle_time(now),
                         in_use: in_use(blob),
                         pinned: pinned.contains(task),
                         is_worthless,
@@ -456,7 +457,7 @@ impl Store {
             listed.extend(candidates);
             // While this upper bound on the cache's size is within the limits, a new blob needs no
             // scan of the index.
-            self.size_bound
+            self.used_bytes_upper_bound
                 .store(evict::size_total(&listed), Ordering::Relaxed);
             let chosen = choose(listed);
             chosen
@@ -465,23 +466,23 @@ impl Store {
                 .collect()
         };
         for blob in evicted {
-            self.erase(&blob);
+            self.delete_blob_files(&blob);
             self.context.metrics.evictions.inc();
             // Having no listener is not an error.
-            let _ = self.removed.send(*blob.task());
+            let _ = self.removal_sender.send(*blob.task());
             tracing::debug!(task = %blob.task(), "evicted");
         }
     }
 
     /// Removes the files of a blob that has left the index. The caller holds the disk lock.
-    fn erase(&self, blob: &Blob) {
+    fn delete_blob_files(&self, blob: &Blob) {
         let area = blob.with_state(|state| state.area);
         // A `writeback` job may still have the files of an unpublished blob open. Their space
         // becomes free only when that job closes them.
         if area == CacheArea::Partial
             && let Some(files) = blob.files_if_open()
         {
-            files.count_until_closed(&self.context.deleted_open_file_space);
+            files.count_space_until_closed(&self.context.deleted_open_file_space);
         }
         blob.update_state(BlobState::mark_gone);
         blob.context.piece_cache.remove_blob(blob.id);
@@ -505,7 +506,7 @@ impl Store {
             let result = self
                 .context
                 .directory
-                .open_pair(area, task.digest())
+                .open_data_and_journal(area, task.digest())
                 .and_then(|(_, journal)| journal.set_modified(SystemTime::now()));
             if let Err(error) = result {
                 tracing::debug!(%task, %error, "the use of a blob could not be recorded");
@@ -521,16 +522,16 @@ impl Store {
     }
 
     /// Returns whether any blob is being written.
-    pub fn is_fetching(&self) -> bool {
-        !self.being_written(|_| Some(())).is_empty()
+    pub fn is_any_blob_being_written(&self) -> bool {
+        !self.map_blobs_being_written(|_| Some(())).is_empty()
     }
 
     /// Applies `map` to the blobs that are being written, and collects its results. It looks only
-    /// at the set `writing`, and removes the finished and the unused blobs from that set.
-    fn being_written<T>(&self, map: impl Fn(&Blob) -> Option<T>) -> Vec<T> {
+    /// at the set `opened_for_write`, and removes the finished and the unused blobs from that set.
+    fn map_blobs_being_written<T>(&self, map: impl Fn(&Blob) -> Option<T>) -> Vec<T> {
         let index = lock(&self.index);
         let mut mapped = Vec::new();
-        lock(&self.writing).retain(|task| {
+        lock(&self.opened_for_write).retain(|task| {
             let blob = index
                 .get(task)
                 .filter(|blob| in_use(blob) && blob.status() == BlobStatus::Incomplete);

@@ -32,9 +32,9 @@ impl FilePresence {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct DiskEntry {
     /// The files under `partial/`.
-    pub(super) partial: FilePresence,
+    pub(super) in_partial_directory: FilePresence,
     /// The files under `blobs/`.
-    pub(super) blobs: FilePresence,
+    pub(super) in_blobs_directory: FilePresence,
 }
 
 /// Returns the regular files of every digest, ignoring other names. The directory must have just
@@ -51,14 +51,22 @@ pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEn
             algorithm,
             ".journal",
         )? {
-            found.entry(digest).or_default().partial.add(is_journal);
+            found
+                .entry(digest)
+                .or_default()
+                .in_partial_directory
+                .add(is_journal);
         }
         for prefix in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
             let dir = directory.path().join("blobs").join(algorithm).join(&prefix);
             require_private_or_missing(&dir)?;
             for (digest, is_journal) in read(&dir, algorithm, ".pieces")? {
                 if digest.hex().starts_with(&prefix) {
-                    found.entry(digest).or_default().blobs.add(is_journal);
+                    found
+                        .entry(digest)
+                        .or_default()
+                        .in_blobs_directory
+                        .add(is_journal);
                 }
             }
         }

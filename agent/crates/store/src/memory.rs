@@ -64,7 +64,7 @@ impl PieceCache {
     }
 
     /// Returns the id for a new blob.
-    pub(super) fn next_id(&self) -> BlobId {
+    pub(super) fn allocate_blob_id(&self) -> BlobId {
         BlobId(self.ids_issued.fetch_add(1, Ordering::Relaxed))
     }
 

@@ -96,7 +96,7 @@ impl BlobFiles {
 
     /// Writes all records to the journal of `copy`, which is a new pair of files for the same blob.
     /// Blocking.
-    pub(super) fn copy_midstates(&self, copy: &Self) {
+    pub(super) fn copy_midstates_to(&self, copy: &Self) {
         copy.write_slots(PieceIndex(0), &self.midstate_slots());
     }
 

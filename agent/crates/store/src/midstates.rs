@@ -56,7 +56,7 @@ impl PieceMidstates {
     /// Returns the state before each eighth of the piece, which a peer needs to hash them in
     /// parallel.
     #[must_use]
-    pub fn starts(&self) -> SliceStartStates {
+    pub fn slice_start_states(&self) -> SliceStartStates {
         self.states.starts
     }
 

@@ -26,7 +26,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 use super::buffers::{BufferPool, CHUNK_BYTES};
 use super::checks::{CheckMemo, CheckedPieces};
 use super::closing::{DeletedOpenFileShare, DeletedOpenFileSpace};
-use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
+use super::directory::{CacheArea, CacheDirectory, QUARANTINED_JOURNAL_FILE};
 use super::error::StoreError;
 use super::journal;
 use super::midstates::UnsavedMidstateRecords;
@@ -94,14 +94,14 @@ impl BlobFiles {
 
     /// Opens the files that an earlier start of the agent left. If the journal is torn, belongs to
     /// a later version or another task, or lacks a piece's record although the blob is complete,
-    /// this renames it to [`UNREADABLE_JOURNAL`] and returns `None`.
+    /// this renames it to [`QUARANTINED_JOURNAL_FILE`] and returns `None`.
     pub(super) fn open_existing(
         directory: &CacheDirectory,
         area: CacheArea,
         digest: Digest,
     ) -> io::Result<Option<Self>> {
         let task = TaskId::blob(digest);
-        let (data, journal) = directory.open_pair(area, &digest)?;
+        let (data, journal) = directory.open_data_and_journal(area, &digest)?;
         let header = read_journal(&journal, journal::HEADER_BYTES as u64)?;
         let geometry = journal::read_header(&task, &header);
         let files =
@@ -119,7 +119,7 @@ impl BlobFiles {
             tracing::warn!(
                 %task,
                 "a cached blob is dropped: its journal is damaged, or a later release has written \
-                 it. The journal is set aside as {UNREADABLE_JOURNAL}"
+                 it. The journal is set aside as {QUARANTINED_JOURNAL_FILE}"
             );
             directory.quarantine_journal(area, &digest)?;
         }
@@ -138,10 +138,12 @@ impl BlobFiles {
         let files = Self::new(
             task,
             geometry,
-            directory.create_pair(task.digest()).map_err(failed)?,
+            directory
+                .create_data_and_journal(task.digest())
+                .map_err(failed)?,
             &Arc::default(),
         );
-        let header = journal::header(&task, &geometry);
+        let header = journal::encode_header(&task, &geometry);
         if let Err(source) = files.journal.write_all_at(&header, 0) {
             if let Err(error) = directory.remove(CacheArea::Partial, task.digest()) {
                 tracing::warn!(%task, %error, "a file of the cache was left behind");
@@ -155,7 +157,7 @@ impl BlobFiles {
     /// small then fails before the first byte, not halfway.
     pub(super) fn allocate(&self) -> io::Result<()> {
         let length = self.geometry.length();
-        self.truncate()?;
+        self.truncate_to_blob_length()?;
         match self.change(|file| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length)) {
             Ok(()) => Ok(()),
             // This file system does not support preallocation.
@@ -167,17 +169,17 @@ impl BlobFiles {
     }
 
     /// Adds the data file's space to `space` until the file is closed.
-    pub(super) fn count_until_closed(&self, space: &DeletedOpenFileSpace) {
+    pub(super) fn count_space_until_closed(&self, space: &DeletedOpenFileSpace) {
         self.closing.get_or_init(|| space.add(&self.data));
     }
 
     /// Records in the journal whether only ranges of the blob are wanted. Only earlier releases act
     /// on this (see `journal::SPARSE_MAGIC`).
-    pub(super) fn set_sparse(&self, is_sparse: bool) -> io::Result<()> {
+    pub(super) fn set_journal_sparse_flag(&self, is_sparse: bool) -> io::Result<()> {
         let header = if is_sparse {
-            journal::sparse_header(&self.task, &self.geometry)
+            journal::encode_sparse_header(&self.task, &self.geometry)
         } else {
-            journal::header(&self.task, &self.geometry)
+            journal::encode_header(&self.task, &self.geometry)
         };
         if read_journal(&self.journal, journal::HEADER_BYTES as u64)? == header {
             return Ok(());
@@ -186,8 +188,8 @@ impl BlobFiles {
     }
 
     /// Truncates anything past the end of the blob.
-    pub(super) fn truncate(&self) -> io::Result<()> {
-        if self.length()? > self.geometry.length() {
+    pub(super) fn truncate_to_blob_length(&self) -> io::Result<()> {
+        if self.data_file_length()? > self.geometry.length() {
             self.change(|file| file.set_len(self.geometry.length()))?;
         }
         Ok(())
@@ -195,7 +197,7 @@ impl BlobFiles {
 
     /// Gives the disk space that is reserved for the buffered pieces back to the file system.
     /// Returns the freed bytes.
-    pub(super) fn release_space(&self) -> u64 {
+    pub(super) fn release_space_of_buffered_pieces(&self) -> u64 {
         let _flushing = lock(&self.flush_lock);
         let buffered = self.buffer.get().map(WriteBuffer::proofs);
         self.punch_holes(buffered.unwrap_or_default().into_keys())
@@ -295,7 +297,7 @@ impl BlobFiles {
 
     /// Closes the buffer to further pieces, moves its pieces to the files, and calls `after_piece`
     /// with the length of each.
-    pub(super) fn flush(
+    pub(super) fn close_and_flush_buffer(
         &self,
         mut after_piece: impl FnMut(u64) -> io::Result<()>,
     ) -> io::Result<()> {
@@ -347,7 +349,7 @@ impl BlobFiles {
     pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferFillLimit) -> bool {
         let piece = verified.piece();
         let buffer = self.buffer.get();
-        let fits = buffer.is_some_and(|buffer| buffer.write(verified, share));
+        let fits = buffer.is_some_and(|buffer| buffer.try_store(verified, share));
         if fits {
             self.set_checked(piece, Instant::now());
         }
@@ -426,22 +428,22 @@ impl BlobFiles {
 
     /// Returns whether a piece was verified recently, so that a read need not hash it. See
     /// `checks`.
-    pub(super) fn is_checked(&self, piece: PieceIndex) -> bool {
+    pub(super) fn is_recently_checked(&self, piece: PieceIndex) -> bool {
         !self.always_verify.load(Ordering::Relaxed)
             && lock(&self.checked).contains(&self.data, piece)
     }
 
-    /// Like [`Self::is_checked`], but does not notice a new change of the file.
-    pub(super) fn is_checked_without_stat(&self, piece: PieceIndex) -> bool {
+    /// Like [`Self::is_recently_checked`], but does not notice a new change of the file.
+    pub(super) fn is_recently_checked_without_stat(&self, piece: PieceIndex) -> bool {
         !self.always_verify.load(Ordering::Relaxed)
             && lock(&self.checked).contains_without_stat(piece)
     }
 
     /// Changes the data file without invalidating `checked`, the set of verified pieces.
     fn change<T>(&self, change: impl FnOnce(&File) -> T) -> T {
-        lock(&self.checked).begin_change(&self.data);
+        lock(&self.checked).begin_own_change(&self.data);
         let outcome = change(&self.data);
-        lock(&self.checked).end_change(&self.data);
+        lock(&self.checked).end_own_change(&self.data);
         outcome
     }
 
@@ -501,7 +503,7 @@ impl BlobFiles {
     }
 
     /// Returns the length of the data file.
-    pub(super) fn length(&self) -> io::Result<u64> {
+    pub(super) fn data_file_length(&self) -> io::Result<u64> {
         Ok(self.data.metadata()?.len())
     }
 

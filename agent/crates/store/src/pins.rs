@@ -1,8 +1,9 @@
 //! Pins blobs on behalf of *owners*, so that they stay in the cache. The *kept images*, which the
 //! cluster keeps on a number of nodes (see `images::keep`), are together one owner. Each entry of
 //! the configuration's `hold` list, which names the content that a node must always have, is
-//! another. An intact pinned blob is evicted only on request (`Store::remove`), or if evicting all
-//! unpinned blobs would not restore the cache's limits, as when other data fills the disk.
+//! another. An intact pinned blob is evicted only on request (`Store::remove_unless_in_use`), or if
+//! evicting all unpinned blobs would not restore the cache's limits, as when other data fills the
+//! disk.
 
 use std::collections::BTreeSet;
 
@@ -16,13 +17,13 @@ const KEPT_IMAGES_OWNER: &str = "";
 
 impl Store {
     /// Replaces the pinned blobs of the kept images.
-    pub fn pin_kept_images(&self, tasks: BTreeSet<TaskId>) {
-        self.pin_for(KEPT_IMAGES_OWNER, tasks);
+    pub fn replace_kept_image_pins(&self, tasks: BTreeSet<TaskId>) {
+        self.replace_pins_of(KEPT_IMAGES_OWNER, tasks);
     }
 
     /// Replaces the pinned blobs of one owner.
-    pub fn pin_for(&self, owner: &str, tasks: BTreeSet<TaskId>) {
-        let mut pins = lock(&self.pins);
+    pub fn replace_pins_of(&self, owner: &str, tasks: BTreeSet<TaskId>) {
+        let mut pins = lock(&self.pins_by_owner);
         pins.insert(owner.to_owned(), tasks);
         *lock(&self.pinned) = pins.values().flatten().copied().collect();
     }
@@ -42,15 +43,18 @@ impl Store {
     /// Returns whether there is room to pin `bytes` in total for the kept images.
     #[must_use]
     pub fn has_room_for_kept_images(&self, bytes: u64) -> bool {
-        bytes <= self.pinnable_bytes(KEPT_IMAGES_OWNER)
+        bytes <= self.pin_quota_bytes(KEPT_IMAGES_OWNER)
     }
 
     /// Returns the bytes that one owner may pin in total, including what it has pinned already. All
     /// owners together may use half of the cache, and none of the space that must stay free.
     #[must_use]
-    pub fn pinnable_bytes(&self, owner: &str) -> u64 {
+    pub fn pin_quota_bytes(&self, owner: &str) -> u64 {
         let (limits, free_bytes) = self.limits_and_free_bytes();
-        let own = lock(&self.pins).get(owner).cloned().unwrap_or_default();
+        let own = lock(&self.pins_by_owner)
+            .get(owner)
+            .cloned()
+            .unwrap_or_default();
         let mut cached_bytes = 0;
         let mut pinned_by_others = 0;
         for (task, blob) in &*lock(&self.index) {

@@ -23,7 +23,11 @@ use super::{verify, writeback};
 ///
 /// `generation` identifies the hashing pass (see `digest`). Returns `false` if the bytes have
 /// changed since they were hashed, so hashing must start over.
-pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64) -> bool {
+pub(super) fn mark_complete_and_publish(
+    blob: &Arc<Blob>,
+    files: &Arc<BlobFiles>,
+    generation: u64,
+) -> bool {
     if !blob.update_state(|state| state.record_digest_check(generation, BlobStatus::Complete)) {
         return false;
     }
@@ -35,7 +39,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
     // `piece_cache` caches recently received pieces, and is only for incomplete blobs.
     blob.context.piece_cache.remove_blob(blob.id);
     // The bytes of an external blob are outside the cache, so it has no data file to publish.
-    if blob.is_external() {
+    if blob.is_in_runtime_or_held_file() {
         return true;
     }
     if blob.context.settings.write_delay.is_zero() {
@@ -50,7 +54,9 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
 pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     files.save_midstates();
     // The journal's header may still say that only some ranges of the blob are wanted.
-    let synced = files.set_sparse(false).and_then(|()| files.sync());
+    let synced = files
+        .set_journal_sparse_flag(false)
+        .and_then(|()| files.sync());
     let synced = synced.inspect_err(|_| {
         // After a failed `fsync`, Linux does not write the affected pages again, and may drop them.
         // Earlier verifications then say nothing about the bytes on disk. See
@@ -192,7 +198,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
 /// Moves a published blob back to `partial/`. Fails for an external blob, whose bytes are outside
 /// the cache and so cannot be repaired.
 fn demote(blob: &Blob) -> std::io::Result<()> {
-    if blob.is_external() {
+    if blob.is_in_runtime_or_held_file() {
         return Err(std::io::Error::other("its bytes are outside the cache"));
     }
     relocate(

@@ -62,7 +62,7 @@ pub struct BlobReader {
 impl Blob {
     /// Keeps the blob's files open until the result is dropped, so that several calls of
     /// [`Self::read_piece`] need not open them. Those calls report any error.
-    pub async fn keep_open(self: &Arc<Self>) -> impl Send + use<> {
+    pub async fn keep_files_open(self: &Arc<Self>) -> impl Send + use<> {
         if let Some(files) = self.files_if_open() {
             return Some(files);
         }
@@ -97,8 +97,8 @@ impl BlobReader {
     ///
     /// # Errors
     /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::PieceLost`],
-    /// [`StoreError::Transient`] and [`StoreError::StreamedBytesDiffer`] end this reader. Other
-    /// errors may be retried.
+    /// [`StoreError::BlobIsTransient`] and [`StoreError::StreamedBytesDiffer`] end this reader.
+    /// Other errors may be retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         self.verify_streamed().await?;
         if self.offset >= self.end {
@@ -124,7 +124,7 @@ impl BlobReader {
             // The caller takes over the hash state, so the read ends at the piece boundary that the
             // hashing has reached. The call returns `None` at once unless the blob is truncated.
             self.blob
-                .wait_for_digest_at(offset, self.lost_pieces_at_start)
+                .wait_until_hashed_up_to(offset, self.lost_pieces_at_start)
                 .await?
         } else if self
             .blob
@@ -221,7 +221,9 @@ impl BlobReader {
                 .blob
                 .piece_in_memory(piece)
                 .filter(|_| !files.is_replaced())
-                .map(|cached| cached.range(self.blob.geometry(), start, end - start))
+                .map(|cached| {
+                    cached.range_up_to_one_chunk(self.blob.geometry(), start, end - start)
+                })
                 .map(|range| self.copy_if_memory_is_short(range.into_bytes()));
             let read_inline = || {
                 verify::read_range_without_waiting(
@@ -259,7 +261,7 @@ impl BlobReader {
             return chunk;
         }
         // Joining a single chunk copies it into a new buffer.
-        context.buffers.join(&[chunk])
+        context.buffers.concat_into_buffer(&[chunk])
     }
 
     /// Returns the piece that is being read or awaited. At the end of the range, this is its last
@@ -366,7 +368,7 @@ impl BlobReader {
             // On a slow disk, a *transient* blob frees the pieces that one reader has passed (see
             // `stream_only`).
             if piece < state.freed_before {
-                return Err(StoreError::Transient);
+                return Err(StoreError::BlobIsTransient);
             }
             // The caller continues the digest from the state that `end_early` returned, and that
             // state does not cover a repaired piece.

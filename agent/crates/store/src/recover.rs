@@ -51,11 +51,18 @@ fn classify(found: &DiskEntry) -> FileArrangement {
         journal: !pair.journal,
     };
     match found {
-        DiskEntry { blobs: BOTH, .. } => FileArrangement::Published,
-        DiskEntry { partial: BOTH, .. } => FileArrangement::Partial,
-        DiskEntry { partial, blobs } if *partial == complement(*blobs) => {
-            FileArrangement::HalfMoved
-        }
+        DiskEntry {
+            in_blobs_directory: BOTH,
+            ..
+        } => FileArrangement::Published,
+        DiskEntry {
+            in_partial_directory: BOTH,
+            ..
+        } => FileArrangement::Partial,
+        DiskEntry {
+            in_partial_directory,
+            in_blobs_directory,
+        } if *in_partial_directory == complement(*in_blobs_directory) => FileArrangement::HalfMoved,
         DiskEntry { .. } => FileArrangement::Orphaned,
     }
 }
@@ -140,9 +147,9 @@ fn inspect(
         }
     };
     let leftover = if other_area == CacheArea::Partial {
-        found.partial
+        found.in_partial_directory
     } else {
-        found.blobs
+        found.in_blobs_directory
     };
     // Only files that exist are removed. Any removal fails on a read-only disk, whose published
     // blobs are still readable.
@@ -168,7 +175,7 @@ fn recover_published(
     let Some(files) = BlobFiles::open_existing(directory, CacheArea::Blobs, digest)? else {
         return Ok(None);
     };
-    if files.length()? != files.geometry.length() {
+    if files.data_file_length()? != files.geometry.length() {
         tracing::warn!(%digest, "a cached blob is dropped: its length has changed on disk");
         return Ok(None);
     }
@@ -193,7 +200,7 @@ fn recover_partial(
         return Ok(None);
     };
     let last_used = files.last_used()?;
-    if let Err(error) = files.truncate() {
+    if let Err(error) = files.truncate_to_blob_length() {
         tracing::warn!(%digest, %error, "a partial blob cannot be cut to its length");
     }
     let mut held = Bitmap::new(files.geometry.pieces());
@@ -244,8 +251,8 @@ mod tests {
                 };
                 assert_eq!(
                     classify(&DiskEntry {
-                        partial: pair(partial),
-                        blobs: pair(blobs)
+                        in_partial_directory: pair(partial),
+                        in_blobs_directory: pair(blobs)
                     }),
                     expected,
                     "{partial} {blobs}"

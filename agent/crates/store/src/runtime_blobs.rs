@@ -74,7 +74,7 @@ pub struct RuntimeBlob {
 
 impl Store {
     /// Returns whether a runtime is configured whose blobs may be served.
-    pub fn has_runtime(&self) -> bool {
+    pub fn may_serve_runtime_blobs(&self) -> bool {
         self.context.directory.runtime_blob_dir().is_some()
     }
 
@@ -94,7 +94,7 @@ impl Store {
     /// An import needs a task whose id is just the blob's digest, and a writable cache for the
     /// journal. The limit on the blobs that are imported in advance does not apply.
     pub async fn importable_runtime_blob(&self, task: TaskId) -> Option<RuntimeBlob> {
-        let is_importable = self.has_runtime()
+        let is_importable = self.may_serve_runtime_blobs()
             && task.content() == Some(*task.digest())
             && lock(&self.unwritable_reason).is_none()
             && lock(&self.index).get(&task).is_none_or(is_abandoned);
@@ -167,7 +167,7 @@ impl Store {
         // Any client can add tasks whose ids include an upstream, so those must not use up the
         // limit.
         let counts_towards_limit =
-            |blob: &&Arc<Blob>| blob.is_in_runtime() && !blob.has_compound_id();
+            |blob: &&Arc<Blob>| blob.is_in_runtime() && !blob.is_named_by_more_than_digest();
         let capacity = IMPORTED_MAX.saturating_sub(
             lock(&self.index)
                 .values()
@@ -224,7 +224,7 @@ impl Store {
             }
             limit.record_bytes(u64::from(geometry.piece_length(piece)));
         }
-        if !hasher.matches(task.digest()) {
+        if !hasher.matches_or_has_no_digest(task.digest()) {
             if let Ok(changed) = file.metadata().and_then(|metadata| metadata.modified()) {
                 lock(&self.corrupt_runtime_files).insert(task, changed);
             }
@@ -267,7 +267,7 @@ impl Store {
             index.remove(&task)
         };
         if let Some(partial) = abandoned {
-            self.erase(&partial);
+            self.delete_blob_files(&partial);
         }
         self.write_external_journal(task, geometry, proofs, midstates, location)?;
         let blob = new_external_blob(&self.context, task, geometry, Duration::ZERO, location);
@@ -286,13 +286,13 @@ impl Store {
         location: Option<&FileLocation>,
     ) -> Result<(), StoreError> {
         let directory = &self.context.directory;
-        let mut bytes = journal::header(&task, &geometry);
+        let mut bytes = journal::encode_header(&task, &geometry);
         for (piece, proof) in proofs {
             bytes.extend(journal::encode_record(&task, &geometry, *piece, proof));
         }
         bytes.extend(midstates);
         let written = directory
-            .create_journal(task.digest())
+            .create_external_journal(task.digest())
             .and_then(|journal| journal.write_all_at(&bytes, 0))
             .and_then(|()| match location {
                 Some(location) => directory.set_held_file_location(task.digest(), location),
@@ -362,7 +362,7 @@ impl Store {
                 &cache_files.midstate_slots(),
                 None,
             )?;
-            directory.open_pair(CacheArea::External, task.digest())
+            directory.open_data_and_journal(CacheArea::External, task.digest())
         };
         // The check may read the whole file, so it runs without the disk lock.
         let checked = files.map_err(unreadable).and_then(|pair| {
@@ -398,7 +398,7 @@ impl Store {
             blob.with_state(|state| state.area = CacheArea::External);
             cache_files.set_replaced();
             // The disk gets the space of the old files back only when their readers close them.
-            cache_files.count_until_closed(&self.context.deleted_open_file_space);
+            cache_files.count_space_until_closed(&self.context.deleted_open_file_space);
             *open = Arc::downgrade(files);
             area_to_remove = CacheArea::Partial;
         }
@@ -441,14 +441,14 @@ impl Store {
             let verified = verify::read_and_verify_piece(&original, piece)
                 .map_err(|_| StoreError::PieceNotStored { piece })?;
             copy.write(&verified).map_err(write_error)?;
-            pace.after_write(&copy, geometry.piece_length(piece).into())
+            pace.sync_and_sleep_if_due(&copy, geometry.piece_length(piece).into())
                 .map_err(write_error)
         };
         // An error is returned only below, where the partial copy is removed under the disk lock.
         let copied = (0..geometry.pieces())
             .map(PieceIndex)
             .try_for_each(copy_piece);
-        original.copy_midstates(&copy);
+        original.copy_midstates_to(&copy);
         let copied = copied.and_then(|()| copy.sync().map_err(write_error));
         let moved = {
             let _disk = lock(&self.context.disk_lock);
@@ -516,10 +516,14 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
         // Only a blob in a file of a held folder has a `location`, and such a file may continue
         // after the blob.
         let has_full_length = |files: &BlobFiles| {
-            files.length().is_ok_and(|length| match &location {
-                Some(location) => length.saturating_sub(location.offset) >= files.geometry.length(),
-                None => length == files.geometry.length(),
-            })
+            files
+                .data_file_length()
+                .is_ok_and(|length| match &location {
+                    Some(location) => {
+                        length.saturating_sub(location.offset) >= files.geometry.length()
+                    }
+                    None => length == files.geometry.length(),
+                })
         };
         match BlobFiles::open_existing(directory, CacheArea::External, digest) {
             Ok(Some(files)) if !index.contains_key(&task) && has_full_length(&files) => {

@@ -48,7 +48,7 @@ impl Store {
         loop {
             limit.wait_for_capacity().await;
             // Pulls have priority for the disk.
-            while self.is_fetching() {
+            while self.is_any_blob_being_written() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             // The blob may be evicted between two pieces.
@@ -75,7 +75,7 @@ impl Store {
         let index = lock(&self.index);
         let unused = index
             .values()
-            .filter(|blob| !in_use(blob) && !blob.is_external());
+            .filter(|blob| !in_use(blob) && !blob.is_in_runtime_or_held_file());
         let due = unused.filter_map(|blob| {
             let scrubbed_at = blob.with_state(|state| {
                 (state.status() == BlobStatus::Complete).then_some(state.scrubbed_at)

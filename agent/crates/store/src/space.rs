@@ -39,7 +39,9 @@ impl Store {
         let blob = self.open_blob(task, geometry, geometry.length(), true)?;
         blob.mark_wanted(None);
         if blob.lacks_space()
-            && let Err(error) = blob.files().and_then(|files| blob.reserve_blocking(&files))
+            && let Err(error) = blob
+                .files()
+                .and_then(|files| blob.reserve_space_blocking(&files))
         {
             self.discard(task);
             return Err(error);
@@ -48,8 +50,8 @@ impl Store {
     }
 
     /// Returns the blob of a task for writing: the existing one, or a new one if that would fit. A
-    /// new blob is *provisional*: no space is reserved for it until [`Blob::reserve`] or its first
-    /// write. A complete blob of the same length is returned regardless of its piece layout.
+    /// new blob is *provisional*: no space is reserved for it until [`Blob::reserve_space`] or its
+    /// first write. A complete blob of the same length is returned regardless of its piece layout.
     ///
     /// Blocks while files are created.
     ///
@@ -57,8 +59,8 @@ impl Store {
     /// [`StoreError::Full`] if there is no space. [`StoreError::Unwritable`] if the disk fails.
     /// [`StoreError::GeometryConflict`] if the blob is in use with another layout, or has pieces
     /// and another length. [`StoreError::Poisoned`] if its bytes are wrong, so that it has to be
-    /// discarded first. [`StoreError::Transient`] if it is stream-only and frees its pieces as they
-    /// are read.
+    /// discarded first. [`StoreError::BlobIsTransient`] if it is stream-only and frees its pieces
+    /// as they are read.
     pub fn open_for_write(
         &self,
         task: &TaskId,
@@ -121,7 +123,7 @@ impl Store {
                 self.find_space(additional_bytes, 0, |_| Vec::new())?;
             }
             self.mark_used(&blob);
-            lock(&self.writing).insert(*task);
+            lock(&self.opened_for_write).insert(*task);
             return Ok(blob);
         }
         self.find_space(
@@ -140,7 +142,7 @@ impl Store {
         ));
         blob.with_state(|state| state.provisional_since = Some(clock::now()));
         lock(&self.index).insert(*task, Arc::clone(&blob));
-        lock(&self.writing).insert(*task);
+        lock(&self.opened_for_write).insert(*task);
         Ok(blob)
     }
 
@@ -172,7 +174,7 @@ impl Store {
         // read, so a second pull cannot share it.
         let is_leftover_stream_only = blob.is_stream_only() && !in_use(blob);
         if blob.is_transient() && !is_leftover_stream_only {
-            return Err(StoreError::Transient);
+            return Err(StoreError::BlobIsTransient);
         }
         if (stored == geometry && !is_leftover_stream_only)
             || (status == BlobStatus::Complete && same_length)
@@ -187,14 +189,14 @@ impl Store {
         }
         if let Some(blob) = index.remove(task) {
             drop(index);
-            self.erase(&blob);
+            self.delete_blob_files(&blob);
         }
         Ok(None)
     }
 
     /// Returns the bytes that recent provisional blobs are about to reserve.
     fn provisional_bytes(&self) -> u64 {
-        let pending = self.being_written(|blob| {
+        let pending = self.map_blobs_being_written(|blob| {
             blob.with_state(|state| {
                 (clock::since(state.provisional_since?) < PROVISIONAL_TTL)
                     .then(|| state.reservation.missing_bytes())
@@ -226,7 +228,7 @@ impl Store {
             });
             // The journal's header marks a blob of which only some ranges are wanted. That mark
             // matters only to an earlier release after a rollback, so a failure is ignored.
-            let _ = files.set_sparse(!held.is_full());
+            let _ = files.set_journal_sparse_flag(!held.is_full());
             files.punch_holes(held.missing());
         }
     }
@@ -244,11 +246,12 @@ impl Store {
         }
     }
 
-    /// Notes that the blobs in the cache have grown by up to `bytes`, so that `size_bound` stays an
-    /// upper bound on their total size. The caller holds the disk lock.
+    /// Notes that the blobs in the cache have grown by up to `bytes`, so that
+    /// `used_bytes_upper_bound` stays an upper bound on their total size. The caller holds the disk
+    /// lock.
     pub(super) fn record_growth(&self, bytes: u64) {
-        let bound = self.size_bound.load(Ordering::Relaxed);
-        self.size_bound
+        let bound = self.used_bytes_upper_bound.load(Ordering::Relaxed);
+        self.used_bytes_upper_bound
             .store(bound.saturating_add(bytes), Ordering::Relaxed);
     }
 
@@ -274,14 +277,14 @@ impl Store {
             evict::expected_free_bytes(needed_bytes, &limits, free_bytes, closing_bytes);
         // If the bytes fit even with this upper bound on the cache's size, no scan of the blobs is
         // needed.
-        let size_bound = self.size_bound.load(Ordering::Relaxed);
+        let size_bound = self.used_bytes_upper_bound.load(Ordering::Relaxed);
         if evict::bytes_over_limits(needed_bytes, size_bound, &limits, free_soon) == 0 {
             return Ok(());
         }
         let mut fits = true;
         self.evict(
             |candidates| {
-                let evicted = evict::select_for_space(needed_bytes, candidates, &limits, free_soon);
+                let evicted = evict::select_to_fit(needed_bytes, candidates, &limits, free_soon);
                 fits = evicted.is_some();
                 choose(evicted.unwrap_or_default())
             },
@@ -319,16 +322,16 @@ impl Blob {
     /// # Errors
     /// [`StoreError::Full`] or [`StoreError::Unwritable`] if the space cannot be had. It also fails
     /// if the blob is poisoned or gone, if its files cannot be opened, or if the store has stopped.
-    pub async fn reserve(self: &Arc<Self>) -> Result<(), StoreError> {
+    pub async fn reserve_space(self: &Arc<Self>) -> Result<(), StoreError> {
         if !self.lacks_space() {
             return Ok(());
         }
         let blob = Arc::clone(self);
-        let reserve = move || blob.reserve_blocking(&*blob.files()?);
+        let reserve = move || blob.reserve_space_blocking(&*blob.files()?);
         self.context.blocking_with_timeout(reserve).await
     }
 
-    pub(super) fn reserve_blocking(&self, files: &BlobFiles) -> Result<(), StoreError> {
+    pub(super) fn reserve_space_blocking(&self, files: &BlobFiles) -> Result<(), StoreError> {
         if !self.lacks_space() {
             return Ok(());
         }
@@ -347,7 +350,7 @@ impl Blob {
             // Only a blob that is wanted whole is preallocated. Any other blob stays a sparse file.
             let allocated = if is_whole { files.allocate() } else { Ok(()) };
             allocated
-                .and_then(|()| files.set_sparse(!is_whole))
+                .and_then(|()| files.set_journal_sparse_flag(!is_whole))
                 .map_err(|source| {
                     let directory = self.context.directory.path();
                     StoreError::from_write(directory, "making the files", bytes, source)

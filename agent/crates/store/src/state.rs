@@ -23,7 +23,7 @@ use darter_tracker::{Bitmap, Digest, Geometry, PieceIndex};
 use super::directory::CacheArea;
 use super::disk_latency::ReaderWaits;
 use super::error::StoreError;
-use super::guarantees::{Guarantees, Statement};
+use super::guarantees::{Guarantees, SignedPieceStatement};
 use super::reservation::Reservation;
 use super::verify::BlobHasher;
 
@@ -108,7 +108,7 @@ pub(super) struct BlobState {
     pub(super) provisional_since: Option<Instant>,
     pub(super) reservation: Reservation,
     /// The time at which a piece was last stored, or else the blob was loaded.
-    pub(super) written_at: Instant,
+    pub(super) last_piece_stored_at: Instant,
     /// Whether a `writeback` job manages the blob, and decides whether and when it goes to the
     /// disk.
     pub(super) awaits_writeback: bool,
@@ -145,7 +145,7 @@ pub(super) struct BlobState {
     pub(super) guarantees: Guarantees,
     /// What members have signed about the pieces of a poisoned blob, saved before its files were
     /// removed.
-    pub(super) poisoned_statements: Vec<Statement>,
+    pub(super) poisoned_statements: Vec<SignedPieceStatement>,
 }
 
 /// The time of a blob's last use, as an instant minus a duration. Storing a piece, reading one and
@@ -194,7 +194,7 @@ impl BlobState {
             area,
             held_file_offset: None,
             provisional_since: None,
-            written_at: clock::now(),
+            last_piece_stored_at: clock::now(),
             awaits_writeback: false,
             must_stay_cached: false,
             whole_blob_reader_piece: None,
@@ -245,7 +245,7 @@ impl BlobState {
     }
 
     /// Returns the time since the blob was last used.
-    pub(super) fn idle(&self, now: Instant) -> Duration {
+    pub(super) fn idle_time(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.last_use.at)
             .saturating_add(self.last_use.idle_before)
     }
@@ -286,7 +286,7 @@ impl BlobState {
     pub(super) fn record_piece(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         self.ensure_usable()?;
         self.held.insert(piece);
-        self.written_at = clock::now();
+        self.last_piece_stored_at = clock::now();
         self.touch();
         Ok(())
     }

@@ -135,7 +135,7 @@ impl Blob {
     /// Holds back the writing of pieces from the upstream for a moment, so that peers can fill the
     /// gaps between the stored pieces. This precedes a truncation, after which everything after the
     /// first gap is fetched again.
-    pub async fn wait_for_gap_filling(&self) {
+    pub async fn delay_upstream_writes_briefly(&self) {
         let _filling = GapFilling::begin(self);
         sleep(GAP_FILLING_TIME).await;
     }
@@ -171,7 +171,7 @@ impl Blob {
     /// `lost_pieces` is the value of `BlobState::lost_piece_count` when the reader began. That
     /// counts the pieces which were dropped as corrupt. Returns `None` if that count has changed,
     /// the truncation is not in effect, all pieces are hashed, or the wait times out.
-    pub(super) async fn wait_for_digest_at(
+    pub(super) async fn wait_until_hashed_up_to(
         &self,
         offset: u64,
         lost_pieces: u64,

@@ -128,15 +128,15 @@ fn proof_of(bytes: &[u8]) -> PieceProof {
 fn settings(dir: &Path) -> StoreSettings {
     StoreSettings {
         dir: dir.to_path_buf(),
-        runtime_blobs: None,
+        runtime_blob_dir: None,
         max_size: DiskSpace::Bytes(u64::MAX),
         min_free: DiskSpace::Bytes(0),
         relay_allowance_bytes: 0,
         idle_timeout: Duration::MAX,
         verify_before_stream: false,
         // Disable the memory cache so that disk corruption is visible. It has its own tests.
-        memory_bytes: 0,
-        write_buffer: 0,
+        piece_cache_bytes: 0,
+        write_buffer_bytes: 0,
         buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     }
@@ -411,7 +411,7 @@ async fn mismatching_piece_is_not_stored() {
         assert!(
             matches!(
                 refused,
-                Err(StoreError::Mismatch {
+                Err(StoreError::ProofMismatch {
                     piece: PieceIndex(0)
                 })
             ),
@@ -422,7 +422,7 @@ async fn mismatching_piece_is_not_stored() {
     let short = content.piece(0).slice(..100);
     assert!(matches!(
         write(&blob, 0, proof_of(&short), short).await,
-        Err(StoreError::Mismatch { .. })
+        Err(StoreError::ProofMismatch { .. })
     ));
     let past = write(&blob, 3, content.proof(0), content.piece(0)).await;
     assert!(matches!(past, Err(StoreError::NoSuchPiece { .. })));
@@ -500,7 +500,13 @@ async fn poisoned_blob_is_not_served_and_can_be_refetched() {
         store.create(&right.task, right.geometry),
         Err(StoreError::Poisoned)
     ));
-    let proofs = |it: &Blob| Vec::from_iter(it.statements().iter().map(|it| (it.piece, it.proof)));
+    let proofs = |it: &Blob| {
+        Vec::from_iter(
+            it.signed_piece_statements()
+                .iter()
+                .map(|it| (it.piece, it.proof)),
+        )
+    };
     assert_eq!(
         proofs(&blob),
         (0..3)

@@ -189,7 +189,12 @@ impl VerifiedPiece {
 
     /// Returns up to `length` bytes, at most one *chunk* of `CHUNK_BYTES`, starting at blob offset
     /// `offset`.
-    pub(super) fn range(&self, geometry: &Geometry, offset: u64, length: u64) -> VerifiedRange {
+    pub(super) fn range_up_to_one_chunk(
+        &self,
+        geometry: &Geometry,
+        offset: u64,
+        length: u64,
+    ) -> VerifiedRange {
         let from = (offset - geometry.offset(self.piece)) as usize;
         let length = chunk_length(geometry, self.piece, offset, length);
         VerifiedRange {
@@ -213,7 +218,7 @@ pub(super) fn check_received(
 ) -> Result<VerifiedPiece, StoreError> {
     let expected = geometry.piece_length(piece) as usize;
     if hashed.bytes.len() != expected || hashed.digest != proof.digest {
-        return Err(StoreError::Mismatch { piece });
+        return Err(StoreError::ProofMismatch { piece });
     }
     Ok(VerifiedPiece {
         piece,
@@ -291,7 +296,9 @@ fn check_piece(
     bytes: Bytes,
     began: Instant,
 ) -> Result<VerifiedPiece, CorruptPiece> {
-    if files.is_checked(piece) && bytes.len() == files.geometry.piece_length(piece) as usize {
+    if files.is_recently_checked(piece)
+        && bytes.len() == files.geometry.piece_length(piece) as usize
+    {
         return Ok(VerifiedPiece {
             piece,
             proof,
@@ -317,9 +324,13 @@ pub(super) fn read_range(
     offset: u64,
     length: u64,
 ) -> Result<VerifiedRange, CorruptPiece> {
-    if !files.is_checked(piece) {
+    if !files.is_recently_checked(piece) {
         if files.geometry.piece_length(piece) as usize <= CHUNK_BYTES {
-            return Ok(read_piece(files, piece)?.range(&files.geometry, offset, length));
+            return Ok(read_piece(files, piece)?.range_up_to_one_chunk(
+                &files.geometry,
+                offset,
+                length,
+            ));
         }
         check_on_disk(files, piece, |_| {})?;
     }
@@ -327,12 +338,12 @@ pub(super) fn read_range(
     let length = chunk_length(&files.geometry, piece, offset, length);
     files.read(offset, length, &mut bytes)?;
     // Another process may have written to the file during the read.
-    if bytes.len() == length && files.is_checked(piece) {
+    if bytes.len() == length && files.is_recently_checked(piece) {
         return Ok(VerifiedRange {
             bytes: bytes.into(),
         });
     }
-    Ok(read_piece(files, piece)?.range(&files.geometry, offset, length as u64))
+    Ok(read_piece(files, piece)?.range_up_to_one_chunk(&files.geometry, offset, length as u64))
 }
 
 /// Reads a range of a piece on the calling thread, which is faster than waking a thread. Returns
@@ -345,18 +356,22 @@ pub(super) fn read_range_without_waiting(
     offset: u64,
     length: u64,
 ) -> Option<VerifiedRange> {
-    // `is_checked_without_stat` saves a system call by not looking whether the file has changed.
-    // `is_checked` does look, after the read.
-    if !files.is_checked_without_stat(piece) {
-        return Some(read_piece_without_waiting(files, buffers, piece)?.range(
-            &files.geometry,
-            offset,
-            length,
-        ));
+    // `is_recently_checked_without_stat` saves a system call by not looking whether the file has
+    // changed. `is_recently_checked` does look, after the read.
+    if !files.is_recently_checked_without_stat(piece) {
+        return Some(
+            read_piece_without_waiting(files, buffers, piece)?.range_up_to_one_chunk(
+                &files.geometry,
+                offset,
+                length,
+            ),
+        );
     }
     let length = chunk_length(&files.geometry, piece, offset, length);
     let bytes = files.read_from_page_cache(buffers, offset, length)?;
-    files.is_checked(piece).then_some(VerifiedRange { bytes })
+    files
+        .is_recently_checked(piece)
+        .then_some(VerifiedRange { bytes })
 }
 
 /// Clamps `length` at blob offset `offset` to the end of the piece and to one chunk.
@@ -431,7 +446,7 @@ impl BlobHasher {
         let algorithm = TaskId::blob(*digest)
             .content()
             .map(|content| match content {
-                Digest::Sha256(_) if darter_sha256::is_fast() => {
+                Digest::Sha256(_) if darter_sha256::is_fast_on_this_cpu() => {
                     Algorithm::Sha256(Sha256::default())
                 }
                 _ => Algorithm::Other(DigestHasher::for_digest(&content)),
@@ -479,7 +494,7 @@ impl BlobHasher {
 
     /// Returns whether the hashed bytes match the expected digest of the task whose id is `digest`.
     /// Any bytes match a task that has no expected digest.
-    pub fn matches(self, digest: &Digest) -> bool {
+    pub fn matches_or_has_no_digest(self, digest: &Digest) -> bool {
         let hashed = self.0.map(|algorithm| match algorithm {
             Algorithm::Sha256(hasher) => Digest::Sha256(hasher.finish()),
             Algorithm::Other(hasher) => hasher.finish(),

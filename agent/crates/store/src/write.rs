@@ -34,7 +34,7 @@ impl Blob {
     ///
     /// # Errors
     /// As [`Self::write`]. The pieces before the failed one may be stored.
-    pub async fn write_all(
+    pub async fn write_pieces(
         self: &Arc<Self>,
         pieces: impl IntoIterator<Item = (PieceIndex, PieceProof, HashedBytes)> + Send + 'static,
         origin: PieceOrigin,
@@ -107,16 +107,16 @@ impl Blob {
         let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.covers_digest);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         // `dropped` has the pieces that were stored once and then removed. If one comes back with
-        // bytes that may differ, the blob gets a new `BlobVersion`, of which `revision` is the
-        // counter.
+        // bytes that may differ, the blob gets a new `BlobVersion`, of which `changed_piece_count`
+        // is the counter.
         if let Some(former_digest) = dropped.get(&piece)
             && (is_unconfirmed || *former_digest != Some(proof.digest))
         {
-            self.revision.fetch_add(1, Ordering::SeqCst);
+            self.changed_piece_count.fetch_add(1, Ordering::SeqCst);
         }
         let files = self.files()?;
         self.with_state(|state| state.reservation.want_piece(piece));
-        self.reserve_blocking(&files)?;
+        self.reserve_space_blocking(&files)?;
         writeback::begin_buffering(self, &files);
         *lock(&self.context.last_piece_received_at) = clock::now();
         let directory = self.context.directory.path();
@@ -167,7 +167,7 @@ impl Blob {
             } else if state.must_stay_cached {
                 BufferFillLimit::Half
             } else if is_behind {
-                BufferFillLimit::All
+                BufferFillLimit::WholeBudget
             } else {
                 BufferFillLimit::Usual
             }
@@ -216,7 +216,7 @@ impl Blob {
             // were checked.
             self.with_state(|state| {
                 if state.lost_piece_count() == lost_pieces {
-                    state.guarantees.confirm(piece);
+                    state.guarantees.mark_digest_confirmed(piece);
                 }
             });
             return Ok(());

@@ -83,7 +83,7 @@ pub(super) enum BufferFillLimit {
     /// The blob's normal limit, `WriteBuffer::usual_bytes_max`.
     Usual,
     /// The whole budget, while the disk is behind.
-    All,
+    WholeBudget,
     /// The budget and three quarters of the overdraft, for a blob that is truncated or about to be.
     /// The last quarter is left for transient blobs.
     PartialOverdraft,
@@ -143,12 +143,12 @@ impl WriteBuffer {
     }
 
     /// Stores a piece. Returns `false` if it has to go to disk instead.
-    pub(super) fn write(&self, piece: &VerifiedPiece, share: BufferFillLimit) -> bool {
+    pub(super) fn try_store(&self, piece: &VerifiedPiece, share: BufferFillLimit) -> bool {
         let overdraft = OVERDRAFT_BYTES_MAX.min(self.bytes_max / 4);
         let bytes_max = match share {
             BufferFillLimit::Half => self.usual_bytes_max.min(self.bytes_max / 2),
             BufferFillLimit::Usual => self.usual_bytes_max,
-            BufferFillLimit::All => self.bytes_max,
+            BufferFillLimit::WholeBudget => self.bytes_max,
             BufferFillLimit::PartialOverdraft => self.bytes_max + overdraft / 4 * 3,
             BufferFillLimit::FullOverdraft => self.bytes_max + overdraft,
         };

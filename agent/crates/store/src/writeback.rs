@@ -5,7 +5,7 @@
 //! the memory with the pieces that are not on disk yet:
 //!
 //! - Once the container runtime has stored the blob, the job *offloads* it: the blob is served from
-//!   the runtime's file from then on (see `runtime_blobs`), and the cache need not write it.
+//!   the runtime's file from then on (see `runtime_blob_dir`), and the cache need not write it.
 //! - If the runtime deletes its file soon after, the job's open descriptor still reaches the bytes.
 //!   The blob is then treated like one that no runtime has.
 //! - Any other blob waits until the store is *quiet*: it has received no piece for `write_delay`,
@@ -80,7 +80,7 @@ pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     {
         return;
     }
-    let configured = context.settings.write_buffer;
+    let configured = context.settings.write_buffer_bytes;
     if let Some(buffer) = WriteBuffer::new(blob.task(), configured, &context.buffer_usage) {
         files.set_buffer(buffer);
         schedule(blob, files);
@@ -92,7 +92,9 @@ pub(super) fn schedule(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     if blob.with_state(|state| std::mem::replace(&mut state.awaits_writeback, true)) {
         return;
     }
-    blob.context.writeback_jobs.fetch_add(1, Ordering::Relaxed);
+    blob.context
+        .writeback_job_count
+        .fetch_add(1, Ordering::Relaxed);
     let job = WritebackJob {
         context: Arc::clone(&blob.context),
         blob: Arc::downgrade(blob),
@@ -190,7 +192,11 @@ impl WritebackJob {
             return false;
         }
         let length = self.files.geometry.length();
-        let check_runtime = move || context.directory.runtime_has(task.digest(), length);
+        let check_runtime = move || {
+            context
+                .directory
+                .runtime_has_whole_blob(task.digest(), length)
+        };
         self.context
             .blocking(check_runtime)
             .await
@@ -207,8 +213,8 @@ impl WritebackJob {
             return WritebackStep::End;
         };
         let (status, area, idle, since_last_piece) = blob.with_state(|state| {
-            let idle = state.idle(clock::now());
-            let since_last_piece = clock::since(state.written_at);
+            let idle = state.idle_time(clock::now());
+            let since_last_piece = clock::since(state.last_piece_stored_at);
             (state.status(), state.area, idle, since_last_piece)
         });
         let is_on_disk = area == CacheArea::Blobs || blob.is_in_held_file();
@@ -216,8 +222,8 @@ impl WritebackJob {
             return WritebackStep::End;
         }
         let is_stopping = context.stopping.load(Ordering::Relaxed);
-        let jobs = context.writeback_jobs.load(Ordering::Relaxed);
-        let open_runtime_files = context.open_runtime_files.load(Ordering::Relaxed);
+        let jobs = context.writeback_job_count.load(Ordering::Relaxed);
+        let open_runtime_files = context.open_runtime_file_count.load(Ordering::Relaxed);
         let is_pinned = store.is_pinned(blob.task());
         // An incomplete, pinned or small blob is neither offloaded nor dropped as redundant.
         let may_skip_write = status == BlobStatus::Complete
@@ -282,7 +288,7 @@ impl WritebackJob {
                 // counted in `released_reservation_bytes`. The blob needs that space again if it is
                 // written.
                 let _disk = lock(&store.context.disk_lock);
-                self.set_released(self.files.release_space());
+                self.set_released(self.files.release_space_of_buffered_pieces());
                 true
             }
             WritebackStep::End => {
@@ -299,7 +305,7 @@ impl WritebackJob {
                 match store.offload(&blob, &self.files) {
                     Ok(files) => {
                         self.context
-                            .open_runtime_files
+                            .open_runtime_file_count
                             .fetch_add(1, Ordering::Relaxed);
                         self.set_released(0);
                         self.files = files;
@@ -349,10 +355,12 @@ impl WritebackJob {
             return store.copy_into_cache(&blob, &mut pace).map(|()| true);
         }
         // The flush stops early if the blob is evicted meanwhile.
-        let flushed = self.files.flush(|bytes| match self.blob.strong_count() {
-            0 => Err(io::ErrorKind::NotFound.into()),
-            _ => pace.after_write(&self.files, bytes),
-        });
+        let flushed = self
+            .files
+            .close_and_flush_buffer(|bytes| match self.blob.strong_count() {
+                0 => Err(io::ErrorKind::NotFound.into()),
+                _ => pace.sync_and_sleep_if_due(&self.files, bytes),
+            });
         let blob = self.blob.upgrade().ok_or(StoreError::Gone)?;
         flushed.map_err(|error| flush_error(&blob, error))?;
         let status = blob.with_state(|state| {
@@ -374,10 +382,12 @@ impl WritebackJob {
 impl Drop for WritebackJob {
     fn drop(&mut self) {
         self.set_released(0);
-        self.context.writeback_jobs.fetch_sub(1, Ordering::Relaxed);
+        self.context
+            .writeback_job_count
+            .fetch_sub(1, Ordering::Relaxed);
         let open_files = usize::from(self.offloaded_at.is_some());
         self.context
-            .open_runtime_files
+            .open_runtime_file_count
             .fetch_sub(open_files, Ordering::Relaxed);
     }
 }
@@ -411,11 +421,15 @@ impl<'a> WritePace<'a> {
 
     /// Syncs and sleeps after each burst, unless the pace is full speed, the store is closing or
     /// too many blobs wait.
-    pub(super) fn after_write(&mut self, files: &BlobFiles, bytes: u64) -> io::Result<()> {
+    pub(super) fn sync_and_sleep_if_due(
+        &mut self,
+        files: &BlobFiles,
+        bytes: u64,
+    ) -> io::Result<()> {
         self.unsynced_bytes += bytes;
         let may_sleep = self.context.is_some_and(|context| {
             !context.stopping.load(Ordering::Relaxed)
-                && context.writeback_jobs.load(Ordering::Relaxed) <= WAITING_MAX
+                && context.writeback_job_count.load(Ordering::Relaxed) <= WAITING_MAX
         });
         if may_sleep && self.unsynced_bytes >= BURST_BYTES {
             self.unsynced_bytes = 0;
@@ -464,7 +478,7 @@ impl Store {
             store.copy_into_cache(&blob, &mut { WritePace::FULL_SPEED })?;
             if blob.with_state(|state| state.area) == CacheArea::Partial {
                 let files = blob.files()?;
-                let flushed = files.flush(|_| Ok(()));
+                let flushed = files.close_and_flush_buffer(|_| Ok(()));
                 flushed.map_err(|error| flush_error(&blob, error))?;
                 publish::publish(&blob, &files);
             }
@@ -535,7 +549,7 @@ impl Store {
                     && !blob.with_state(|state| state.must_stay_cached)
             };
             let oldest = index.values().filter(may_drop).max_by_key(|blob| {
-                blob.with_state(|state| (state.stored_pieces().is_full(), state.idle(now)))
+                blob.with_state(|state| (state.stored_pieces().is_full(), state.idle_time(now)))
             });
             oldest.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
         };
@@ -566,9 +580,9 @@ impl Store {
             }
         };
         if let Some(blob) = removed {
-            self.erase(&blob);
+            self.delete_blob_files(&blob);
             // Having no listener is not an error.
-            let _ = self.removed.send(*task);
+            let _ = self.removal_sender.send(*task);
         }
         true
     }

@@ -96,7 +96,7 @@ impl AdminArgs {
     }
 
     /// Fetches a path of the admin port as text. The body is returned for any status except 401.
-    pub async fn text(&self, path: &str) -> anyhow::Result<String> {
+    pub async fn get_text(&self, path: &str) -> anyhow::Result<String> {
         let (_, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
             .await?;

@@ -54,7 +54,12 @@ fn directory(path: &Path) -> &Path {
 
 /// Writes a file that the user requested. If it exists and `overwrite` is false, the error suggests
 /// `--overwrite`.
-pub fn create(path: &Path, text: &str, mode: u32, overwrite: bool) -> anyhow::Result<()> {
+pub fn write_with_overwrite_hint(
+    path: &Path,
+    text: &str,
+    mode: u32,
+    overwrite: bool,
+) -> anyhow::Result<()> {
     match write(path, text, mode, overwrite) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             bail!("{} exists already; --overwrite replaces it", path.display())

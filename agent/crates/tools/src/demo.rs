@@ -39,7 +39,7 @@ use registry::{DemoRegistry, RegistryStats};
 use report::{AgentReport, DemoReport, PullResult};
 
 /// The default image size: 160 MiB, in layers from 300 KiB to 96 MiB.
-pub const SIZE_BYTES: u64 = 160 << 20;
+pub const DEFAULT_IMAGE_BYTES: u64 = 160 << 20;
 
 /// The time allowed for the agents to find each other. A second is typical, but discovery's first
 /// round can take three, and the machine may be busy.
@@ -84,7 +84,7 @@ impl Default for DemoOptions {
     fn default() -> Self {
         Self {
             agents: 3,
-            size_bytes: SIZE_BYTES,
+            size_bytes: DEFAULT_IMAGE_BYTES,
             json: false,
             leaves_agents_running: false,
         }

@@ -87,7 +87,7 @@ pub(crate) struct GetContext<'a> {
     expected_checksums: Vec<ExpectedChecksum>,
     upstream: DirectClient,
     /// The agent's address, or the reason why it is not used.
-    agent: Result<String, BypassReason>,
+    agent_address: Result<String, BypassReason>,
     limits: GetLimits,
 }
 
@@ -106,7 +106,7 @@ impl<'a> GetContext<'a> {
             RateShare::join(&home, total)
                 .with_context(|| format!("cannot share --totallimit in {}", home.display()))
         });
-        let agent = match &options.agent {
+        let agent_address = match &options.agent {
             // The URL already leads to an agent's `/hf`, so that agent is asked as the upstream.
             _ if source.is_model_at_agent_endpoint(&options.agent) => Err(BypassReason::Endpoint),
             _ if needs_direct_connection(options) => Err(BypassReason::Asked),
@@ -124,14 +124,14 @@ impl<'a> GetContext<'a> {
             headers,
             expected_checksums: options.expected_checksums(),
             upstream,
-            agent,
+            agent_address,
             limits,
         })
     }
 
     /// Bypasses the agent.
     pub(crate) fn bypass_agent(&mut self) {
-        self.agent = Err(BypassReason::Asked);
+        self.agent_address = Err(BypassReason::Asked);
     }
 
     /// Downloads one file.
@@ -161,7 +161,7 @@ impl<'a> GetContext<'a> {
             target,
             options: self.options,
             expected_checksums: &self.expected_checksums,
-            agent: self.agent.as_deref().map_err(|bypass| *bypass),
+            agent: self.agent_address.as_deref().map_err(|bypass| *bypass),
             upstream: &self.upstream,
             limits: &mut self.limits,
             meter,
@@ -251,7 +251,7 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             terminal::print_error(line);
         }
         // A model comes from the hub that the agent uses, unless the user has named another.
-        let source = match source.resolve(&options.agent).await {
+        let source = match source.with_agent_hub_as_default(&options.agent).await {
             Ok(source) => source,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
@@ -367,8 +367,8 @@ async fn fetch_and_describe(
 fn event_message(event: &TransferEvent<'_>) -> Option<String> {
     Some(match event {
         TransferEvent::AgentAbandoned(BypassReason::Unreached, _)
-        | TransferEvent::Agent(_)
-        | TransferEvent::Upstream => return None,
+        | TransferEvent::UsingAgent(_)
+        | TransferEvent::UsingUpstream => return None,
         TransferEvent::AgentAbandoned(_, cause) => format!("{cause}; falling back to the source"),
         TransferEvent::Restarted => {
             "the partial file may be of another version: starting over".to_owned()

@@ -145,7 +145,7 @@ impl UserHub {
         let leads_to_hub = match hub {
             Some(hub) if is_same_hub(hub, endpoint.as_str()) => true,
             // The user may have named an agent's `/hf`, with the same hub behind it.
-            Some(hub) if has_agent_path(endpoint) => hub_of_agent(&address(endpoint))
+            Some(hub) if has_agent_path(endpoint) => hub_of_agent(&host_and_port(endpoint))
                 .await
                 .is_some_and(|behind| is_same_hub(hub, &behind)),
             Some(_) => false,
@@ -215,7 +215,7 @@ fn is_same_hub(one: &str, other: &str) -> bool {
 /// Returns whether `hub` is the `/hf` endpoint of the agent at `agent`, or of an agent on this
 /// machine.
 pub(crate) fn is_agent_endpoint(hub: &Url, agent: Option<&str>) -> bool {
-    let address = address(hub);
+    let address = host_and_port(hub);
     has_agent_path(hub) && (agent == Some(&address) || is_loopback(&address))
 }
 
@@ -224,7 +224,7 @@ fn has_agent_path(hub: &Url) -> bool {
 }
 
 /// Returns a URL's `HOST:PORT`.
-pub(crate) fn address(url: &Url) -> String {
+pub(crate) fn host_and_port(url: &Url) -> String {
     let port = url.port_or_known_default().unwrap_or_default();
     format!("{}:{port}", url.host_str().unwrap_or_default())
 }

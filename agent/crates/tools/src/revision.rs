@@ -22,7 +22,7 @@ use darter_tracker::Digest;
 use http::Uri;
 
 pub use self::formats::FormatAdvice;
-use self::formats::Skipped;
+use self::formats::SkippedByPatterns;
 pub use self::listing::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, is_outage, next_page,
 };
@@ -43,7 +43,7 @@ pub struct Revision {
     /// The files, in the order of their paths. There is at least one.
     files: Vec<RevisionFile>,
     /// What the user's `include` and `exclude` patterns have left out of `files`.
-    skipped: Skipped,
+    skipped: SkippedByPatterns,
 }
 
 /// A file of a revision.
@@ -168,7 +168,7 @@ impl Revision {
         Ok(Self {
             commit,
             files,
-            skipped: Skipped::Nothing,
+            skipped: SkippedByPatterns::Nothing,
         })
     }
 
@@ -186,7 +186,7 @@ impl Revision {
         Self {
             commit: None,
             files: vec![file],
-            skipped: Skipped::Nothing,
+            skipped: SkippedByPatterns::Nothing,
         }
     }
 
@@ -198,7 +198,7 @@ impl Revision {
 
     /// Returns the sum of the known sizes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn total_known_bytes(&self) -> u64 {
         let sizes = self.files.iter().filter_map(|file| file.size);
         sizes.fold(0, u64::saturating_add)
     }

@@ -192,7 +192,7 @@ impl PeerStream {
     ///
     /// # Errors
     /// [`NetError::Truncated`], or a connection error.
-    pub async fn receive_into(&mut self, mut into: &mut [u8]) -> Result<(), NetError> {
+    pub async fn receive_raw_bytes(&mut self, mut into: &mut [u8]) -> Result<(), NetError> {
         while let remaining @ 1.. = into.len() {
             self.receiver.half.read(&mut into, remaining).await?;
         }

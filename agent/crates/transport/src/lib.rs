@@ -58,7 +58,7 @@ pub use identity::{CertificateRefusal, CertifyError};
 pub use peer::Peer;
 pub use pool::TRANSPORT_CLOSE_TIMEOUT;
 pub use selection::TransportMode;
-pub use tcp::{TunnelDatagram, Tunnels};
+pub use tcp::{DatagramTunnels, TunnelDatagram};
 
 use link::LiveConnections;
 use pool::{QuicOpenRequest, QuicPool};
@@ -126,7 +126,7 @@ impl Transport {
             mode,
             TlsConfigs::new(keys, node)?,
             metrics,
-            Timing::AGENT,
+            Timing::DEFAULT,
         )
     }
 
@@ -276,16 +276,16 @@ impl Transport {
         }
         // If this times out, the pool still completes the dial, and a later stream can use it.
         let opened = tokio::time::timeout(selection::TCP_DIAL_WAIT, self.open_tcp(peer)).await;
-        let failure = match opened.unwrap_or(Err(tcp::TcpOpenError::Slow)) {
+        let failure = match opened.unwrap_or(Err(tcp::TcpOpenError::StillDialling)) {
             Ok(stream) => return Ok(stream),
             Err(failure) => failure,
         };
         let reason = match failure {
-            tcp::TcpOpenError::Slow => FallbackToQuicReason::Slow,
+            tcp::TcpOpenError::StillDialling => FallbackToQuicReason::Slow,
             tcp::TcpOpenError::PortClosed => FallbackToQuicReason::Closed,
             tcp::TcpOpenError::Silent => FallbackToQuicReason::Silent,
             tcp::TcpOpenError::Full => FallbackToQuicReason::Full,
-            tcp::TcpOpenError::Refused(_) => FallbackToQuicReason::Refused,
+            tcp::TcpOpenError::IdentityRejected(_) => FallbackToQuicReason::Refused,
             tcp::TcpOpenError::Broken => FallbackToQuicReason::Broken,
             // TCP to this peer has failed recently, so it was not tried again.
             tcp::TcpOpenError::FailedRecently => FallbackToQuicReason::Remembered,

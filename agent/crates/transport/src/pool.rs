@@ -178,7 +178,7 @@ impl QuicPool {
         if !dialling {
             let udp = self.endpoint.clone();
             let tunnelled = self.tunnelled.clone();
-            let udp_wait = selection::udp_wait(self.last_dial_was_tunnelled);
+            let udp_wait = selection::udp_head_start(self.last_dial_was_tunnelled);
             let dial = tasks::dial(
                 udp,
                 tunnelled,

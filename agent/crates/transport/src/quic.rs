@@ -38,7 +38,7 @@ pub(super) struct Timing {
 
 impl Timing {
     /// The values that an agent uses outside tests.
-    pub(super) const AGENT: Self = Self {
+    pub(super) const DEFAULT: Self = Self {
         handshake_timeout: Duration::from_secs(3),
         silence_timeout: Duration::from_secs(5),
         keep_alive: Duration::from_millis(1500),

@@ -45,7 +45,7 @@ pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 /// The normal wait leaves time for a handshake through the tunnel before the peer counts as silent.
 /// After a dial that needed a tunnel, UDP gets only a short head start, which is enough for it to
 /// be chosen again once it works.
-pub(super) fn udp_wait(last_dial_was_tunnelled: bool) -> Duration {
+pub(super) fn udp_head_start(last_dial_was_tunnelled: bool) -> Duration {
     if last_dial_was_tunnelled {
         Duration::from_millis(10)
     } else {

@@ -26,4 +26,4 @@ mod wire;
 
 pub(super) use pool::{TcpOpenError, TcpOpenRequest, TcpPool};
 pub(super) use socket::listen;
-pub use tunnel::{TunnelDatagram, Tunnels};
+pub use tunnel::{DatagramTunnels, TunnelDatagram};

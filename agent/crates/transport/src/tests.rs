@@ -107,10 +107,10 @@ impl TransportNode {
                         .open_tcp(peer)
                         .await
                         .map_err(|failure| match failure {
-                            TcpOpenError::Refused(error) => error,
+                            TcpOpenError::IdentityRejected(error) => error,
                             TcpOpenError::PortClosed
                             | TcpOpenError::Silent
-                            | TcpOpenError::Slow
+                            | TcpOpenError::StillDialling
                             | TcpOpenError::FailedRecently => NetError::Unreachable,
                             TcpOpenError::Full => NetError::LimitReached,
                             TcpOpenError::Broken => NetError::Protocol,

@@ -17,20 +17,20 @@ use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, UdpPoller};
 use tokio::sync::mpsc;
 
 use crate::peer::canonical;
-use crate::tcp::tunnel::{TunnelDatagram, Tunnels};
+use crate::tcp::tunnel::{DatagramTunnels, TunnelDatagram};
 
 /// The endpoint, and its tunnels. The caller must dial a tunnel to a peer before it connects to
 /// that peer through the endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct TunnelledEndpoint {
     pub(crate) endpoint: Endpoint,
-    pub(crate) tunnels: Arc<Tunnels>,
+    pub(crate) tunnels: Arc<DatagramTunnels>,
 }
 
 impl TunnelledEndpoint {
     /// Creates the counterpart of the UDP endpoint at `local`.
     pub(crate) fn new(local: SocketAddr, server: ServerConfig) -> io::Result<Self> {
-        let (tunnels, received) = Tunnels::new(local);
+        let (tunnels, received) = DatagramTunnels::new(local);
         let socket = TunnelSocket {
             local,
             tunnels: tunnels.clone(),
@@ -50,7 +50,7 @@ impl TunnelledEndpoint {
 #[derive(Debug)]
 struct TunnelSocket {
     local: SocketAddr,
-    tunnels: Arc<Tunnels>,
+    tunnels: Arc<DatagramTunnels>,
     received: Mutex<mpsc::Receiver<TunnelDatagram>>,
 }
 

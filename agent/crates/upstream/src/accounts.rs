@@ -134,7 +134,7 @@ impl Accounts {
 
     /// Returns the lockout of a stored password. A new lockout lasts `duration` after each refusal,
     /// and an existing one keeps its own duration.
-    pub(crate) fn lockout(
+    pub(crate) fn get_or_create_lockout(
         &self,
         registry: &Server,
         password: &Secret,
@@ -160,7 +160,7 @@ impl Accounts {
     }
 
     /// Returns the refresh of the expired token that `key` names.
-    pub(crate) fn token_refresh(&self, key: AccountKey) -> Arc<TokenRefresh> {
+    pub(crate) fn get_or_create_token_refresh(&self, key: AccountKey) -> Arc<TokenRefresh> {
         self.with_account(key, Part::Refresh, |account| {
             account.refresh.get_or_insert_default().clone()
         })
@@ -305,11 +305,11 @@ mod tests {
     async fn a_flood_of_clients_is_bounded_and_evicts_no_lockout() {
         let accounts = Accounts::new();
         accounts
-            .lockout(&registry(), &password(0), LOCKOUT)
+            .get_or_create_lockout(&registry(), &password(0), LOCKOUT)
             .record_refusal(API_ROOT_REPOSITORY);
         for user in 0..SESSIONS_MAX + 10 {
             accounts.join_image_pull(&session(user, 0));
-            accounts.token_refresh(session(user + 2 * SESSIONS_MAX, 0).account);
+            accounts.get_or_create_token_refresh(session(user + 2 * SESSIONS_MAX, 0).account);
         }
         assert!(accounts.is_locked_out(&registry(), &password(0)));
         assert!(!accounts.is_locked_out(&registry(), &password(1)));

@@ -37,7 +37,7 @@ pub enum Credentials {
     Forwarded,
     /// Like [`Self::Forwarded`], for a client with a token. If that token expires during a
     /// download, the agent signs in with this delegation.
-    Refreshable(Delegation),
+    ForwardedWithTokenRefresh(Delegation),
     /// The agent has removed the client's credentials, because they are meant for another server.
     /// Nobody signs in.
     Withheld,
@@ -99,9 +99,9 @@ impl Auth {
 
     /// Returns the delegation that takes over when the client's token has expired.
     #[must_use]
-    pub fn refresh_delegation(&self) -> Option<&Delegation> {
+    pub fn delegation_for_token_refresh(&self) -> Option<&Delegation> {
         match &self.credentials {
-            Credentials::Refreshable(delegation) => Some(delegation),
+            Credentials::ForwardedWithTokenRefresh(delegation) => Some(delegation),
             _ => None,
         }
     }

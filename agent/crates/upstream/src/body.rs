@@ -21,14 +21,14 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A streamed request body. It records its last activity, which is when it last yielded a frame, to
 /// distinguish a slow upload from an unresponsive registry.
-pub struct ProxyBody {
+pub struct UpstreamRequestBody {
     inner: BoxBody<Bytes, BoxError>,
     last_activity: watch::Sender<Instant>,
     /// Completes when the body may be sent. It is `None` if there is nothing to wait for.
     continue_signal: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
-impl ProxyBody {
+impl UpstreamRequestBody {
     /// Creates an empty body.
     pub fn empty() -> Self {
         Self::new(Empty::new())
@@ -56,7 +56,7 @@ impl ProxyBody {
 /// Holds back the body of a request with `Expect` until the upstream asks for it. If the body were
 /// sent at once, an upstream that refuses the upload would reset the connection, and its response
 /// would be lost.
-pub(super) fn delay_body_until_continue(request: &mut Request<ProxyBody>) {
+pub(super) fn delay_body_until_continue(request: &mut Request<UpstreamRequestBody>) {
     if !request.headers().contains_key(EXPECT) {
         return;
     }
@@ -67,7 +67,7 @@ pub(super) fn delay_body_until_continue(request: &mut Request<ProxyBody>) {
     request.body_mut().continue_signal = Some(Box::pin(continue_signal));
 }
 
-impl Body for ProxyBody {
+impl Body for UpstreamRequestBody {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -61,7 +61,7 @@ pub(crate) fn parse_basic(authorization: &HeaderValue) -> Option<(String, String
 
 /// Returns the remaining lifetime of a client's token, if it is readable.
 #[must_use]
-pub fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+pub fn token_expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let expiry = Duration::from_secs(TokenClaims::from_headers(headers)?.exp?);
     let end = UNIX_EPOCH.checked_add(expiry)?;
     Some(end.duration_since(now).unwrap_or_default())
@@ -95,8 +95,9 @@ mod tests {
                 URL_SAFE_NO_PAD.encode(claims)
             ))
         };
-        let remaining =
-            |headers: &HeaderMap| expires_in(headers, now).map(|remaining| remaining.as_secs());
+        let remaining = |headers: &HeaderMap| {
+            token_expires_in(headers, now).map(|remaining| remaining.as_secs())
+        };
         assert_eq!(remaining(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
         assert_eq!(remaining(&token(r#"{"exp":900}"#)), Some(0));
         for opaque in [

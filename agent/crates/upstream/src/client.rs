@@ -25,21 +25,21 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::accounts::Accounts;
 use crate::auth::{Auth, Secret};
-use crate::body::{ProxyBody, delay_body_until_continue};
+use crate::body::{UpstreamRequestBody, delay_body_until_continue};
 use crate::certificate::{CertificateId, ClientCertificate, ClientCertificates};
 use crate::credential_hash::CredentialHash;
 use crate::credentials_file::CredentialsFile;
 use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
 use crate::dial::proxies::Proxies;
-use crate::dial::tls::{PrivateCa, RegistryTls, SetupError, client_certificate_error};
+use crate::dial::tls::{PrivateCa, RegistryTls, TlsSetupError, client_certificate_error};
 use crate::dial::{DialError, Dialer};
 use crate::error::UpstreamError;
 use crate::headers;
 use crate::limit::UpstreamLimits;
 use crate::pool::{ClientPool, PoolKey, Purpose};
 use crate::redirect_cache::RedirectCache;
-use crate::request::{UpstreamRequest, Verbatim};
+use crate::request::{UpstreamRequest, VerbatimHeaders};
 use crate::target::{TargetError, UpstreamTarget};
 
 /// How long the response to a GET or HEAD may take to begin. Such a request normally ends earlier,
@@ -67,7 +67,7 @@ pub struct ConnectionPolicy {
     /// Use plain HTTP, even for https URLs.
     pub insecure_http: bool,
     /// Certificates trusted for this registry in addition to the system roots.
-    pub authorities: Vec<CertificateDer<'static>>,
+    pub ca_certificates: Vec<CertificateDer<'static>>,
     /// The client certificate, for the requests whose [`Auth`] allows it.
     pub client_certificate: Option<ClientCertificate>,
 }
@@ -79,7 +79,7 @@ pub struct UpstreamSettings {
     pub policies: BTreeMap<HostPattern, ConnectionPolicy>,
     /// Further CAs for single servers. The agent may connect to a host in `policies` at a loopback
     /// or link-local address. An entry here does not allow that.
-    pub extra_authorities: Vec<(HostPort, Vec<CertificateDer<'static>>)>,
+    pub extra_ca_certificates: Vec<(HostPort, Vec<CertificateDer<'static>>)>,
     /// The addresses on which this agent listens. It never connects to them.
     pub own_listen_addresses: Vec<SocketAddr>,
     /// Configured hosts, which may have loopback or link-local addresses. The hosts in `policies`
@@ -94,10 +94,10 @@ impl UpstreamSettings {
     fn authorities(&self) -> BTreeMap<HostPattern, Vec<CertificateDer<'static>>> {
         let policies = self.policies.iter();
         let mut all: BTreeMap<_, _> = policies
-            .filter(|(_, policy)| !policy.authorities.is_empty())
-            .map(|(host, policy)| (host.clone(), policy.authorities.clone()))
+            .filter(|(_, policy)| !policy.ca_certificates.is_empty())
+            .map(|(host, policy)| (host.clone(), policy.ca_certificates.clone()))
             .collect();
-        for (host, extra) in &self.extra_authorities {
+        for (host, extra) in &self.extra_ca_certificates {
             // `RegistryTls` uses only one entry for a server, and prefers one with a port, so a new
             // entry with a port must include the CAs of its host's entry without a port.
             let any_port = HostPort {
@@ -141,13 +141,13 @@ pub(crate) struct Outgoing<'a> {
     /// The password or token that the agent adds.
     pub(crate) authorization: Option<&'a Secret>,
     /// Set if the connection may present a client certificate.
-    pub(crate) certificate: Option<CertificateId>,
+    pub(crate) client_certificate: Option<CertificateId>,
 }
 
 impl Upstream {
     /// Creates a client with the proxies from the environment. Blocks briefly to load the system
     /// roots.
-    pub fn new(settings: UpstreamSettings, metrics: Arc<Metrics>) -> Result<Self, SetupError> {
+    pub fn new(settings: UpstreamSettings, metrics: Arc<Metrics>) -> Result<Self, TlsSetupError> {
         let proxies = Proxies::from_environment(&settings.own_listen_addresses);
         Self::with_proxies(proxies, settings, metrics)
     }
@@ -157,7 +157,7 @@ impl Upstream {
         proxies: Proxies,
         settings: UpstreamSettings,
         metrics: Arc<Metrics>,
-    ) -> Result<Self, SetupError> {
+    ) -> Result<Self, TlsSetupError> {
         let private_cas = settings.authorities();
         let authorities = private_cas
             .iter()
@@ -222,7 +222,7 @@ impl Upstream {
 
     /// Returns the node's client certificate for the server of `url`, if it has one.
     #[must_use]
-    pub fn certificate_for(&self, url: &Uri) -> Option<CertificateId> {
+    pub fn client_certificate_for(&self, url: &Uri) -> Option<CertificateId> {
         let certificates = &self.egress.certificates;
         if certificates.is_empty() {
             return None;
@@ -233,23 +233,23 @@ impl Upstream {
 
     /// Forwards a request to its absolute URI, streaming both bodies. Hop-by-hop headers are
     /// removed in both directions, and `Host` comes from the URI unless the request has signed
-    /// headers, which the extension [`Verbatim`] marks. Nothing else changes unless the agent signs
-    /// in, and redirects are not followed.
+    /// headers, which the extension [`VerbatimHeaders`] marks. Nothing else changes unless the
+    /// agent signs in, and redirects are not followed.
     ///
     /// The request may have an [`Auth`] as an extension. The agent signs in only for a GET or HEAD
     /// without a body.
     pub async fn send(
         &self,
-        request: Request<ProxyBody>,
+        request: Request<UpstreamRequestBody>,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let (mut head, body) = request.into_parts();
         let mut target = self.target(&head.uri)?;
-        target.is_verbatim = head.extensions.get::<Verbatim>().is_some();
+        target.is_verbatim = head.extensions.get::<VerbatimHeaders>().is_some();
         headers::strip_hop_by_hop(&mut head.headers);
         let auth = head.extensions.remove::<Auth>().unwrap_or_default();
         let is_read = body.is_end_stream() && matches!(head.method, Method::GET | Method::HEAD);
         let mut response = if is_read {
-            let purpose = Purpose::of_read(&head.uri);
+            let purpose = Purpose::of_forwarded_read(&head.uri);
             self.send_read(purpose, &target, &head.method, &head.headers, &auth)
                 .await?
         } else {
@@ -259,7 +259,7 @@ impl Upstream {
                 method: &head.method,
                 headers: &head.headers,
                 authorization: None,
-                certificate: auth.certificate,
+                client_certificate: auth.certificate,
             };
             self.exchange(request, body).await?
         };
@@ -269,7 +269,11 @@ impl Upstream {
 
     /// Opens a connection for a client's `CONNECT` tunnel. As for every request,
     /// [`crate::dial::filter`] decides which addresses are allowed.
-    pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, UpstreamError> {
+    pub async fn dial_for_tunnel(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<UpstreamStream, UpstreamError> {
         // A *raw* connection carries any bytes, as opposed to plain HTTP.
         let is_raw = true;
         Ok(self
@@ -299,7 +303,7 @@ impl Upstream {
     pub(crate) fn private_ca(&self, target: &UpstreamTarget) -> Option<PrivateCa> {
         let server = &target.server;
         let own = || self.egress.tls.private_ca(server.host(), server.port());
-        target.ca.or_else(own)
+        target.inherited_ca.or_else(own)
     }
 
     /// Sends a request that changes nothing at its upstream.
@@ -312,10 +316,10 @@ impl Upstream {
         request: Outgoing<'_>,
         body: Bytes,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        if request.purpose == Purpose::Blob && *request.method == Method::GET {
+        if request.purpose == Purpose::ContentOrAccessCheck && *request.method == Method::GET {
             self.metrics.registry_requests.inc();
         }
-        let send = || self.exchange(request, ProxyBody::new(Full::new(body.clone())));
+        let send = || self.exchange(request, UpstreamRequestBody::new(Full::new(body.clone())));
         match send().await {
             Err(UpstreamError::HttpTransport { source, .. }) if was_closed(&source) => send().await,
             response => response,
@@ -326,13 +330,13 @@ impl Upstream {
     async fn exchange(
         &self,
         request: Outgoing<'_>,
-        body: ProxyBody,
+        body: UpstreamRequestBody,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let Outgoing {
             purpose,
             target,
             method,
-            certificate,
+            client_certificate: certificate,
             ..
         } = request;
         let mut headers = request.headers.clone();

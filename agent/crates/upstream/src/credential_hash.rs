@@ -51,9 +51,9 @@ impl CredentialHash {
     }
 
     /// Hashes the credentials that a server could tie to the connection of a request whose signed
-    /// headers are sent unchanged ([`Verbatim`](crate::Verbatim)). Only cookies and an
-    /// `Authorization` that is no AWS signature count, because a signature and the headers that it
-    /// covers differ for each request.
+    /// headers are sent unchanged ([`VerbatimHeaders`](crate::VerbatimHeaders)). Only cookies and
+    /// an `Authorization` that is no AWS signature count, because a signature and the headers that
+    /// it covers differ for each request.
     pub(crate) fn of_verbatim(headers: &HeaderMap) -> Self {
         let mut stable_headers = HeaderMap::new();
         for (name, value) in headers {

@@ -83,7 +83,10 @@ impl CredentialsFile {
 
     /// Returns the name of the target's repository below `via`, if the password may be sent there.
     /// The API root has the name [`API_ROOT_REPOSITORY`].
-    pub(crate) fn covered_repository<'a>(&self, target: &'a UpstreamTarget) -> Option<&'a str> {
+    pub(crate) fn repository_if_password_applies<'a>(
+        &self,
+        target: &'a UpstreamTarget,
+    ) -> Option<&'a str> {
         if target.server != self.via.server {
             return None;
         }
@@ -110,7 +113,7 @@ impl CredentialsFile {
 
 /// Returns whether a client gets this header of a response to the operator's or the node's
 /// credentials.
-pub(crate) fn may_reach_client(name: &HeaderName) -> bool {
+pub(crate) fn is_header_safe_for_client(name: &HeaderName) -> bool {
     FORWARDED_HEADERS
         .iter()
         .any(|start| name.as_str().starts_with(start))
@@ -186,7 +189,11 @@ mod tests {
             ("https://cache.example/v2/hub/token", None),
             ("https://cache.example/v2/_catalog", None),
         ] {
-            assert_eq!(file.covered_repository(&target(url)), repository, "{url}");
+            assert_eq!(
+                file.repository_if_password_applies(&target(url)),
+                repository,
+                "{url}"
+            );
         }
     }
 

@@ -294,7 +294,7 @@ impl Dialer {
         let resolved = self.resolver.resolve(host, port).await?;
         // Whoever owns a Kubernetes Service can point it at any address, including the node's
         // loopback.
-        let may_be_local = may_be_local && !resolved.is_service;
+        let may_be_local = may_be_local && !resolved.is_from_cluster_dns;
         let addresses = self.allowed(host, may_be_local, resolved.addresses)?;
         let connected = race(addresses, connect).await;
         connected.map_err(|source| DialError::Connect {
@@ -304,7 +304,7 @@ impl Dialer {
     }
 
     /// Checks a canonical host that a proxy will resolve, as far as its text allows.
-    fn check_unresolved(&self, host: &str, port: u16) -> Result<(), DialError> {
+    fn check_host_without_resolving(&self, host: &str, port: u16) -> Result<(), DialError> {
         match host.parse() {
             Ok(address) => {
                 let may_be_local = self.is_configured(host, port);

@@ -137,7 +137,7 @@ impl UpstreamError {
             | Self::TimedOut { .. }
             | Self::Stalled
             | Self::Interrupted(_) => ErrorClass::Down,
-            Self::RangeNotServed => ErrorClass::WholeOnly,
+            Self::RangeNotServed => ErrorClass::IgnoresRanges,
             // `UnusableByAgent` means that the agent cannot use the upstream, but that the client
             // may be able to.
             Self::Dial(error) if error.is_refused_by_agent() => ErrorClass::UnusableByAgent,
@@ -201,7 +201,7 @@ pub fn error_class_of<B>(response: &Response<B>) -> Option<ErrorClass> {
 /// Returns the time until a rate limit ends, if the response is a 429 that names that time. The
 /// result is at most five minutes.
 #[must_use]
-pub fn rate_limit_reset<B>(response: &Response<B>) -> Option<Duration> {
+pub fn time_until_rate_limit_reset<B>(response: &Response<B>) -> Option<Duration> {
     if response.status() != StatusCode::TOO_MANY_REQUESTS {
         return None;
     }

@@ -19,7 +19,7 @@ use super::client::Upstream;
 use super::error::{UpstreamError, error_class_of};
 use super::redirect::FollowedResponse;
 use super::refusal::buffer_response;
-use super::request::{FilePart, UpstreamRequest, Verbatim};
+use super::request::{FilePart, UpstreamRequest, VerbatimHeaders};
 
 /// How long a registry may stall in the middle of a body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ impl Upstream {
         }
         // The client's signature covers its `Range` header, so only that whole range can be
         // fetched.
-        if request.verbatim == Some(Verbatim::WithRange) && bytes != (0..length) {
+        if request.verbatim == Some(VerbatimHeaders::WithRange) && bytes != (0..length) {
             return Err(UpstreamError::RangeNotServed);
         }
         let (bytes, length) = match request.part {
@@ -101,12 +101,15 @@ impl Upstream {
 
     /// Fetches a whole file of unknown length, in the version that `request` names. Waits for a
     /// slot like [`Self::fetch`].
-    pub async fn fetch_all(&self, request: &UpstreamRequest) -> Result<RangeBody, UpstreamError> {
+    pub async fn fetch_unknown_length(
+        &self,
+        request: &UpstreamRequest,
+    ) -> Result<RangeBody, UpstreamError> {
         let permit = self.acquire_permit(request).await?;
         let followed = self.request_blob(&Method::GET, request, None).await?;
         let response = followed.require_success(request).await?;
         let headers = response.headers();
-        if response.status() != StatusCode::OK || is_encoded(headers) {
+        if response.status() != StatusCode::OK || has_content_encoding(headers) {
             return Err(UpstreamError::InvalidResponse(
                 "it is not the whole, unencoded file",
             ));
@@ -148,7 +151,7 @@ impl FollowedResponse {
         self,
         request: &UpstreamRequest,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        if self.is_success_with_version(request) {
+        if self.is_success_for_required_version(request) {
             Ok(self.response)
         } else if self.response.status().is_success() {
             Err(UpstreamError::FileChanged)
@@ -189,7 +192,7 @@ fn check_range_response(
     length: u64,
 ) -> Result<(), UpstreamError> {
     let headers = response.headers();
-    if is_encoded(headers) {
+    if has_content_encoding(headers) {
         // The range would refer to the encoded form, not to the blob.
         return Err(UpstreamError::RangeNotServed);
     }
@@ -223,7 +226,7 @@ fn check_range_response(
 }
 
 /// Returns whether a body has a content encoding.
-pub fn is_encoded(headers: &HeaderMap) -> bool {
+pub fn has_content_encoding(headers: &HeaderMap) -> bool {
     headers
         .get_all(CONTENT_ENCODING)
         .iter()

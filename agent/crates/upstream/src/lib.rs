@@ -51,20 +51,20 @@ mod verbatim;
 mod version;
 
 pub use auth::{Auth, Credentials, Delegation, Owner, Secret};
-pub use body::ProxyBody;
+pub use body::UpstreamRequestBody;
 pub use certificate::{CertificateId, ClientCertificate};
 pub use client::{ConnectionPolicy, Upstream, UpstreamSettings, wait_for_idle};
 pub use credential_hash::CredentialHash;
 pub use credentials_file::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use darter_swarm::retry::ErrorClass;
-pub use error::{UpstreamError, error_class_of, rate_limit_reset};
-pub use fetch::{RangeBody, content_length, content_range, is_encoded, parse_decimal};
+pub use error::{UpstreamError, error_class_of, time_until_rate_limit_reset};
+pub use fetch::{RangeBody, content_length, content_range, has_content_encoding, parse_decimal};
 pub use headers::{
     RedactedHeaders, retain_headers, retain_only_credentials, strip_credentials, strip_hop_by_hop,
 };
 pub use limit::FETCHES_MAX;
 pub use redirect::FollowedResponse;
-pub use request::{FilePart, Namespace, UpstreamRequest, Verbatim};
+pub use request::{FilePart, PullThroughNamespace, UpstreamRequest, VerbatimHeaders};
 pub use session::ImagePullGuard;
-pub use target::{TargetError, is_redirect, resolve};
+pub use target::{TargetError, is_redirect, resolve_location};
 pub use version::FileVersion;

@@ -66,7 +66,7 @@ impl Lockout {
         if self.was_just_accepted() {
             return None;
         }
-        let wait_max = if self.was_accepted() {
+        let wait_max = if self.was_password_accepted() {
             KNOWN_TRIAL_TIMEOUT
         } else {
             TRIAL_TIMEOUT
@@ -85,7 +85,7 @@ impl Lockout {
 
     /// Returns whether the registry has accepted the password, and its root has not refused it
     /// since.
-    pub(crate) fn was_accepted(&self) -> bool {
+    pub(crate) fn was_password_accepted(&self) -> bool {
         lock(&self.accepted_at).is_some()
     }
 

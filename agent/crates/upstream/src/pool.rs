@@ -22,7 +22,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::task::JoinSet;
 
-use super::body::ProxyBody;
+use super::body::UpstreamRequestBody;
 use super::certificate::CertificateId;
 use super::credential_hash::CredentialHash;
 use crate::dial::DialError;
@@ -43,8 +43,8 @@ const POOLS_MAX: usize = 64;
 /// end at about the same time.
 const IDLE_MAX: usize = 16;
 
-/// Idle connections kept per credential and host for [`crate::Verbatim`] requests. S3 clients read
-/// many ranges at a time and share a pool.
+/// Idle connections kept per credential and host for [`crate::VerbatimHeaders`] requests. S3
+/// clients read many ranges at a time and share a pool.
 const VERBATIM_IDLE_MAX: usize = 128;
 
 /// Idle timeout of a pooled connection. It covers the gap between two range requests of a pull.
@@ -80,12 +80,12 @@ pub(super) enum Purpose {
     Upload,
     /// The agent's own request for content: for the pieces of a blob, or to check a client's
     /// access.
-    Blob,
+    ContentOrAccessCheck,
 }
 
 impl Purpose {
     /// Returns the purpose of a forwarded `GET` or `HEAD`.
-    pub(super) fn of_read(url: &Uri) -> Self {
+    pub(super) fn of_forwarded_read(url: &Uri) -> Self {
         let mut parameters = url.query().unwrap_or_default().split('&');
         match RegistryPath::parse(url.path()) {
             Some(path) if path.is_manifest() || path.resource == Resource::Root => {
@@ -141,7 +141,7 @@ pub(super) struct PoolKey {
 #[derive(Default)]
 pub(super) struct ClientPool {
     /// Each HTTP client has one pool.
-    clients: LruTable<PoolKey, Client<Connector, ProxyBody>, POOLS_MAX>,
+    clients: LruTable<PoolKey, Client<Connector, UpstreamRequestBody>, POOLS_MAX>,
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 
@@ -151,14 +151,14 @@ impl ClientPool {
         &self,
         egress: &Arc<Egress>,
         mut key: PoolKey,
-    ) -> Client<Connector, ProxyBody> {
+    ) -> Client<Connector, UpstreamRequestBody> {
         // An image pull requests its token, manifest and blobs in turn, so these share a pool and
         // can reuse one connection. The three purposes have the same timeout.
         if matches!(
             key.purpose,
             Purpose::ReadWithFailover | Purpose::TokenOrProbe
         ) {
-            key.purpose = Purpose::Blob;
+            key.purpose = Purpose::ContentOrAccessCheck;
         }
         let build = || {
             Client::builder(PoolExecutor(Arc::downgrade(&self.connections)))
@@ -226,9 +226,9 @@ impl tower_service::Service<Uri> for Connector {
             let ack_timeout = match key.purpose {
                 Purpose::ReadWithoutFailover => Some(ACK_TIMEOUT),
                 Purpose::Upload => None,
-                Purpose::ReadWithFailover | Purpose::TokenOrProbe | Purpose::Blob => {
-                    Some(PULL_ACK_TIMEOUT)
-                }
+                Purpose::ReadWithFailover
+                | Purpose::TokenOrProbe
+                | Purpose::ContentOrAccessCheck => Some(PULL_ACK_TIMEOUT),
             };
             let stream = egress
                 .connect(&uri, key.ca, key.certificate.is_some())
@@ -265,7 +265,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                Purpose::of_read(&http::Uri::from_static(path)),
+                Purpose::of_forwarded_read(&http::Uri::from_static(path)),
                 purpose,
                 "{path}"
             );

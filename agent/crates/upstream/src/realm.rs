@@ -13,7 +13,7 @@ use crate::client::{Outgoing, Upstream};
 use crate::error::UpstreamError;
 use crate::headers::strip_hop_by_hop;
 use crate::pool::Purpose;
-use crate::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect, resolve};
+use crate::target::{REDIRECTS_MAX, UpstreamTarget, is_redirect, resolve_location};
 use crate::token;
 
 /// The credentials that the agent presents to a token service.
@@ -103,7 +103,7 @@ impl Upstream {
         registry: &UpstreamTarget,
         request: Request<Bytes>,
         password: Option<&Secret>,
-        certificate: Option<CertificateId>,
+        client_certificate: Option<CertificateId>,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let (mut head, body) = request.into_parts();
         let is_other_server = self.server_of(&head.uri)? != registry.server;
@@ -113,7 +113,7 @@ impl Upstream {
         }
         for _ in 0..=REDIRECTS_MAX {
             let realm = UpstreamTarget {
-                ca: self.private_ca(registry),
+                inherited_ca: self.private_ca(registry),
                 ..self.target(&head.uri)?
             };
             let request = Outgoing {
@@ -122,7 +122,7 @@ impl Upstream {
                 method: &head.method,
                 headers: &head.headers,
                 authorization: password,
-                certificate,
+                client_certificate,
             };
             let mut response = self.send_repeatable(request, body.clone()).await?;
             strip_hop_by_hop(response.headers_mut());
@@ -169,5 +169,5 @@ fn redirect_target(url: &Uri, response: &Response<Incoming>) -> Option<Uri> {
         return None;
     }
     let location = response.headers().get(LOCATION)?.to_str().ok()?;
-    resolve(url, location).ok()
+    resolve_location(url, location).ok()
 }

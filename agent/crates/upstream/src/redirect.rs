@@ -5,8 +5,9 @@
 //! `UpstreamRequest::destination`). A *cached target* is the URL to which the upstream has recently
 //! redirected the same request, usually a signed URL of its storage (see `redirect_cache`).
 //!
-//! A request's `Purpose` decides the timeouts of its connection. `Blob` has those for the agent's
-//! own requests for content, and `ReadWithoutFailover` has those for most forwarded reads.
+//! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` has those
+//! for the agent's own requests for content, and `ReadWithoutFailover` has those for most forwarded
+//! reads.
 
 use std::ops::Range;
 
@@ -50,7 +51,7 @@ impl FollowedResponse {
     /// Returns whether the response is successful and has the version and the destination that
     /// `request` requires, if any.
     #[must_use]
-    pub fn is_success_with_version(&self, request: &UpstreamRequest) -> bool {
+    pub fn is_success_for_required_version(&self, request: &UpstreamRequest) -> bool {
         let version = request.version.as_ref();
         let destination = request.destination.as_deref();
         self.response.status().is_success()
@@ -118,7 +119,9 @@ impl Upstream {
             return self.get_ranges(request, ranges).await;
         };
         match self.get_ranges_from_target(request, target, ranges).await {
-            Ok(followed) if followed.is_success_with_version(request) || is_busy(&followed) => {
+            Ok(followed)
+                if followed.is_success_for_required_version(request) || is_busy(&followed) =>
+            {
                 Ok(followed)
             }
             _ => {
@@ -150,7 +153,13 @@ impl Upstream {
         }
         let has_digest = may_redirect_to_plain_http(request);
         let followed = self
-            .follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
+            .follow_redirects(
+                Purpose::ContentOrAccessCheck,
+                has_digest,
+                &Method::GET,
+                start,
+                headers,
+            )
             .await?;
         if request.redirects_to_storage
             && followed.by_requested_server
@@ -204,11 +213,11 @@ impl Upstream {
         if loses_tls(&requested, &target) {
             return None;
         }
-        target.ca = self.private_ca(&requested);
+        target.inherited_ca = self.private_ca(&requested);
         let followed = self.get_ranges_from_target(request, target, ranges).await;
         followed
             .ok()
-            .filter(|direct| direct.is_success_with_version(request))
+            .filter(|direct| direct.is_success_for_required_version(request))
     }
 
     /// Requests ranges from a host that a redirect has named, without the client's credentials.
@@ -222,8 +231,14 @@ impl Upstream {
         set_range(&mut headers, ranges);
         let start = Hop::to_other_host(target);
         let has_digest = may_redirect_to_plain_http(request);
-        self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
-            .await
+        self.follow_redirects(
+            Purpose::ContentOrAccessCheck,
+            has_digest,
+            &Method::GET,
+            start,
+            headers,
+        )
+        .await
     }
 
     /// Requests a blob with the client's headers and `extra_headers`, following redirects.
@@ -249,8 +264,14 @@ impl Upstream {
         headers.extend(extra_headers.unwrap_or_default());
         let start = self.first_hop(&request.sent_url(), &request.auth)?;
         let has_digest = may_redirect_to_plain_http(request);
-        self.follow_redirects(Purpose::Blob, has_digest, method, start, headers)
-            .await
+        self.follow_redirects(
+            Purpose::ContentOrAccessCheck,
+            has_digest,
+            method,
+            start,
+            headers,
+        )
+        .await
     }
 
     /// Requests any file with exactly these headers. Redirects are handled as in
@@ -278,7 +299,7 @@ impl Upstream {
         headers::strip_hop_by_hop(&mut headers);
         let hop = self.first_hop(&request.sent_url(), &request.auth)?;
         let hop = self.next_hop(hop, redirect, false, &mut headers)?;
-        let purpose = Purpose::of_read(&request.url);
+        let purpose = Purpose::of_forwarded_read(&request.url);
         self.follow_redirects(purpose, false, method, hop, headers)
             .await
     }
@@ -308,7 +329,7 @@ impl Upstream {
         let location = location.ok_or(UpstreamError::InvalidResponse(
             "its redirect has no location",
         ))?;
-        let mut target = target::resolve(&hop.target.uri, location)
+        let mut target = target::resolve_location(&hop.target.uri, location)
             .and_then(|url| self.target(&url))
             .map_err(|_| {
                 UpstreamError::InvalidResponse("it redirected to an invalid or non-HTTP URL")
@@ -322,7 +343,7 @@ impl Upstream {
         *headers = headers::for_cross_origin(headers);
         headers.extend(hop.storage_headers);
         // A registry's private CA usually also signs the certificate of its storage.
-        target.ca = self.private_ca(&hop.target);
+        target.inherited_ca = self.private_ca(&hop.target);
         let is_manifest = |target: &UpstreamTarget| {
             RegistryPath::parse(target.uri.path()).is_some_and(|path| path.is_manifest())
         };

@@ -36,9 +36,9 @@ pub struct UpstreamRequest {
     /// or the range that a client has signed. `None` stands for the whole file.
     pub part: Option<FilePart>,
     /// Set if a signature covers the headers, so that the agent may not choose its own.
-    pub verbatim: Option<Verbatim>,
+    pub verbatim: Option<VerbatimHeaders>,
     /// Set if the server is a pull-through cache in front of another registry.
-    pub namespace: Option<Namespace>,
+    pub namespace: Option<PullThroughNamespace>,
     /// Whether the server is known to redirect downloads to a storage server, such as S3 or a CDN.
     pub redirects_to_storage: bool,
 }
@@ -46,7 +46,7 @@ pub struct UpstreamRequest {
 /// The registry behind a pull-through cache. A cache that serves several registries tells them
 /// apart by the `ns` parameter, which containerd sends to its mirrors.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
-pub struct Namespace {
+pub struct PullThroughNamespace {
     /// The registry's name in image references, such as `docker.io`.
     pub name: String,
     /// Whether the cache serves another registry under the same URL.
@@ -66,7 +66,7 @@ pub struct FilePart {
 /// them, as in S3. `Host` is among them, so the caller must have checked that it cannot select
 /// another virtual host than the authorized one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum Verbatim {
+pub enum VerbatimHeaders {
     /// All headers but `Range`.
     ExceptRange,
     /// All headers. The request can only fetch the client's own range, and only as a whole.
@@ -77,7 +77,7 @@ impl UpstreamRequest {
     /// Describes a request for an absolute URL, which forwards a client's `headers`.
     ///
     /// Every client's headers pass through here. Those that imitate the stored form of an [`Auth`]
-    /// (see [`Self::stored_headers`]) are dropped.
+    /// (see [`Self::headers_to_hash_or_seal`]) are dropped.
     #[must_use]
     pub fn new(url: Uri, mut headers: HeaderMap) -> Self {
         stored_form::remove_forged(&mut headers);
@@ -136,7 +136,7 @@ impl UpstreamRequest {
     /// Returns the request as the owner of its delegation would send it, with the password in
     /// `Authorization`. Returns `None` if it has no delegation.
     #[must_use]
-    pub fn undelegated(&self) -> Option<Self> {
+    pub fn as_sent_by_delegation_owner(&self) -> Option<Self> {
         let delegation = self.auth.delegation()?;
         let mut request = self.without_authorization();
         if let Some(password) = &delegation.password {
@@ -162,14 +162,14 @@ impl UpstreamRequest {
     /// credentials that the agent encrypts, so that a client can carry them and only an agent can
     /// read them. These headers must not be sent to a server.
     #[must_use]
-    pub fn stored_headers(&self) -> Cow<'_, HeaderMap> {
+    pub fn headers_to_hash_or_seal(&self) -> Cow<'_, HeaderMap> {
         stored_form::embed(&self.headers, &self.auth)
     }
 
-    /// Replaces the credentials with those among another request's [`Self::stored_headers`], which
-    /// an agent must have sealed (encrypted and authenticated), so that no client can have forged
-    /// them. That request's certificate is not restored, because the connection that a request
-    /// arrives on decides whether it may use one.
+    /// Replaces the credentials with those among another request's
+    /// [`Self::headers_to_hash_or_seal`], which an agent must have sealed (encrypted and
+    /// authenticated), so that no client can have forged them. That request's certificate is not
+    /// restored, because the connection that a request arrives on decides whether it may use one.
     pub fn restore_credentials(&mut self, mut stored: HeaderMap) {
         stored_form::take_certificate(&mut stored);
         let delegation = stored_form::take_delegation(&mut stored);
@@ -207,7 +207,7 @@ impl fmt::Debug for UpstreamRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UpstreamRequest")
             .field("url", &redact(&self.url))
-            .field("headers", &RedactedHeaders(&self.stored_headers()))
+            .field("headers", &RedactedHeaders(&self.headers_to_hash_or_seal()))
             .finish()
     }
 }

@@ -26,15 +26,15 @@ use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use self::steps::{
-    CredentialKind, Next, Outcome, Reuse, SentAuthorization, Step, decide_reuse, is_unavailable,
-    next_step,
+    CredentialKind, Next, Outcome, Reuse, SentAuthorization, Step, decide_reuse,
+    is_rate_limit_or_server_error, next_step,
 };
 use crate::accounts::{AccountKey, SignInSessionKey};
 use crate::auth::{Auth, Credentials, Delegation, Owner, Secret};
 use crate::certificate::CertificateId;
 use crate::client::{Outgoing, Upstream};
 use crate::credential_hash::CredentialHash;
-use crate::credentials_file::{CredentialsFile, may_reach_client};
+use crate::credentials_file::{CredentialsFile, is_header_safe_for_client};
 use crate::error::UpstreamError;
 use crate::headers::{retain_headers, retain_only_credentials};
 use crate::lockout::{API_ROOT_REPOSITORY, Lockout};
@@ -42,7 +42,7 @@ use crate::pool::Purpose;
 use crate::realm::RealmCredentials;
 use crate::request::UpstreamRequest;
 use crate::session::{AcceptedAuthorization, ImagePullGuard};
-use crate::target::{UpstreamTarget, resolve};
+use crate::target::{UpstreamTarget, resolve_location};
 use crate::token;
 
 /// The longest token that is cached. With a longer one, each read signs in. Tokens of 8 KiB occur
@@ -91,7 +91,7 @@ impl Upstream {
             method,
             headers,
             authorization: None,
-            certificate: auth.certificate,
+            client_certificate: auth.certificate,
         };
         self.send_repeatable(request, Bytes::new()).await
     }
@@ -100,7 +100,7 @@ impl Upstream {
     /// here is a client's series of requests for one image. The pull keeps its token while the
     /// guard exists, even if the cache serves the request.
     #[must_use]
-    pub fn join_image_pull(&self, request: &UpstreamRequest) -> Option<ImagePullGuard> {
+    pub fn retain_token_for_image_pull(&self, request: &UpstreamRequest) -> Option<ImagePullGuard> {
         let target = self.target(&request.url).ok()?;
         let UpstreamRequest { headers, auth, .. } = request;
         // This read only names the session. It is never sent, so its purpose and method do not
@@ -172,7 +172,8 @@ impl Upstream {
     ) -> Option<(PasswordSource<'a>, String)> {
         if auth.may_use_credentials_file {
             let files = self.credentials_files.iter();
-            let covering = files.filter_map(|file| Some((file, file.covered_repository(target)?)));
+            let covering =
+                files.filter_map(|file| Some((file, file.repository_if_password_applies(target)?)));
             // The file whose `via` has the longest path wins. Below that path, the repository has
             // the shortest name.
             if let Some((file, repository)) = covering.min_by_key(|(_, name)| name.len()) {
@@ -182,7 +183,9 @@ impl Upstream {
         // Both `Withheld` and `Anonymous` mean that the client's credentials have been removed.
         // Only `Anonymous` lets the agent get an anonymous token in their place.
         match &auth.credentials {
-            Credentials::Forwarded | Credentials::Refreshable(_) | Credentials::Withheld => None,
+            Credentials::Forwarded
+            | Credentials::ForwardedWithTokenRefresh(_)
+            | Credentials::Withheld => None,
             Credentials::Anonymous => {
                 let path =
                     RegistryPath::parse(target.uri.path()).filter(RegistryPath::is_content)?;
@@ -272,7 +275,7 @@ impl SignedInRead<'_> {
     async fn send_for_node(&self) -> Result<Response<Incoming>, UpstreamError> {
         let mut response = self.send_in_session().await?;
         retain_headers(response.headers_mut(), |name| {
-            may_reach_client(name) || name == WWW_AUTHENTICATE
+            is_header_safe_for_client(name) || name == WWW_AUTHENTICATE
         });
         Ok(response)
     }
@@ -291,7 +294,7 @@ impl SignedInRead<'_> {
             };
             return Err(file.error(reason));
         }
-        retain_headers(response.headers_mut(), may_reach_client);
+        retain_headers(response.headers_mut(), is_header_safe_for_client);
         Ok(response)
     }
 
@@ -324,7 +327,7 @@ impl SignedInRead<'_> {
         // The cached token was too old for this read, and the registry has responded without a new
         // token replacing it. The password may have been revoked, so running downloads must not
         // keep that token either.
-        if !is_unavailable(response.status())
+        if !is_rate_limit_or_server_error(response.status())
             && matches!(judge_cached(), Some((Reuse::SignInWithoutDiscarding, _)))
         {
             self.forget_accepted();
@@ -414,10 +417,10 @@ impl SignedInRead<'_> {
         ) else {
             return attempt().await;
         };
-        let lockout = self
-            .upstream
-            .accounts
-            .lockout(&self.target.server, password, duration);
+        let lockout =
+            self.upstream
+                .accounts
+                .get_or_create_lockout(&self.target.server, password, duration);
         // One request of a burst tries the password, as a *trial*, while the others wait. So a
         // wrong password causes few failed sign-ins.
         let _trial = lockout.wait_to_try_password().await;
@@ -472,7 +475,7 @@ impl SignedInRead<'_> {
                 }
             }
             // The root is open to anybody, but the token service can still judge the password.
-            Ok(response) if response.status().is_success() && !lockout.was_accepted() => {
+            Ok(response) if response.status().is_success() && !lockout.was_password_accepted() => {
                 let token = root.authorization_for(challenge, Some(password)).await;
                 matches!(token, Ok(None))
             }
@@ -563,7 +566,7 @@ impl SignedInRead<'_> {
             method: self.method,
             headers: &self.headers,
             authorization,
-            certificate: self.certificate,
+            client_certificate: self.certificate,
         };
         self.upstream.send_repeatable(request, Bytes::new()).await
     }
@@ -572,7 +575,7 @@ impl SignedInRead<'_> {
     fn for_root(&self) -> Option<Self> {
         let (prefix, _) = self.target.uri.path().split_once("/v2/")?;
         let mut root = self.clone();
-        root.target.uri = resolve(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
+        root.target.uri = resolve_location(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
         root.method = &Method::GET;
         root.session.repository = API_ROOT_REPOSITORY.to_owned();
         // The purpose selects the connection's timeouts, and the root has those of a manifest.

@@ -44,9 +44,9 @@ pub(super) struct UpstreamTarget {
     pub(super) is_configured_for_http: bool,
     /// The private CA of the registry that has led here, by a redirect or by naming its token
     /// service. It is trusted for this host too.
-    pub(super) ca: Option<PrivateCa>,
+    pub(super) inherited_ca: Option<PrivateCa>,
     /// Whether a signature covers the request's headers, so that they are sent unchanged (see
-    /// [`Verbatim`](crate::Verbatim)).
+    /// [`VerbatimHeaders`](crate::VerbatimHeaders)).
     pub(super) is_verbatim: bool,
 }
 
@@ -84,7 +84,7 @@ impl UpstreamTarget {
             server: Server::from_url(&uri).map_err(|_| TargetError::NoHost)?,
             uri,
             is_configured_for_http: pattern.is_some(),
-            ca: None,
+            inherited_ca: None,
             is_verbatim: false,
         })
     }
@@ -107,7 +107,7 @@ impl UpstreamTarget {
 ///
 /// # Errors
 /// If the result is not a URL, or `location` is too long.
-pub fn resolve(base: &Uri, location: &str) -> Result<Uri, TargetError> {
+pub fn resolve_location(base: &Uri, location: &str) -> Result<Uri, TargetError> {
     let location = location.split('#').next().unwrap_or_default().trim();
     if location.len() > URL_BYTES_MAX {
         return Err(TargetError::Malformed);
@@ -235,7 +235,7 @@ mod tests {
             ("z?u=http://b", "https://a:5000/v2/x/blobs/z?u=http://b"),
         ] {
             assert_eq!(
-                resolve(&base, location).unwrap().to_string(),
+                resolve_location(&base, location).unwrap().to_string(),
                 url,
                 "{location}"
             );
@@ -246,11 +246,12 @@ mod tests {
             "https://a b/",
             "javascript:alert(1)",
         ] {
-            let target = resolve(&base, location).and_then(|url| UpstreamTarget::new(&url, &[]));
+            let target =
+                resolve_location(&base, location).and_then(|url| UpstreamTarget::new(&url, &[]));
             assert!(target.is_err(), "{location}");
         }
         assert_eq!(
-            resolve(&base, &"x".repeat(URL_BYTES_MAX + 1)),
+            resolve_location(&base, &"x".repeat(URL_BYTES_MAX + 1)),
             Err(TargetError::Malformed)
         );
     }

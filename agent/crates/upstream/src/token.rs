@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::credentials_file::may_reach_client;
+use crate::credentials_file::is_header_safe_for_client;
 use crate::error::{UpstreamError, error_class_of};
 use crate::headers::retain_headers;
 use crate::refusal::buffer_response;
@@ -78,7 +78,7 @@ pub(crate) async fn from_response(
             let mut response = buffer_response(response).await;
             // The client will treat these headers as the registry's. The credentials may be the
             // operator's or the node's, so headers such as `Set-Cookie` must not reach it.
-            retain_headers(response.headers_mut(), may_reach_client);
+            retain_headers(response.headers_mut(), is_header_safe_for_client);
             for_client = Some(Box::new(response));
         }
         return Err(UpstreamError::Busy {

@@ -65,9 +65,9 @@ impl Upstream {
         request: &UpstreamRequest,
         ranges: &[Range<u64>],
     ) -> Option<Result<FollowedResponse, UpstreamError>> {
-        let delegation = request.auth.refresh_delegation()?;
+        let delegation = request.auth.delegation_for_token_refresh()?;
         // The hash covers the expired token, so all requests with that token share one record.
-        let refresh = self.accounts.token_refresh(AccountKey {
+        let refresh = self.accounts.get_or_create_token_refresh(AccountKey {
             registry: self.server_of(&request.url).ok()?,
             credentials: request.credential_hash(),
         });

@@ -11,25 +11,26 @@ use super::error::UpstreamError;
 use super::headers::strip_hop_by_hop;
 use super::pool::Purpose;
 use super::redirect::{FollowedResponse, set_range};
-use super::request::{UpstreamRequest, Verbatim};
+use super::request::{UpstreamRequest, VerbatimHeaders};
 
 impl Upstream {
     /// Repeats a client's request for `bytes` of its file. No redirect is followed, because the
     /// signature holds for one URL. `length` is the length of the whole file.
     ///
     /// `verbatim` says whether the client's `Range` header must stay unchanged too. With
-    /// `Verbatim::WithRange` it must, so the caller must have checked that `bytes` is that range.
+    /// `VerbatimHeaders::WithRange` it must, so the caller must have checked that `bytes` is that
+    /// range.
     pub(crate) async fn send_verbatim(
         &self,
         request: &UpstreamRequest,
-        verbatim: Verbatim,
+        verbatim: VerbatimHeaders,
         bytes: &Range<u64>,
         length: u64,
     ) -> Result<FollowedResponse, UpstreamError> {
         let mut target = self.target(&request.url)?;
         target.is_verbatim = true;
         let mut headers = request.headers.clone();
-        if verbatim == Verbatim::ExceptRange {
+        if verbatim == VerbatimHeaders::ExceptRange {
             if *bytes == (0..length) {
                 // S3 sends an object's checksum in its response headers only if the request has no
                 // range.
@@ -40,13 +41,13 @@ impl Upstream {
         }
         strip_hop_by_hop(&mut headers);
         let outgoing = Outgoing {
-            purpose: Purpose::Blob,
+            purpose: Purpose::ContentOrAccessCheck,
             target: &target,
             method: &Method::GET,
             headers: &headers,
             // The agent adds none. The client's own `Authorization`, if any, is among `headers`.
             authorization: None,
-            certificate: request.auth.certificate,
+            client_certificate: request.auth.certificate,
         };
         let response = self.send_repeatable(outgoing, Bytes::new()).await?;
         Ok(FollowedResponse {

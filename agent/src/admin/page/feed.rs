@@ -20,7 +20,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::admin::health::NodeHealth;
 use crate::admin::members;
-use crate::admin::outages::down_views;
+use crate::admin::outages::down_upstream_views;
 use crate::admin::process::VERSION;
 use crate::admin::pull_summary::PullSummary;
 use crate::admin::state::AdminState;
@@ -86,7 +86,7 @@ impl PageFeed {
             "health",
             &NodeHealth::collect(&self.admin).run_checks(),
         );
-        let down = down_views(self.admin.metrics.outages.down_upstreams());
+        let down = down_upstream_views(self.admin.metrics.outages.down_upstreams());
         self.push_if_changed(&mut text, "down", &down);
         self.push_if_changed(&mut text, "sources", &self.traffic_totals());
         let mut ended = self.admin.recent_pulls();
@@ -140,14 +140,15 @@ impl PageFeed {
     /// Returns the gossip addresses of the members that have left most recently, by node ID,
     /// because finished pulls still name such members.
     fn departed(&self) -> BTreeMap<String, SocketAddr> {
-        // `reports` asks the members for their health, and also remembers those that have left.
+        // `member_reports` asks the members for their health, and also remembers those that have
+        // left.
         let members = self
             .admin
-            .reports
+            .member_reports
             .iter()
             .flat_map(|reports| reports.departed());
         members
-            .map(|member| (member.id.to_string(), member.gossip))
+            .map(|member| (member.id.to_string(), member.gossip_address))
             .collect()
     }
 

@@ -219,10 +219,10 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
 }
 
 fn select_challenges(query: &WhyQuery<'_>, mut challenges: Vec<Challenge>) -> Vec<OpenChallenge> {
-    challenges.retain(|challenge| query.matches_request(&challenge.host, &challenge.name));
+    challenges.retain(|challenge| query.matches_request(&challenge.host, &challenge.image_name));
     let view = |challenge: Challenge| OpenChallenge {
         host: challenge.host,
-        names_image: !challenge.name.is_empty(),
+        names_image: !challenge.image_name.is_empty(),
         last: timestamp(challenge.at),
     };
     challenges.into_iter().map(view).collect()

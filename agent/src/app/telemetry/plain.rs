@@ -10,9 +10,9 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
 /// The default field formatter, with escaping. It formats the fields of both events and spans.
 #[derive(Debug, Default)]
-pub(super) struct PlainFields(DefaultFields);
+pub(super) struct EscapingFieldFormatter(DefaultFields);
 
-impl<'writer> FormatFields<'writer> for PlainFields {
+impl<'writer> FormatFields<'writer> for EscapingFieldFormatter {
     fn format_fields<R: RecordFields>(
         &self,
         mut writer: Writer<'writer>,

@@ -60,7 +60,7 @@ struct Copier<'a> {
 }
 
 /// Copies as much as possible, and returns a line for each file.
-pub(super) fn copy(args: &ProviderArgs) -> String {
+pub(super) fn copy_config_and_programs(args: &ProviderArgs) -> String {
     let mut copier = Copier {
         args,
         bytes_left: COPIES_BYTES_MAX,
@@ -179,7 +179,7 @@ impl Copier<'_> {
     fn create(&self, path: &Path, mode: u32) -> anyhow::Result<File> {
         let target = self.target(path)?;
         fs::create_dir_all(target.parent().context("it has no directory")?)?;
-        super::unless_gone(fs::remove_file(&target))?;
+        super::none_if_not_found(fs::remove_file(&target))?;
         let mut options = File::options();
         options.write(true).create_new(true).mode(mode);
         let copy = options.open(target)?;
@@ -276,7 +276,7 @@ mod tests {
         symlink("/usr/bin/real", scene.args.root.join("kubelet/bin/acr")).unwrap();
         // The second run finds the first one's copies.
         for _ in 0..2 {
-            let report = copy(&scene.args);
+            let report = copy_config_and_programs(&scene.args);
             assert!(!report.contains("cannot"), "{report}");
         }
         let redirected = config(scene.args.into.to_str().unwrap()).to_string();
@@ -302,7 +302,7 @@ mod tests {
         scene.write("kubelet/config/4.yml", names);
         scene.write("kubelet/config/notes", "");
         scene.write("kubelet/bin/ecr", "program");
-        let report = copy(&scene.args);
+        let report = copy_config_and_programs(&scene.args);
         for line in [
             "1.yaml: it is neither YAML nor JSON",
             "2.json: it is larger than 1048576 bytes",
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn a_node_without_a_provider_is_only_reported() {
         let scene = Scene::new();
-        let report = copy(&scene.args);
+        let report = copy_config_and_programs(&scene.args);
         assert!(report.starts_with("cannot copy the node's /kubelet/config: No such file"));
         assert!(!scene.args.into.exists());
     }

@@ -13,9 +13,9 @@ use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use super::pods::{self, PodProblems};
-use super::{StatusArgs, StatusView, cross_zone_line, savings};
+use super::{StatusArgs, StatusView, cross_zone_line, describe_savings};
 use crate::admin::pull_summary::percent;
-use crate::admin::{DownView, NodeCondition, NodeView};
+use crate::admin::{DownUpstreamView, NodeCondition, NodeView};
 use crate::cli::images;
 use crate::cli::query::parse;
 use crate::cli::words::{json_name, table};
@@ -92,7 +92,7 @@ async fn image_summary(agent: &AdminArgs) -> Option<String> {
         return Some(advice.to_owned());
     };
     let listing: ImageListing = parse(&listing.ok()?).ok()?;
-    images::summary(&listing.images)
+    images::available_offline_summary(&listing.images)
 }
 
 /// Adds each problem to its node. A node that the agents do not know gets a row of its own.
@@ -143,7 +143,11 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
         let _ = writeln!(text, "{down} (seen by {})", abbreviated_list(names));
     }
     let [from_peers, from_upstreams, bypassed] = traffic(nodes);
-    let _ = writeln!(text, "{}", savings(from_peers, from_upstreams, bypassed));
+    let _ = writeln!(
+        text,
+        "{}",
+        describe_savings(from_peers, from_upstreams, bypassed)
+    );
     let cross_zone = nodes.iter().filter_map(|node| node.cross_zone_bytes);
     if let Some(line) = cross_zone_line(cross_zone.fold(0, u64::saturating_add)) {
         // A silent node, or one of an earlier release, has not sent its figure.
@@ -193,7 +197,7 @@ fn row(node: &NodeView) -> [String; 6] {
 
 /// Returns, for each upstream that is down, the outage as the node that saw it first describes it,
 /// and the names of all nodes that see it.
-fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownView, Vec<String>)> {
+fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownUpstreamView, Vec<String>)> {
     let mut found = BTreeMap::new();
     for node in nodes {
         for down in &node.sources_down {
@@ -292,7 +296,7 @@ mod tests {
             state: NodeCondition::Failing,
             gossip: None,
             cross_zone_bytes: Some(1 << 20),
-            sources_down: vec![DownView {
+            sources_down: vec![DownUpstreamView {
                 source: "r.example".to_owned(),
                 since: if name == "a" { "12:05" } else { "12:00" }.to_owned(),
                 cause: "503".to_owned(),

@@ -10,11 +10,11 @@ use darter_exchange::traffic::TrafficTotals;
 use serde_json::{Value, json};
 
 use super::pods::{self, PodProblems};
-use super::{StatusArgs, StatusView, cross_zone_line, savings};
+use super::{StatusArgs, StatusView, cross_zone_line, describe_savings};
 use crate::admin::pull_summary::PullSummary;
 use crate::admin::{MissView, NOT_CONNECTED_PREFIX, OutagesView, UNSHARED_DOWNLOADS_PREFIX};
 use crate::cli::query::{fetch_misses, fetch_outages, parse_or_default};
-use crate::cli::words::{count, duration, short_name};
+use crate::cli::words::{count_with_noun, format_duration_ms, short_name};
 
 /// The checks that rarely say anything of interest while they pass. `--verbose` always shows them.
 const QUIET_CHECKS: [&str; 5] = ["proxy", "secret", "isolation", "tcp", "tunnels"];
@@ -62,7 +62,7 @@ impl ReadinessCheck<'_> {
 /// or cannot start. Each of those problems is shown as a failed check.
 pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
     let agent = &args.agent;
-    let mut health = agent.text("/readyz?verbose").await?;
+    let mut health = agent.get_text("/readyz?verbose").await?;
     for problem in pods.by_node.values() {
         let _ = writeln!(
             health,
@@ -150,7 +150,7 @@ impl NodeState {
         let for_other_nodes: u64 = parse_or_default(&self.traffic["spare_bytes"]);
         let traffic: TrafficTotals = parse_or_default(&self.traffic);
         let from_peers: u64 = traffic.peers.values().sum();
-        let mut lines = vec![savings(
+        let mut lines = vec![describe_savings(
             from_peers.saturating_sub(for_other_nodes),
             traffic.registry_bytes,
             traffic.passed_bytes,
@@ -227,7 +227,7 @@ fn pull_line(pull: &PullSummary) -> String {
         "{}, {} in {}: {}",
         short_name(&pull.name),
         ByteSize(pull.bytes),
-        duration(pull.ms),
+        format_duration_ms(pull.ms),
         pull.describe_details()
     );
     if let Some(error) = &pull.error {
@@ -243,7 +243,7 @@ fn missed_line(missed: &MissView) -> String {
     if missed.names.len() > 1 {
         subject += &format!(" and others of {}", missed.host);
     }
-    let requests = count(missed.requests, "request");
+    let requests = count_with_noun(missed.requests, "request");
     let message = &missed.message;
     if missed.passed {
         let size = ByteSize(missed.bytes);

@@ -35,8 +35,8 @@ impl PodProblems {
             return;
         }
         let pods = match node {
-            Some(node) => rollout::pods_of_node(node).await,
-            None => rollout::all_pods().await,
+            Some(node) => rollout::agent_pods_of_node(node).await,
+            None => rollout::all_agent_pods().await,
         };
         let pods = pods.unwrap_or_else(|error| {
             print_error(&format!("the agents' pods were not checked: {error}"));

@@ -13,7 +13,7 @@ use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
 use super::rollout::{self, NodePull};
 use crate::admin::pull_summary::{PullSummary, describe_byte_sources};
 use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
-use crate::cli::words::{count, duration, short_name};
+use crate::cli::words::{count_with_noun, format_duration_ms, short_name};
 
 /// The most statements about failures and bypasses. Their texts may differ from node to node, so
 /// there could otherwise be one for each node.
@@ -25,13 +25,13 @@ const LOG_IN: &str = "check the pod's pull secret, or the client's login (`docke
 /// The records of all nodes about one name, prepared for printing.
 pub(super) struct WhyReport<'a> {
     /// The name that the user has asked for.
-    pub(super) what: &'a str,
+    pub(super) queried_name: &'a str,
     /// The name that the nodes have recorded, or the user's (see the function `title`).
     pub(super) title: String,
     pub(super) query: &'a WhyQuery<'a>,
     pub(super) view: &'a WhyView,
     /// The pulls of the latest rollout. Running pulls come first, and then the slowest.
-    pub(super) pulls: Vec<NodePull<'a>>,
+    pub(super) latest_rollout_pulls: Vec<NodePull<'a>>,
     /// All other pulls, newest first.
     pub(super) pulls_outside_rollout: Vec<NodePull<'a>>,
     /// Whether the pulls are of different images or files. It is also set if there are no pulls.
@@ -70,19 +70,20 @@ struct Occurrences<'a> {
 }
 
 impl<'a> WhyReport<'a> {
-    pub(super) fn new(what: &'a str, query: &'a WhyQuery<'a>, view: &'a WhyView) -> Self {
+    pub(super) fn new(queried_name: &'a str, query: &'a WhyQuery<'a>, view: &'a WhyView) -> Self {
         let of_node = |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
         let all = Vec::from_iter(view.nodes.iter().flat_map(of_node));
-        let title = title(what, query, &all);
+        let title = title(queried_name, query, &all);
         let has_several_names = sole_name(&all).is_none();
-        let (mut pulls, pulls_outside_rollout) = rollout::split_latest_from_others(query, all);
-        pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
+        let (mut latest_rollout_pulls, pulls_outside_rollout) =
+            rollout::split_latest_from_others(query, all);
+        latest_rollout_pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
         Self {
-            what,
+            queried_name,
             title,
             query,
             view,
-            pulls,
+            latest_rollout_pulls,
             pulls_outside_rollout,
             has_several_names,
         }
@@ -113,7 +114,7 @@ impl<'a> WhyReport<'a> {
         );
         lines.extend(below_pulls.into_iter().map(describe));
         if !self.pulls_outside_rollout.is_empty() {
-            let pulls = count(self.pulls_outside_rollout.len() as u64, "pull");
+            let pulls = count_with_noun(self.pulls_outside_rollout.len() as u64, "pull");
             lines.push(format!("The table ends with {pulls} of earlier rollouts."));
         }
         if lines.is_empty() {
@@ -184,9 +185,12 @@ impl<'a> WhyReport<'a> {
         match incident {
             Incident::Bypassed(_) => {
                 seen.bytes > self.sum(|pull| pull.bytes)
-                    && !rollout::is_long_before(seen.last, &self.pulls)
+                    && !rollout::is_long_before(seen.last, &self.latest_rollout_pulls)
             }
-            _ => self.pulls.iter().all(|(_, pull)| *pull.ended <= *seen.last),
+            _ => self
+                .latest_rollout_pulls
+                .iter()
+                .all(|(_, pull)| *pull.ended <= *seen.last),
         }
     }
 
@@ -195,10 +199,10 @@ impl<'a> WhyReport<'a> {
             _ if !self.query.is_image_or_file_name() => self.title.clone(),
             // The pulls may be of another tag than the incident.
             Some(name) if seen.names.len() == 1 && !name.is_empty() => short_name(name),
-            _ => short_name(self.what),
+            _ => short_name(self.queried_name),
         };
         let nodes = abbreviated_list(&seen.nodes);
-        let requests = count(seen.requests, "request");
+        let requests = count_with_noun(seen.requests, "request");
         let last = seen.last;
         match incident {
             Incident::Failed(message) => {
@@ -221,21 +225,21 @@ impl<'a> WhyReport<'a> {
 
     /// Says how much came from where, how long it took, and what the slowest pull waited for.
     fn describe_pulls(&self) -> Option<String> {
-        let (node, slowest) = *self.pulls.first()?;
-        let title = title(self.what, self.query, &self.pulls);
+        let (node, slowest) = *self.latest_rollout_pulls.first()?;
+        let title = title(self.queried_name, self.query, &self.latest_rollout_pulls);
         let bytes = self.sum(|pull| pull.bytes);
         let is_running = slowest.is_running;
         let size = ByteSize(bytes);
-        let took = duration(slowest.ms);
+        let took = format_duration_ms(slowest.ms);
         let from_peers = self.sum(|pull| pull.from_peers);
         let from_source = self.sum(|pull| pull.from_source);
         let origin = describe_byte_sources(from_peers, from_source, &slowest.upstream);
-        let nodes = BTreeSet::from_iter(self.pulls.iter().map(|(node, _)| node));
+        let nodes = BTreeSet::from_iter(self.latest_rollout_pulls.iter().map(|(node, _)| node));
         let who = match nodes.len() {
             1 => node.to_owned(),
             nodes => format!("{nodes} nodes"),
         };
-        let mut text = match self.pulls.len() {
+        let mut text = match self.latest_rollout_pulls.len() {
             _ if bytes == 0 && is_running => {
                 format!("{title}: {node} has been pulling for {took}, and has got nothing yet.")
             }
@@ -274,9 +278,9 @@ impl<'a> WhyReport<'a> {
         let is_affected = |(node, pull): &NodePull<'_>| {
             seen.nodes.contains(node) && seen.names.contains(pull.name.as_str())
         };
-        let is_delay =
-            self.pulls.iter().any(is_affected) && !rollout::is_long_before(seen.last, &self.pulls);
-        let requests = count(seen.requests, "request");
+        let is_delay = self.latest_rollout_pulls.iter().any(is_affected)
+            && !rollout::is_long_before(seen.last, &self.latest_rollout_pulls);
+        let requests = count_with_noun(seen.requests, "request");
         is_delay.then(|| format!(" Before that, {requests} failed: {message}."))
     }
 
@@ -337,13 +341,16 @@ impl<'a> WhyReport<'a> {
     }
 
     fn sum(&self, figure: fn(&PullSummary) -> u64) -> u64 {
-        let figures = self.pulls.iter().map(|(_, pull)| figure(pull));
+        let figures = self
+            .latest_rollout_pulls
+            .iter()
+            .map(|(_, pull)| figure(pull));
         figures.fold(0, u64::saturating_add)
     }
 }
 
-/// Returns the name that the nodes have recorded for `pulls`. Returns the user's `what` instead if
-/// they have none or several, or if the user has asked for a digest.
+/// Returns the name that the nodes have recorded for `latest_rollout_pulls`. Returns the user's
+/// `what` instead if they have none or several, or if the user has asked for a digest.
 fn title(what: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
     // A digest stands for one layer, and not for the image that the pull is named after.
     let recorded = sole_name(pulls).filter(|_| !query.is_digest());

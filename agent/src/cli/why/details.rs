@@ -1,8 +1,8 @@
 //! What follows the answer of `darter why`: a row for each pull, then causes and next steps.
 //!
-//! A report's `pulls` are those of the latest *rollout*: pulls of the same content, on any nodes,
-//! with no long gap between them. A pull's `reason` says why it has used the upstream although
-//! peers may have had the bytes.
+//! A report's `latest_rollout_pulls` are those of the latest *rollout*: pulls of the same content,
+//! on any nodes, with no long gap between them. A pull's `reason` says why it has used the upstream
+//! although peers may have had the bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::answer::WhyReport;
 use crate::admin::OutagesView;
 use crate::admin::pull_summary::{PullSummary, percent};
 use crate::admin::why::{WhyQuery, WhyView};
-use crate::cli::words::{duration, short_name, table};
+use crate::cli::words::{format_duration_ms, short_name, table};
 
 /// The most pulls that the table has without `--verbose`.
 const ROWS_MAX: usize = 10;
@@ -30,7 +30,7 @@ const RUNTIME_CHECKS: [&str; 2] = ["clients", "runtime"];
 
 /// Returns the table of pulls, or nothing if there are none.
 pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
-    if report.pulls.is_empty() {
+    if report.latest_rollout_pulls.is_empty() {
         return String::new();
     }
     let row = |(node, pull): &(&str, &PullSummary)| {
@@ -48,7 +48,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
             subject,
             ended.to_owned(),
             ByteSize(pull.bytes).to_string(),
-            duration(pull.ms),
+            format_duration_ms(pull.ms),
             format!("{} %", percent(pull.from_peers, received)),
             waits(pull),
         ];
@@ -56,7 +56,11 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
     };
     let head = ["NODE", "ENDED", "SIZE", "TIME", "FROM PEERS", "WAITED FOR"];
     let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
-    let pulls = [&report.pulls[..], &report.pulls_outside_rollout].concat();
+    let pulls = [
+        &report.latest_rollout_pulls[..],
+        &report.pulls_outside_rollout,
+    ]
+    .concat();
     let mut text = table(head, pulls.iter().take(shown).map(row));
     if pulls.len() > shown {
         let more = pulls.len() - shown;
@@ -100,12 +104,12 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
 
 /// Says why nodes have used the upstream instead of peers.
 fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
-    if matches!(&report.pulls[..], [(_, only)] if only.reason.is_some()) {
+    if matches!(&report.latest_rollout_pulls[..], [(_, only)] if only.reason.is_some()) {
         // The first lines, from `answer`, have the reason already.
         return Vec::new();
     }
     let mut nodes_by_reason = BTreeMap::<_, BTreeSet<_>>::new();
-    for (node, pull) in &report.pulls {
+    for (node, pull) in &report.latest_rollout_pulls {
         if pull.from_source > 0 {
             let reason = (&pull.upstream, &pull.reason);
             nodes_by_reason.entry(reason).or_default().insert(node);
@@ -124,7 +128,7 @@ fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
 
 /// Says what would speed up the longest running pull, or the slowest pull once all have ended.
 fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
-    let (node, slowest) = report.pulls.first()?;
+    let (node, slowest) = report.latest_rollout_pulls.first()?;
     if slowest.ms < SLOW_MS {
         return None;
     }
@@ -178,7 +182,7 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
             .to_owned(),
         WhyQuery::Item(_) => format!(
             "the container runtime already had it, or does not use darter for its registry. {}",
-            advice::use_the_agent(Some(report.what))
+            advice::use_the_agent(Some(report.queried_name))
         ),
         WhyQuery::Model(_) => "the program already had it, or its HF_ENDPOINT is not the agent's \
              /hf. A renamed repository goes by its new name"

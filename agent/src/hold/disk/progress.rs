@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
-use super::{FolderDisk, PUBLIC_DIRECTORY_MODE, make_directory, unless_missing};
+use super::{FolderDisk, PUBLIC_DIRECTORY_MODE, ignore_not_found, make_directory};
 use crate::hold::record::HeldFile;
 
 impl FolderDisk {
@@ -46,6 +46,6 @@ impl FolderDisk {
     }
 
     pub(super) fn clear_progress(&self, name: &str) -> io::Result<()> {
-        unless_missing(fs::remove_file(self.progress(name)))
+        ignore_not_found(fs::remove_file(self.progress(name)))
     }
 }

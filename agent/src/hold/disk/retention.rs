@@ -20,7 +20,7 @@ use darter_config::hold::HoldEntry;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FolderDisk, PRIVATE_DIRECTORY_MODE, list, make_directory, remove_tree, unless_missing,
+    FolderDisk, PRIVATE_DIRECTORY_MODE, ignore_not_found, list, make_directory, remove_tree,
 };
 use crate::hold::mounts::{MountCoverage, Mounts};
 
@@ -84,7 +84,7 @@ impl Retention {
     /// which kind of mounts the agent has seen every one: those of persistent volume claims, those
     /// of all containers, or neither.
     fn usage(&self, id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
-        match mounts.visibility {
+        match mounts.coverage {
             _ if mounts.revisions.contains(id) => Usage::Mounted,
             MountCoverage::Claims if self.has_claims => Usage::Unused,
             // A program outside any container reads a folder without a mount. A replaced revision
@@ -164,7 +164,7 @@ impl FolderDisk {
     pub(in crate::hold) fn mark_entry_held(&self, entry: &HoldEntry) -> io::Result<()> {
         let _revisions = lock(&self.revisions_lock);
         let directory = self.entry_directory(&entry.name);
-        unless_missing(fs::remove_file(directory.join("removed")))?;
+        ignore_not_found(fs::remove_file(directory.join("removed")))?;
         let retention = serde_json::to_vec(&Retention {
             // `namespaces` are the Kubernetes namespaces whose claims may mount the folder.
             has_claims: !entry.namespaces.is_empty(),
@@ -176,14 +176,14 @@ impl FolderDisk {
         }
         // An entry has no directory before its first fetch. The settings are then saved by the call
         // that follows the fetch.
-        unless_missing(fs::write(path, retention))
+        ignore_not_found(fs::write(path, retention))
     }
 
     /// Marks an entry as removed, so that no new pod gets it and all its revisions are old.
     pub(in crate::hold) fn mark_removed(&self, name: &str) -> io::Result<()> {
         self.unpublish(name)?;
         self.unstage(name)?;
-        unless_missing(fs::write(self.entry_directory(name).join("removed"), ""))
+        ignore_not_found(fs::write(self.entry_directory(name).join("removed"), ""))
     }
 
     /// Deletes the old revisions that are due, and returns the space that the folders take then.
@@ -217,7 +217,7 @@ impl FolderDisk {
                 tracing::warn!(entry = name, %error, "old revisions cannot be deleted");
             }
         }
-        self.remove_unlinked()?;
+        self.remove_unreferenced_files()?;
         Ok(staying)
     }
 
@@ -249,7 +249,7 @@ impl FolderDisk {
                 // under its name.
                 fs::rename(&path, &trash)?;
                 remove_tree(&trash)?;
-                unless_missing(fs::remove_file(&marker))?;
+                ignore_not_found(fs::remove_file(&marker))?;
             } else if usage == Usage::Mounted {
                 staying.mounted.insert(name.to_owned());
             } else if usage == Usage::Unknown {
@@ -370,7 +370,7 @@ mod tests {
         ] {
             let mounts = Mounts {
                 revisions: ["mounted".to_owned()].into(),
-                visibility,
+                coverage: visibility,
             };
             let retention = Retention {
                 has_claims,
@@ -388,7 +388,7 @@ mod tests {
     fn keep_old_protects_a_removed_entry_that_may_be_read_without_a_mount() {
         let mounts = Mounts {
             revisions: BTreeSet::new(),
-            visibility: MountCoverage::Containers,
+            coverage: MountCoverage::Containers,
         };
         let retention = Retention {
             has_claims: false,

@@ -53,7 +53,7 @@ impl Rig {
             files: held,
             ..HoldRecord::default()
         };
-        self.disk.save(name, &record)?;
+        self.disk.save_record(name, &record)?;
         Ok(self.root.path().join(name).canonicalize()?)
     }
 

@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 /// The hub's API, with the cluster's saved responses in front of it.
-pub(super) struct SharedApi<'a> {
+pub(super) struct ClusterCachedHubApi<'a> {
     pub(super) client: &'a PreheatClient,
     pub(super) pulls: &'a Pulls,
     /// The documents that have been read.
@@ -43,7 +43,7 @@ pub(super) struct SharedApi<'a> {
     has_met_outage: AtomicBool,
 }
 
-impl<'a> SharedApi<'a> {
+impl<'a> ClusterCachedHubApi<'a> {
     pub(super) fn new(client: &'a PreheatClient, pulls: &'a Pulls) -> Self {
         Self {
             client,
@@ -110,7 +110,7 @@ impl<'a> SharedApi<'a> {
     }
 }
 
-impl HubApi for SharedApi<'_> {
+impl HubApi for ClusterCachedHubApi<'_> {
     type Error = FetchError;
 
     async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use darter_common::hash::sha256;
-use darter_common::image::{OCI_INDEX, OCI_MANIFEST, accept_any_manifest};
+use darter_common::image::{OCI_INDEX, OCI_MANIFEST, manifest_accept_header};
 use darter_images::listed::FILE_NAME;
 use darter_testing::{ScriptedReply, SeenRequest, reply};
 use http::Method;
@@ -95,7 +95,7 @@ impl OldNode {
         let [name, reference] = image;
         let mut client = self.scene.client(at, Runtime::Containerd, name, login);
         let path = format!("/v2/{name}/manifests/{reference}");
-        let accept = accept_any_manifest();
+        let accept = manifest_accept_header();
         let mut headers = vec![("accept", accept.as_str())];
         let mut reply = wire::send(&client.way, Method::HEAD, &path, &headers).await;
         if reply.status == 401 {

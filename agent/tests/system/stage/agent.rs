@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use darter_tools::client::RegistryClient;
-use darter_tools::demo::cluster::{AgentProcess, disable_public_defaults, isolated_command};
+use darter_tools::demo::cluster::{
+    AgentProcess, command_without_user_env, disable_public_defaults,
+};
 use darter_tracker::Digest;
 use http::{HeaderMap, Method, StatusCode};
 use rustix::process::{Pid, Signal, kill_process};
@@ -25,7 +27,7 @@ pub(crate) fn program() -> PathBuf {
 
 /// Builds a command without any `DARTER_` variables. The process is killed when its handle drops.
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
-    let mut command = isolated_command(program);
+    let mut command = command_without_user_env(program);
     command.stdin(Stdio::null()).kill_on_drop(true);
     command
 }

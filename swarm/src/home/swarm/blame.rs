@@ -146,7 +146,7 @@ impl Swarm {
     /// Returns the members not to name to `requester`: itself, those that failed it, and the banned
     /// ones. The set is small, so subtracting it from a piece's holder count is cheaper than
     /// scanning a thousand members.
-    pub(super) fn distrusted(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
+    pub(super) fn members_hidden_from(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_requester = |node: &&NodeId| {
             let complaint = self
                 .members

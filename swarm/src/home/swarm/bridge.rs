@@ -85,7 +85,7 @@ impl RivalHome {
 
 impl OtherHomes {
     /// Whether an active rival has a claim on `piece` that still counts.
-    pub(super) fn claims(&self, piece: PieceIndex, now: Instant) -> bool {
+    pub(super) fn has_active_claim_on(&self, piece: PieceIndex, now: Instant) -> bool {
         let since = self.claimed_at.get(piece.0 as usize).copied().flatten();
         since.is_some_and(|since| now.saturating_duration_since(since) < times::STALE)
             && self

@@ -79,7 +79,7 @@ impl<'a> Exporters<'a> {
     }
 
     /// Whether only spared members hold `piece`, so that the caller must wait for it.
-    pub(super) fn has_only_spared_holders(&self, piece: PieceIndex) -> bool {
+    pub(super) fn has_only_scarce_complete_holders(&self, piece: PieceIndex) -> bool {
         let holders = self.swarm.usable_holder_count(piece, self.call.distrusted);
         self.spared.is_some_and(|spared| holders <= spared.count) && self.is_spared(piece)
     }
@@ -93,7 +93,7 @@ impl<'a> Exporters<'a> {
         is_eligible: impl Fn(NodeId) -> bool,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
-        if self.has_only_spared_holders(piece) || self.is_crowded(piece) {
+        if self.has_only_scarce_complete_holders(piece) || self.is_crowded(piece) {
             return None;
         }
         let is_spared = self.is_spared(piece);

@@ -146,7 +146,7 @@ impl Swarm {
         // piece from them and pass it on may be slow, or may not want it.
         let starves = candidates
             .urgent
-            .is_some_and(|piece| exporters.has_only_spared_holders(piece));
+            .is_some_and(|piece| exporters.has_only_scarce_complete_holders(piece));
         if starves || status.is_starved || candidates.is_partial_read {
             exporters.allow_complete_holders();
         }
@@ -201,7 +201,7 @@ impl Swarm {
             return;
         };
         if starves {
-            zone.starved_at = Some(call.now);
+            zone.reader_starved_at = Some(call.now);
         }
         for source in sources {
             for piece in source.pieces.iter() {
@@ -273,7 +273,7 @@ impl Swarm {
 fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus {
     let mut status = ImportStatus {
         is_starved: zone
-            .starved_at
+            .reader_starved_at
             .is_some_and(|at| call.now < at + times::GONE),
         ..ImportStatus::default()
     };

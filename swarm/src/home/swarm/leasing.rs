@@ -12,7 +12,7 @@ use darter_tracker::{
 };
 
 use super::Swarm;
-use crate::home::lease::{RUNS_ALONE_MAX, run_length};
+use crate::home::lease::{SOLE_DOWNLOADER_RUNS_MAX, run_length};
 use crate::{run_length, scatter, times};
 
 /// A member keeps up with the upstream if it holds this share of the fetched pieces. The other
@@ -164,7 +164,7 @@ impl LeaseRequest<'_> {
             || self.swarm.is_first_alone(self.now);
         // If a member may have several runs, those that are about to end do not count.
         let is_member_full = if member_max > 1 {
-            leases.active_runs(self.from) >= member_max
+            leases.count_runs_not_ending(self.from) >= member_max
         } else {
             leases.has(self.from)
         };
@@ -200,7 +200,7 @@ impl LeaseRequest<'_> {
         self.geometry.contains(piece)
             && !self.swarm.holds(self.from, piece)
             && self.swarm.usable_holder_count(piece, ignored_holders) == 0
-            && !self.swarm.other_homes.claims(piece, self.now)
+            && !self.swarm.other_homes.has_active_claim_on(piece, self.now)
     }
 
     /// Whether `piece` is missing, and is leased to none but the `ignored_fetchers`.
@@ -263,7 +263,7 @@ impl Swarm {
     /// measure whether the upstream is faster than those members (`upstream_trial`). One member at
     /// a time may do that, and only for pieces that have not been fetched since that member
     /// registered. So members that pull at the same time cost the upstream at most one copy.
-    pub(super) fn grant_trial(
+    pub(super) fn allow_upstream_trial(
         &mut self,
         from: NodeId,
         run: PieceRange,
@@ -311,7 +311,7 @@ impl Swarm {
             .values()
             .filter(|member| member.has_registered_since_stall && !member.is_complete());
         match downloaders.take(total_max).count() {
-            0 | 1 => (RUNS_ALONE_MAX, RUNS_ALONE_MAX),
+            0 | 1 => (SOLE_DOWNLOADER_RUNS_MAX, SOLE_DOWNLOADER_RUNS_MAX),
             count => (total_max, total_max / count),
         }
     }
@@ -331,7 +331,7 @@ impl Swarm {
 
     /// Leases all pieces of `runs` that have no holder to `node`, whose registry serves the blob
     /// only whole. Returns `None` if there is no such piece, or such a lease exists already.
-    pub(super) fn lease_whole(
+    pub(super) fn lease_for_rangeless_upstream(
         &mut self,
         node: NodeId,
         runs: &[PieceRange],
@@ -355,7 +355,7 @@ impl Swarm {
         self.leases.expire(now);
         *next_lease += 1;
         self.leases
-            .grant_whole(LeaseId(*next_lease), node, unheld, now)
+            .grant_all_missing_pieces(LeaseId(*next_lease), node, unheld, now)
     }
 
     /// Whether the first fetcher is still fetching the first piece alone. Every client waits for

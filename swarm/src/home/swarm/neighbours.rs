@@ -6,7 +6,7 @@ use darter_tracker::NodeId;
 use rand::Rng;
 
 use super::Swarm;
-use crate::home::introductions::{DEGREE, DEGREE_MAX, DEGREE_NEW};
+use crate::home::introductions::{DEGREE, DEGREE_MAX, NEWCOMER_DEGREE};
 use crate::times;
 
 impl Swarm {
@@ -19,7 +19,7 @@ impl Swarm {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
-        let distrusted = self.distrusted(from, now);
+        let distrusted = self.members_hidden_from(from, now);
         // A member that has only just registered with a large swarm gets fewer neighbours. Members
         // that start at the same time will register soon, and are then introduced to this member.
         // `SILENCE` is used only for its length.
@@ -30,7 +30,7 @@ impl Swarm {
         let is_newcomer = registered_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
-        let degree = if is_newcomer { DEGREE_NEW } else { DEGREE };
+        let degree = if is_newcomer { NEWCOMER_DEGREE } else { DEGREE };
         let mut neighbours = self.introductions.introduce(from, degree, &distrusted, rng);
         // The full list is sent only now and then, because neighbour ids make up most of the
         // traffic of a home with thousands of members.

@@ -11,8 +11,8 @@ impl Swarm {
     /// zone's holder counts at this point.
     pub(super) fn add_to_zone(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
         let member = self.members.entry(node).or_default();
-        self.zones.remove(node, member.zone);
-        self.zones.insert(node, zone);
+        self.zones.remove_member(node, member.zone);
+        self.zones.add_member(node, zone);
         member.zone = zone;
         member
     }

@@ -24,7 +24,7 @@ pub(super) struct ZoneState {
     /// While only a few members have the whole blob, the home *spares* them: if they send a piece
     /// to one member anyway, other zones import it from that member (`exporters`). For a short
     /// while after this time, the zone may import from the spared holders too.
-    pub(super) starved_at: Option<Instant>,
+    pub(super) reader_starved_at: Option<Instant>,
 }
 
 /// The assignment of one piece to the member that brings it into its zone.
@@ -55,13 +55,13 @@ pub(super) struct ZoneRequest<'a> {
 
 impl Zones {
     /// Adds a member that holds no piece.
-    pub(super) fn insert(&mut self, node: NodeId, zone: Zone) {
+    pub(super) fn add_member(&mut self, node: NodeId, zone: Zone) {
         self.0.entry(zone).or_default().members.insert(node);
     }
 
     /// Removes a member and its imports. Its pieces must already have been removed with
     /// `remove_holder`.
-    pub(super) fn remove(&mut self, node: NodeId, zone: Zone) {
+    pub(super) fn remove_member(&mut self, node: NodeId, zone: Zone) {
         let Some(state) = self.0.get_mut(&zone) else {
             return;
         };

@@ -75,7 +75,7 @@ fn an_import_that_does_not_arrive_goes_to_another_member() {
 fn the_import_of_a_dead_member_goes_to_another_at_once() {
     let mut rig = zoned_rig(&[20, 21]);
     assert_eq!(imports(&mut rig, 20, None), [0]);
-    rig.home.member_down(node(20));
+    rig.home.handle_member_down(node(20));
     assert_eq!(imports(&mut rig, 21, None), [0]);
 }
 
@@ -139,7 +139,7 @@ fn a_zone_that_is_learnt_late_applies_to_a_running_task() {
         panic!("the holder is not named");
     };
     assert!(!import_mark::is_exporter(&sources, node(HOLDER)));
-    rig.home.member_down(node(20));
+    rig.home.handle_member_down(node(20));
 }
 
 #[test]

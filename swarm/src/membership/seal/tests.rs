@@ -80,7 +80,7 @@ fn strangers_converge() {
     let first = a.seal(b"first");
     let challenge = b.ask(&first);
     let second = a.seal(b"second");
-    assert_eq!(b.open(&second), OpenOutcome::Held);
+    assert_eq!(b.open(&second), OpenOutcome::QueuedUntilSenderProven);
     let answer = a.ask(&challenge);
     assert_eq!(b.open(&answer), delivered(&[b"first", b"second"]));
     let third = a.seal(b"third");
@@ -125,7 +125,7 @@ fn held_datagrams_are_bounded_and_expire() {
     b.ask(&first);
     for number in 1..HELD_PER_SALT_MAX {
         let datagram = a.seal(&[number as u8]);
-        assert_eq!(b.open(&datagram), OpenOutcome::Held);
+        assert_eq!(b.open(&datagram), OpenOutcome::QueuedUntilSenderProven);
     }
     let more = a.seal(b"more");
     assert_eq!(b.open(&more), OpenOutcome::Drop(DropReason::Full));

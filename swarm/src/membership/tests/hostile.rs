@@ -24,12 +24,12 @@ fn member_list(members: &[foca::Member<SwimIdentity>]) -> Comparison {
 fn fabricate(rng: &mut StdRng) -> Vec<SwimIdentity> {
     let one = |_| {
         let [b, c, d]: [u8; 3] = rng.random();
-        let gossip = SocketAddr::from(([172, b, c, d], 8002));
+        let gossip_address = SocketAddr::from(([172, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
         SwimIdentity::from_member(&Member {
             id,
-            gossip,
-            peer_address: gossip,
+            gossip_address,
+            peer_address: gossip_address,
             epoch: 1,
             role: Role::Node,
             zone: 0,
@@ -63,7 +63,7 @@ fn absent(count: usize, seed: u64, victims: &[usize]) -> f64 {
         network.run_for(Duration::from_millis(100));
         for to in (0..count).filter(|to| *to != LIAR) {
             let me = network.id(to);
-            let known = network.member(to).members();
+            let known = network.member(to).other_members();
             let missing = dead
                 .iter()
                 .filter(|other| other.id != me && !known.contains_key(&other.id));
@@ -118,7 +118,10 @@ fn fabricated_members_evict_no_real_one() {
     assert!((MEMBERS_MAX..MEMBERS_MAX + 30).contains(&known), "{known}");
     for number in 1..20 {
         let id = network.id(number);
-        assert!(network.member(0).members().contains_key(&id), "{number}");
+        assert!(
+            network.member(0).other_members().contains_key(&id),
+            "{number}"
+        );
     }
 }
 

@@ -126,11 +126,11 @@ impl VirtualNetwork {
         let mut key_seed = [0; 32];
         key_seed[..8].copy_from_slice(&self.starts.to_le_bytes());
         let node = Arc::new(NodeKey::new(&keys, &key_seed, epoch).unwrap());
-        let gossip = address(claims, 8002);
+        let gossip_address = address(claims, 8002);
         let peer_address = address(claims, 15001);
         let me = Member {
             id: node.id(),
-            gossip,
+            gossip_address,
             peer_address,
             epoch,
             role: Role::Node,
@@ -239,7 +239,7 @@ impl VirtualNetwork {
     pub(super) fn views(&self) -> Vec<usize> {
         self.nodes
             .values()
-            .map(|node| node.membership.members().len())
+            .map(|node| node.membership.other_members().len())
             .collect()
     }
 
@@ -250,7 +250,7 @@ impl VirtualNetwork {
             .map(|n| (n.membership.me().id, *n.membership.me()))
             .collect();
         live().all(|node| {
-            let mut view = node.membership.members().clone();
+            let mut view = node.membership.other_members().clone();
             view.insert(node.membership.me().id, *node.membership.me());
             view == all
         })
@@ -355,11 +355,11 @@ impl VirtualNetwork {
             let apart = self
                 .split
                 .is_some_and(|split| (from < split) != (to < split))
-                || !families.include(ip)
+                || !families.contains(ip)
                 || self
                     .nodes
                     .get(&to)
-                    .is_some_and(|node| !node.families.include(ip));
+                    .is_some_and(|node| !node.families.contains(ip));
             if apart || !is_tcp && (self.drops_udp)(from, to) || self.rng.random_bool(self.loss) {
                 continue;
             }

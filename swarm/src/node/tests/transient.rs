@@ -24,7 +24,7 @@ impl NodeBench {
         let now = self.now;
         while let Some(output) = outputs.pop() {
             match output {
-                NodeOutput::Upstream(_, Action::Fetch { run, pieces, .. }) => {
+                NodeOutput::UpstreamAction(_, Action::StartRun { run, pieces, .. }) => {
                     counts[0] += pieces.count;
                     self.node.with_downloader(&id, now, |it| {
                         it.handle_upstream_pieces(run, pieces, now)
@@ -48,7 +48,7 @@ impl NodeBench {
                     },
                     other => assert!(!matches!(other, NodeMessage::OfferSession(..))),
                 },
-                other => assert!(matches!(other, NodeOutput::Upstream(..)), "{other:?}"),
+                other => assert!(matches!(other, NodeOutput::UpstreamAction(..)), "{other:?}"),
             }
             outputs.extend(self.outputs());
         }
@@ -86,7 +86,7 @@ fn it_follows_its_reader_at_the_holder_and_then_at_the_registry_and_offers_nothi
     }
     bench
         .node
-        .end_pull(&task(1), PullEnding::Whole, &bench.view, bench.now);
+        .end_pull(&task(1), PullEnding::Complete, &bench.view, bench.now);
     assert_eq!(bench.supply(false), [0, 0]);
 }
 
@@ -102,7 +102,7 @@ fn a_request_that_may_be_the_last_is_for_all_the_rest() {
         it.set_next_request_may_be_last(true, now)
     });
     let runs = bench.outputs().into_iter().filter_map(|it| match it {
-        NodeOutput::Upstream(_, Action::Fetch { pieces, .. }) => Some(pieces.count),
+        NodeOutput::UpstreamAction(_, Action::StartRun { pieces, .. }) => Some(pieces.count),
         _ => None,
     });
     assert_eq!(Vec::from_iter(runs), [PIECES - WINDOW]);

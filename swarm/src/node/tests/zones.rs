@@ -9,8 +9,8 @@ fn importing_from(exporter: NodeId) -> NodeBench {
     bench.begin(1);
     let now = bench.now;
     bench.node.with_downloader(&task(1), now, |it| {
-        it.set_has_zones(true);
-        it.add_sources(&import_mark::without_pieces(exporter), now);
+        it.set_has_several_zones(true);
+        it.add_holders_named_by_home(&import_mark::without_pieces(exporter), now);
     });
     bench
 }

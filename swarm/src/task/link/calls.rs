@@ -9,12 +9,12 @@ use darter_tracker::{PieceIndex, PieceRange, PieceSource};
 #[derive(Debug)]
 pub(in crate::task) struct PullPieceCalls {
     /// When the pending call was sent.
-    pub(in crate::task) sent_at: Option<Instant>,
+    pub(in crate::task) pending_since: Option<Instant>,
     /// Whether the pending call may return a lease.
-    pub(in crate::task) may_lease: bool,
+    pub(in crate::task) pending_call_may_lease: bool,
     /// The piece that the last call has named as *urgent*, because a reader has waited too long for
     /// it, or wants only a range that no neighbour offers.
-    pub(in crate::task) urgent: Option<PieceIndex>,
+    pub(in crate::task) last_urgent_piece: Option<PieceIndex>,
     /// For each urgent piece, when the home last listed peers that have it.
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
     /// When the last call was sent, or the pull started.
@@ -38,19 +38,19 @@ pub(in crate::task) struct PullPieceCalls {
 #[derive(Debug, Default)]
 pub(super) struct ReportPieceCalls {
     /// When the pending call was sent.
-    pub(super) sent_at: Option<Instant>,
+    pub(super) pending_since: Option<Instant>,
     /// Pieces that have not been reported yet.
-    pub(super) pieces: Vec<PieceIndex>,
+    pub(super) unreported_pieces: Vec<PieceIndex>,
     /// Whether a report is due even if no lease needs renewal.
-    pub(super) due: bool,
+    pub(super) is_due_without_renewal: bool,
 }
 
 impl PullPieceCalls {
     pub(in crate::task) fn new(now: Instant) -> Self {
         Self {
-            sent_at: None,
-            may_lease: false,
-            urgent: None,
+            pending_since: None,
+            pending_call_may_lease: false,
+            last_urgent_piece: None,
             sources_listed_at: BTreeMap::new(),
             last_sent_at: now,
             next_at: now,
@@ -62,7 +62,7 @@ impl PullPieceCalls {
 
     /// Records the current time for the urgent piece, if `sources` lists a holder of it. Forgets
     /// the times that are older than `max_age`.
-    pub(in crate::task) fn record_sources(
+    pub(in crate::task) fn record_urgent_piece_sources(
         &mut self,
         sources: &[PieceSource],
         max_age: Duration,
@@ -71,7 +71,7 @@ impl PullPieceCalls {
         self.sources_listed_at
             .retain(|_, at| now.saturating_duration_since(*at) < max_age);
         if let Some(piece) = self
-            .urgent
+            .last_urgent_piece
             .filter(|piece| sources.iter().any(|source| source.pieces.contains(*piece)))
         {
             self.sources_listed_at.insert(piece, now);
@@ -91,8 +91,8 @@ impl PullPieceCalls {
     }
 
     /// Resets the state after a change of home.
-    pub(in crate::task) fn reset(&mut self) {
-        self.sent_at = None;
+    pub(in crate::task) fn reset_for_new_home(&mut self) {
+        self.pending_since = None;
         self.sources_listed_at.clear();
     }
 }

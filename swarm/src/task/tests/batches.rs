@@ -16,7 +16,7 @@ fn range(first: u32, count: u32) -> PieceRange {
 /// Uses the next turn at `PEER`.
 fn take(task: &mut Downloader, now: Instant) -> PieceRange {
     let first = task.handle_turn(PEER, None, true, now).unwrap();
-    task.extend_request(PEER, first, u32::MAX, now)
+    task.extend_to_batch(PEER, first, u32::MAX, now)
 }
 
 /// A downloader that has received 16 pieces at once from a holder, and has requested the next 16.
@@ -25,7 +25,7 @@ fn at_full_speed(now: Instant) -> Downloader {
     let id = Digest::Sha256([7; 32]);
     let homes = vec![NodeId::from_bytes([9; 16])];
     let mut task = Downloader::new(TaskId::blob(id), geometry, Bitmap::new(512), homes, 1, now);
-    task.handle_neighbour_up(PEER, Bitmap::full(512), now);
+    task.handle_session_opened(PEER, Bitmap::full(512), now);
     for (first, count) in [(0, 1), (1, 1), (2, 2), (4, 4), (8, 8)] {
         let pieces = take(&mut task, now);
         assert_eq!(pieces, range(first, count));
@@ -60,7 +60,7 @@ fn all_pieces_of_an_ended_request_are_wanted_again() {
     let missing = |task: &Downloader| PieceRange::gather(task.pieces_to_request().iter());
     let mut task = at_full_speed(now);
     assert_eq!(missing(&task), [range(32, 480)]);
-    task.handle_piece_failed(PEER, PieceIndex(16), Some(ErrorKind::Mismatch), now);
+    task.handle_batch_failed(PEER, PieceIndex(16), Some(ErrorKind::Mismatch), now);
     assert_eq!(missing(&task), [range(16, 496)], "failed");
 
     let mut task = at_full_speed(now);
@@ -82,7 +82,7 @@ fn among_pullers_a_batch_is_an_aligned_group_of_half_the_size() {
     let mut task = at_full_speed(now);
     let mut theirs = Bitmap::new(512);
     theirs.insert(PieceIndex(0));
-    task.handle_neighbour_up(NodeId::from_bytes([2; 16]), theirs, now);
+    task.handle_session_opened(NodeId::from_bytes([2; 16]), theirs, now);
     let pieces = take(&mut task, now);
     assert_eq!((pieces.first.0 % 8, pieces.count), (0, 8));
 }

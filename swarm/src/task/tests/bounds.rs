@@ -70,13 +70,13 @@ fn the_rarest_piece_is_taken_first() {
         // Three peers hold all but every fifth piece. They offer no turns and only make pieces
         // common.
         for other in 2..5 {
-            task.handle_neighbour_up(
+            task.handle_session_opened(
                 node(other),
                 holding((10..100).filter(|piece| piece % 5 != 0)),
                 start,
             );
         }
-        task.handle_neighbour_up(node(1), holding(10..100), start);
+        task.handle_session_opened(node(1), holding(10..100), start);
         let taken = taken(&mut task, node(1), start);
         assert_eq!(taken.len(), BATCHES_PER_PEER_MAX, "seed {seed}");
         for piece in taken {
@@ -103,15 +103,15 @@ fn the_suggested_piece_wins_among_equally_rare_ones() {
     let start = Instant::now();
     for seed in 0..50 {
         let mut task = reading(seed, start);
-        task.handle_neighbour_up(node(2), holding([20]), start);
-        task.handle_neighbour_up(node(1), holding(10..100), start);
+        task.handle_session_opened(node(2), holding([20]), start);
+        task.handle_session_opened(node(1), holding(10..100), start);
         let named = |task: &mut Downloader, piece| {
             taken_of_named(task, node(1), Some(PieceIndex(piece)), start)
         };
         assert_eq!(named(&mut task, 77)[0], 77, "seed {seed}");
         let mut task = reading(seed, start);
-        task.handle_neighbour_up(node(2), holding([20]), start);
-        task.handle_neighbour_up(node(1), holding(10..100), start);
+        task.handle_session_opened(node(2), holding([20]), start);
+        task.handle_session_opened(node(1), holding(10..100), start);
         // A more common piece, one that the peer does not offer, and one that does not exist.
         for piece in [20, 3, u32::MAX] {
             assert!(
@@ -130,9 +130,9 @@ fn an_awaited_piece_comes_first() {
     for seed in 0..50 {
         let mut task = reading(seed, start);
         for other in 2..5 {
-            task.handle_neighbour_up(node(other), holding([10]), start);
+            task.handle_session_opened(node(other), holding([10]), start);
         }
-        task.handle_neighbour_up(node(1), holding(10..100), later);
+        task.handle_session_opened(node(1), holding(10..100), later);
         assert_eq!(taken(&mut task, node(1), later)[0], 10, "seed {seed}");
     }
 }
@@ -182,7 +182,7 @@ fn a_prefetch_keeps_few_pieces_in_flight() {
     task.handle_reader_gone(ReaderId(1), start);
     task.set_is_prefetch(true, start);
     for peer in 1..=8 {
-        task.handle_neighbour_up(node(peer), holding(10..100), start);
+        task.handle_session_opened(node(peer), holding(10..100), start);
     }
     // One turn from each peer, plus any that are requested afterwards.
     let all = |task: &mut Downloader| -> usize {
@@ -222,8 +222,8 @@ fn a_prefetch_keeps_few_pieces_in_flight() {
 fn a_free_slot_triggers_two_turn_requests() {
     let start = Instant::now();
     let mut task = reading(1, start);
-    (1..=7).for_each(|peer| task.handle_neighbour_up(node(peer), holding(11..100), start));
-    task.handle_neighbour_up(node(8), holding(10..100), start);
+    (1..=7).for_each(|peer| task.handle_session_opened(node(peer), holding(11..100), start));
+    task.handle_session_opened(node(8), holding(10..100), start);
     let asked = |task: &mut Downloader| -> Vec<NodeId> {
         let actions = std::iter::from_fn(|| task.poll_action());
         actions
@@ -278,7 +278,7 @@ fn a_node_waiting_for_one_peer_still_requests_leases() {
         leases: vec![],
     };
     task.handle_registered(home, &registered, start);
-    task.handle_neighbour_up(idle, holding([awaited.0]), start);
+    task.handle_session_opened(idle, holding([awaited.0]), start);
     let mut urgent = 0;
     let mut lent = 0;
     let mut now = start;
@@ -368,7 +368,7 @@ fn uploads_stay_within_their_caps() {
         };
         for step in steps {
             let (ticket, before, after) = match step {
-                UploadStep::Offer(ticket) => (ticket, "waiting", "offered"),
+                UploadStep::GiveTurn(ticket) => (ticket, "waiting", "offered"),
                 UploadStep::Serve(ticket) => (ticket, "ready", "served"),
             };
             assert_eq!(states.insert(ticket, after), Some(before));

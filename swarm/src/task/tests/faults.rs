@@ -145,7 +145,7 @@ impl DownloaderRig {
 
 fn fetches(actions: &[Action]) -> Vec<(RunId, PieceRange)> {
     let fetch = |action: &Action| match action {
-        Action::Fetch { run, pieces } => Some((*run, *pieces)),
+        Action::StartRun { run, pieces } => Some((*run, *pieces)),
         _ => None,
     };
     actions.iter().filter_map(fetch).collect()
@@ -452,8 +452,8 @@ fn reconnecting_to_a_departed_peer_is_delayed() {
         rig.named(HOME, peer, run_of(0, 1));
         assert_eq!(rig.count(connects), 1);
         rig.task
-            .handle_neighbour_up(node(peer), Bitmap::new(64), rig.now);
-        rig.task.handle_neighbour_gone(node(peer), serving, rig.now);
+            .handle_session_opened(node(peer), Bitmap::new(64), rig.now);
+        rig.task.handle_session_ended(node(peer), serving, rig.now);
         rig.named(HOME, peer, run_of(0, 1));
         assert_eq!(rig.count(connects), 0, "its session has just ended");
         rig.now += Duration::from_secs(3);
@@ -467,7 +467,7 @@ fn a_source_from_the_home_counts_as_an_offer() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.task
-        .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
+        .handle_session_opened(node(2), Bitmap::new(64), rig.now);
     rig.named(HOME, 2, run_of(0, 1));
     assert!(
         rig.actions()
@@ -480,7 +480,7 @@ fn a_source_from_the_home_counts_as_an_offer() {
     // The peer lacks the piece after all. The home is notified, so that it picks another upstream
     // or grants a lease.
     rig.task
-        .handle_piece_failed(node(2), PieceIndex(0), Some(ErrorKind::NotFound), rig.now);
+        .handle_batch_failed(node(2), PieceIndex(0), Some(ErrorKind::NotFound), rig.now);
     let blames = |action: &Action| {
         matches!(
             action,
@@ -495,7 +495,7 @@ fn a_busy_reply_does_not_shorten_a_mismatch_backoff() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
     rig.task
-        .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
+        .handle_session_opened(node(2), Bitmap::full(64), rig.now);
     let asked = |action: &Action| *action == Action::RequestTurn { peer: node(2) };
     let mut taken = Vec::new();
     for _ in 0..neighbour::BATCHES_PER_PEER_MAX {
@@ -507,9 +507,9 @@ fn a_busy_reply_does_not_shorten_a_mismatch_backoff() {
         }
     }
     rig.task
-        .handle_piece_failed(node(2), taken[0], Some(ErrorKind::Mismatch), rig.now);
+        .handle_batch_failed(node(2), taken[0], Some(ErrorKind::Mismatch), rig.now);
     rig.task
-        .handle_piece_failed(node(2), taken[1], None, rig.now);
+        .handle_batch_failed(node(2), taken[1], None, rig.now);
     // The peer offers everything again.
     rig.task.handle_have(node(2), &[run_of(0, 64)], rig.now);
     rig.pass(Duration::from_secs(20));
@@ -525,7 +525,7 @@ fn a_recent_holder_is_not_blamed_for_withholding() {
         // The timeout is doubled while no transfer time is known.
         let end = rig.now + Tuning::DEFAULT.withheld * 2;
         rig.task
-            .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
+            .handle_session_opened(node(2), Bitmap::full(64), rig.now);
         if turn {
             assert_eq!(
                 rig.task.handle_turn(node(2), None, true, rig.now),
@@ -533,7 +533,7 @@ fn a_recent_holder_is_not_blamed_for_withholding() {
             );
         }
         rig.task
-            .handle_neighbour_up(node(3), Bitmap::new(64), rig.now);
+            .handle_session_opened(node(3), Bitmap::new(64), rig.now);
         let mut blamed = Vec::new();
         while rig.now <= end {
             rig.pass(times::PULSE);
@@ -566,8 +566,8 @@ fn neighbours_are_bounded_and_useless_ones_are_evicted() {
     rig.registered(HOME);
     for peer in 100..100 + 2 * neighbour::NEIGHBOURS_MAX as u8 {
         rig.task
-            .handle_neighbour_up(node(peer), Bitmap::new(64), rig.now);
-        rig.task.handle_neighbour_gone(node(peer), true, rig.now);
+            .handle_session_opened(node(peer), Bitmap::new(64), rig.now);
+        rig.task.handle_session_ended(node(peer), true, rig.now);
     }
     assert_eq!(rig.task.neighbours.len(), neighbour::NEIGHBOURS_MAX);
     rig.named(HOME, 2, run_of(0, 1));
@@ -581,11 +581,11 @@ fn neighbours_are_bounded_and_useless_ones_are_evicted() {
 fn a_second_session_keeps_the_offers_of_the_first() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
-        .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
+        .handle_session_opened(node(2), Bitmap::new(64), rig.now);
     rig.task.handle_have(node(2), &[run_of(5, 1)], rig.now);
     // Both sides opened a session simultaneously. This offer predates the update above.
     rig.task
-        .handle_neighbour_up(node(2), Bitmap::new(64), rig.now);
+        .handle_session_opened(node(2), Bitmap::new(64), rig.now);
     assert!(rig.task.neighbours[&node(2)].has(PieceIndex(5)));
 }
 
@@ -660,9 +660,10 @@ fn an_unshared_piece_comes_before_an_awaited_one() {
             .handle_reader_waiting(ReaderId(1), PieceIndex(awaited), rig.now);
         let mut has = Bitmap::new(64);
         has.insert(PieceIndex(awaited));
-        rig.task.handle_neighbour_up(node(2), has.clone(), rig.now);
+        rig.task
+            .handle_session_opened(node(2), has.clone(), rig.now);
         has.insert(PieceIndex(40));
-        rig.task.handle_neighbour_up(node(1), has, rig.now);
+        rig.task.handle_session_opened(node(1), has, rig.now);
         rig.now += Tuning::DEFAULT.reader_priority_delay;
         rig.task.handle_alive(node(1), rig.now);
         rig

@@ -262,7 +262,7 @@ impl Net {
 
     /// The members in rank order, as seen by `node`.
     fn ranked(&self, node: usize) -> Vec<NodeId> {
-        rendezvous::order(
+        rendezvous::rank_as_homes(
             &self.id,
             self.nodes[node]
                 .view

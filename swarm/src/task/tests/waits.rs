@@ -18,7 +18,7 @@ fn waiting(now: Instant) -> Downloader {
     let size = PieceSize::new(1 << 18).unwrap();
     let geometry = Geometry::new(u64::from(PIECES) << 18, size).unwrap();
     let mut task = Downloader::new(id, geometry, Bitmap::new(PIECES), vec![home], 1, now);
-    task.handle_neighbour_up(holder, Bitmap::full(PIECES), now);
+    task.handle_session_opened(holder, Bitmap::full(PIECES), now);
     task.handle_reader_waiting(ReaderId(1), PieceIndex(0), now);
     task
 }
@@ -68,7 +68,9 @@ fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
                     let response = home.report_piece(me, &request, now).unwrap();
                     task.handle_report_piece_response(at, request.lease, response, now);
                 }
-                Action::Fetch { run, pieces, .. } => task.handle_upstream_pieces(run, pieces, now),
+                Action::StartRun { run, pieces, .. } => {
+                    task.handle_upstream_pieces(run, pieces, now)
+                }
                 _ => {}
             }
         }

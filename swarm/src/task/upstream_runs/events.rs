@@ -66,7 +66,7 @@ impl Downloader {
         }
         self.upstream
             .record_failure(run, error_class, has_other_client, now);
-        if error_class == ErrorClass::WholeOnly {
+        if error_class == ErrorClass::IgnoresRanges {
             // The upstream ignores ranges, so this asks the home for a lease of the whole blob.
             self.request_whole_blob_lease();
         }
@@ -108,8 +108,8 @@ impl Downloader {
             has_reason_not_to_fetch: self.has_all_wanted_pieces()
                 || self.is_prefetch_suspended()
                 || self.stalled.is_behind_other_pulls(now),
-            is_receiving: self.upstream.is_receiving(now),
-            is_preparing: self.upstream.is_preparing_for_any_member(now),
+            is_receiving_from_upstream: self.upstream.is_receiving(now),
+            is_upstream_preparing: self.upstream.is_preparing_for_any_member(now),
             has_waiting_reader: self.has_waiting_reader(),
             is_home_awaited: self.link.is_unanswered(),
             is_wanted_piece_offered: &|| {
@@ -178,7 +178,7 @@ impl Downloader {
     /// many separate ranges with one request (see `scatter`). Its run needs no
     /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
     #[must_use]
-    pub fn scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
+    pub fn ranges_of_scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
         self.upstream.scattered_ranges(run)
     }
 

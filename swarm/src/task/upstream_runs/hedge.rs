@@ -13,7 +13,7 @@ use super::run::{ResponseExtent, ResponseState, Run, RunPurpose};
 use crate::task::Downloader;
 use crate::task::action::Action;
 use crate::times;
-use crate::tuning::FAR_FASTER;
+use crate::tuning::FAR_FASTER_FACTOR;
 
 impl Downloader {
     /// Requests the rest of a run again if it is far from done, and far slower than the last run
@@ -59,7 +59,7 @@ impl Downloader {
             run.measured_from_piece = run.next_piece;
             let count = run.pieces.end().saturating_sub(run.next_piece);
             let is_slow = match self.upstream.usual_pieces_per_timeout {
-                Some(usual) => usual >= FAR_FASTER * pace.max(1) && count > 2 * pace,
+                Some(usual) => usual >= FAR_FASTER_FACTOR * pace.max(1) && count > 2 * pace,
                 None => {
                     count > 4 * pace
                         && (self.neighbours.is_empty() || wanted_outside_runs <= 2 * count)
@@ -81,7 +81,7 @@ impl Downloader {
     }
 
     /// Stops a slow run whose hedge delivers, and a hedge whose slow run has ended.
-    pub(super) fn settle_hedges(&mut self) {
+    pub(super) fn stop_losers_of_hedges(&mut self) {
         let runs = &mut self.upstream.runs;
         let pairs = runs.iter().filter_map(|(id, run)| match run.purpose {
             RunPurpose::Hedge(slow) => Some((*id, slow)),
@@ -99,7 +99,7 @@ impl Downloader {
                     run.lease = lease;
                     run.purpose = purpose;
                     // This makes a report to the home due, which renews the inherited lease.
-                    run.unreported = true;
+                    run.has_unreported_pieces = true;
                     slow_id
                 }
                 (Some(_), _) => continue,

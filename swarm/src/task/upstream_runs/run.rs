@@ -29,7 +29,7 @@ pub(super) struct Run {
     /// arrived.
     pub(super) credited_piece_count: u32,
     /// Whether pieces have arrived since the last report to the home.
-    pub(super) unreported: bool,
+    pub(super) has_unreported_pieces: bool,
     pub(super) reported_at: Instant,
     pub(super) started_at: Instant,
     /// When the run's first piece arrived.
@@ -109,7 +109,7 @@ impl Run {
         let elapsed = self
             .last_piece_at
             .saturating_duration_since(self.started_at);
-        speedup::run_rate(self.next_piece - self.pieces.first.0, elapsed)
+        speedup::pieces_per_second(self.next_piece - self.pieces.first.0, elapsed)
     }
 
     /// Returns the number of pieces that are stored and announced together. Such a *batch* has the
@@ -122,7 +122,10 @@ impl Run {
             return 1;
         }
         let count = in_time.max(count_min);
-        batch::allowed_piece_count(geometry, count.min(batch::count_max_within_run(geometry)))
+        batch::allowed_piece_count(
+            geometry,
+            count.min(batch::piece_count_max_within_run(geometry)),
+        )
     }
 
     pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {
@@ -136,7 +139,7 @@ impl Run {
 
     /// Whether this is a hedge or a tail run. Another run then covers its pieces, and it needs no
     /// lease of its own.
-    pub(super) fn is_redundant(&self) -> bool {
+    pub(super) fn is_hedge_or_tail(&self) -> bool {
         self.purpose != RunPurpose::Regular
     }
 

@@ -33,7 +33,7 @@ impl Downloader {
         now: Instant,
     ) -> Instant {
         let granted = Some((home, lease.id));
-        if self.upstream.whole_only() {
+        if self.upstream.ignores_ranges() {
             // The upstream serves no ranges, so this lease is useless. It shows that no member is
             // fetching the whole blob any more, so this node asks to do that.
             self.request_whole_blob_lease();
@@ -43,13 +43,14 @@ impl Downloader {
             && let Some(span) = self.clamp_range(lease.pieces)
         {
             // Within its span, the lease covers the ranges that the last call has listed.
-            let pieces = scatter::leased(span, &self.link.pull_calls.scattered_runs).collect();
+            let pieces =
+                scatter::leased(span, &self.link.pull_piece_calls.scattered_runs).collect();
             let actions = self.upstream.start_scattered(granted, span, pieces, now);
             self.actions.extend(actions);
             return now;
         }
-        let Some(pieces) = self.wanted_range(lease.pieces) else {
-            self.upstream.release(granted);
+        let Some(pieces) = self.first_wanted_range(lease.pieces) else {
+            self.upstream.release_lease(granted);
             let delay = if self.is_partial_read() {
                 PARTIAL_READ_RETRY
             } else {
@@ -67,7 +68,7 @@ impl Downloader {
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
         self.upstream.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        if self.neighbours.is_empty() && self.upstream.can_start(now) {
+        if self.neighbours.is_empty() && self.upstream.can_start_regular_run(now) {
             self.link.schedule_pull_piece(now);
         }
     }
@@ -91,9 +92,10 @@ impl Downloader {
         };
         let wait = first_piece_at.saturating_duration_since(run.started_at + piece_time);
         let bytes = u64::from(further) * u64::from(self.geometry.piece_size().bytes());
-        let run_bytes = run_length::estimate(upstream.advice.run_bytes, wait, bytes, elapsed);
-        upstream.advice.run_bytes = run_bytes;
-        upstream.sample.run_bytes = Some(run_bytes);
+        let run_bytes =
+            run_length::estimate(upstream.advice.desired_run_bytes, wait, bytes, elapsed);
+        upstream.advice.desired_run_bytes = run_bytes;
+        upstream.sample.desired_run_bytes = Some(run_bytes);
     }
 
     /// Gives each run further *credit*, which is the number of pieces that may be read from its
@@ -101,15 +103,15 @@ impl Downloader {
     pub(in crate::task) fn drive_runs(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
-        self.settle_hedges();
+        self.stop_losers_of_hedges();
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         self.start_tail_runs(now);
-        let home_silent = self.link.is_silent(&self.timeouts, now);
+        let home_silent = self.link.is_silent_or_homeless(&self.timeouts, now);
         let ended = self.upstream.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
         for (id, run) in &mut self.upstream.runs {
-            let size = run.batch_size(&self.geometry, &self.tuning, self.batch_count_min);
+            let size = run.batch_size(&self.geometry, &self.tuning, self.pieces_per_batch_min);
             while run.credited_piece_count < READ_AHEAD_PIECES
                 && run.next_piece + run.credited_piece_count < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
@@ -117,7 +119,7 @@ impl Downloader {
                 // A run without a lease, unless it is a hedge or a tail run, continues only while
                 // no home responds. While none does, the run continues even if no reader waits,
                 // since its pieces are not requested from any peer.
-                if run.lease.is_none() && !run.is_redundant() && !home_silent {
+                if run.lease.is_none() && !run.is_hedge_or_tail() && !home_silent {
                     run.last_active = now;
                     break;
                 }
@@ -138,7 +140,8 @@ impl Downloader {
         self.upstream.runs.retain(|id, run| {
             let finished = run.next_piece >= run.pieces.end();
             // A former home gets no reports.
-            let reported = !run.unreported || run.lease.is_none_or(|(to, _)| Some(to) != home);
+            let reported =
+                !run.has_unreported_pieces || run.lease.is_none_or(|(to, _)| Some(to) != home);
             // A new home's lease has shortened such a run, so its response has further bytes.
             if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
@@ -151,7 +154,7 @@ impl Downloader {
     /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have,
     /// whether fetched or held earlier. When this node offers a peer a turn, it suggests one of
     /// them.
-    pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
+    pub fn pieces_only_this_node_has(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
         self.upstream
             .unshared
             .iter()

@@ -29,13 +29,13 @@ impl UpstreamRuns {
     pub(super) fn record_tail_failure(&mut self, error_class: ErrorClass, now: Instant) {
         match error_class {
             // The file has changed, its URL has expired, or the upstream serves no ranges.
-            ErrorClass::Refused | ErrorClass::UnusableByAgent | ErrorClass::WholeOnly => {
+            ErrorClass::Refused | ErrorClass::UnusableByAgent | ErrorClass::IgnoresRanges => {
                 self.refuses_tails = true;
             }
             _ => {
                 let backoff = error_class.pause().unwrap_or(times::BACKOFF);
                 self.policy
-                    .wait_until(now + backoff.min(times::BACKOFF_MAX));
+                    .defer_requests_until(now + backoff.min(times::BACKOFF_MAX));
             }
         }
     }
@@ -52,19 +52,19 @@ impl Downloader {
     /// more connections gain something (`concurrency`).
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
         // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
-        // the run. A pull with a `window` fetches only that many pieces ahead of its readers.
-        // `are_pieces_taken_within` is false while a fetched piece has waited too long for a
-        // neighbour to take it.
+        // the run. A pull with a `window_piece_count` fetches only that many pieces ahead of its
+        // readers. `are_pieces_taken_within` is false while a fetched piece has waited too long for
+        // a neighbour to take it.
         let is_allowed = self.upstream.may_fetch_tails
             && self.upstream.may_replace_slow_sources
             && !self.upstream.refuses_tails
-            && self.readers.window.is_none()
+            && self.readers.window_piece_count.is_none()
             && !self.is_partial_read()
             && self
                 .upstream
                 .are_pieces_taken_within(self.tuning.taken_within, now);
         while is_allowed
-            && self.upstream.may_request(now)
+            && self.upstream.may_start_any_run(now)
             && let Some(pieces) = self.next_tail(now)
         {
             let actions = self
@@ -97,7 +97,9 @@ impl Downloader {
             // pieces below it, and meanwhile the client would get no byte. So the gap is filled
             // even at the node's limit on runs.
             Some(covered) => end - covered.0 - 1,
-            None if !self.upstream.can_start(now) || !self.may_fetch_more() => return None,
+            None if !self.upstream.can_start_regular_run(now) || !self.is_another_run_allowed() => {
+                return None;
+            }
             // The long run keeps half of the distance, so that both end at about the same time.
             None => {
                 let count = tail_length.min(end.saturating_sub(position) / 2);

@@ -25,7 +25,7 @@ pub struct Challenge {
     /// The registry or its token service.
     pub host: String,
     /// The image. It is empty if the request names none, as with docker's first request.
-    pub name: String,
+    pub image_name: String,
     /// The time of the request.
     pub at: SystemTime,
     /// Whether the host has accepted a request for any image since.
@@ -36,7 +36,7 @@ pub struct Challenge {
 
 impl Challenge {
     fn has_expired(&self) -> bool {
-        self.name.is_empty() && self.at.elapsed().is_ok_and(|age| age > NAMELESS_TTL)
+        self.image_name.is_empty() && self.at.elapsed().is_ok_and(|age| age > NAMELESS_TTL)
     }
 }
 
@@ -48,13 +48,13 @@ impl ChallengeLog {
     /// Records that `host` has demanded credentials for the image `name`.
     pub fn record(&self, host: &str, name: &str) {
         let mut challenges = lock(&self.0);
-        challenges.retain(|known| known.host != host || known.name != name);
+        challenges.retain(|known| known.host != host || known.image_name != name);
         if challenges.len() >= CHALLENGES_MAX {
             challenges.pop_front();
         }
         challenges.push_back(Challenge {
             host: host.to_owned(),
-            name: name.to_owned(),
+            image_name: name.to_owned(),
             at: SystemTime::now(),
             is_answered_for_host: false,
             is_answered: false,
@@ -67,14 +67,15 @@ impl ChallengeLog {
         let mut challenges = lock(&self.0);
         for challenge in challenges.iter_mut().filter(|known| known.host == host) {
             challenge.is_answered_for_host = true;
-            challenge.is_answered |= challenge.name.is_empty() || challenge.name == name;
+            challenge.is_answered |=
+                challenge.image_name.is_empty() || challenge.image_name == name;
         }
     }
 
     /// Forgets the challenge of `host` that names no image. The connection test of
     /// `darter node configure` causes such a challenge, which is no sign of a failed pull.
     pub fn forget_challenge_without_image(&self, host: &str) {
-        lock(&self.0).retain(|known| known.host != host || !known.name.is_empty());
+        lock(&self.0).retain(|known| known.host != host || !known.image_name.is_empty());
     }
 
     /// Returns the challenges that no accepted request has followed, newest first.
@@ -89,7 +90,7 @@ impl ChallengeLog {
 
     /// Returns the host of the latest challenge, unless the challenge has expired or that host has
     /// accepted a client since.
-    pub(super) fn last_host(&self) -> Option<String> {
+    pub(super) fn last_unanswered_host(&self) -> Option<String> {
         let challenges = lock(&self.0);
         let last = challenges
             .back()
@@ -111,9 +112,9 @@ mod tests {
         for challenge in lock(&log.0).iter_mut() {
             challenge.at -= 2 * NAMELESS_TTL;
         }
-        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.name));
+        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.image_name));
         assert_eq!(names, ["r/a:1"]);
-        assert_eq!(log.last_host(), None);
+        assert_eq!(log.last_unanswered_host(), None);
     }
 
     #[test]
@@ -122,11 +123,11 @@ mod tests {
         for name in ["", "r/a:1", "r/b:1"] {
             log.record("r", name);
         }
-        assert_eq!(log.last_host().as_deref(), Some("r"));
+        assert_eq!(log.last_unanswered_host().as_deref(), Some("r"));
         log.record_accepted("r", "r/a:1");
-        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.name));
+        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.image_name));
         assert_eq!(names, ["r/b:1"]);
-        assert_eq!(log.last_host(), None);
+        assert_eq!(log.last_unanswered_host(), None);
 
         for number in 0..2 * CHALLENGES_MAX {
             log.record("r", &number.to_string());

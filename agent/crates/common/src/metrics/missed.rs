@@ -183,7 +183,7 @@ enum Circumstance {
     /// The host has sent no response, and the cluster has *withheld* the image: it has served no
     /// stale response, because the outage policy or an earlier refusal by the registry forbids
     /// that.
-    Withheld,
+    StaleResponseWithheld,
 }
 
 /// The part of a [`MissRecord`] that is about one image or file.
@@ -307,14 +307,16 @@ impl MissLog {
         reason: MissReason,
         detail: &str,
     ) {
-        self.record(item, reason, detail, Circumstance::Withheld);
+        self.record(item, reason, detail, Circumstance::StaleResponseWithheld);
     }
 
     /// Records whether `host` is down for other members too. If it is not, the misses from
     /// [`Self::record_stale_response_withheld`] for that host count as a problem of this node.
     pub fn record_outage_extent(&self, host: &str, is_down_for_others: bool) {
         for record in lock(&self.records).iter_mut() {
-            if record.item.host == host && record.circumstance == Circumstance::Withheld {
+            if record.item.host == host
+                && record.circumstance == Circumstance::StaleResponseWithheld
+            {
                 record.is_excused = is_down_for_others;
             }
         }
@@ -385,7 +387,7 @@ impl MissLog {
                 names: VecDeque::new(),
                 by_name: BTreeMap::new(),
                 is_resolved: false,
-                is_excused: circumstance == Circumstance::Withheld,
+                is_excused: circumstance == Circumstance::StaleResponseWithheld,
                 circumstance,
                 bytes: Arc::default(),
             }
@@ -424,7 +426,7 @@ impl MissLog {
     /// since.
     #[must_use]
     pub fn last_host_demanding_credentials(&self) -> Option<String> {
-        self.challenges.last_host()
+        self.challenges.last_unanswered_host()
     }
 
     /// Returns all records, most recent first.

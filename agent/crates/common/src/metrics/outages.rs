@@ -21,8 +21,8 @@ use crate::lock::lock;
 /// The number of outages to record. Clients choose the upstreams, so beyond this the outage with
 /// the oldest update is evicted.
 const UPSTREAMS_MAX: usize = 32;
-/// The number of [`StaleRecord`]s. Clients choose the names, so beyond this the least recently used
-/// record is evicted.
+/// The number of [`StaleResponseRecord`]s. Clients choose the names, so beyond this the least
+/// recently used record is evicted.
 const STALE_RECORDS_MAX: usize = 1024;
 
 /// Longer names and causes are truncated, so that the list of upstreams fits into one frame between
@@ -59,7 +59,7 @@ struct StaleLabel {
 
 /// The stale responses for one image or file and one reason.
 #[derive(Clone, Debug)]
-pub struct StaleRecord {
+pub struct StaleResponseRecord {
     /// The upstream's host and port.
     pub host: String,
     /// The image or file with its host; empty if the response was a registry's challenge (a 401) or
@@ -81,7 +81,7 @@ pub struct StaleRecord {
 pub struct OutageLog {
     down: Mutex<VecDeque<DownUpstream>>,
     down_count: Gauge,
-    stale_records: Mutex<VecDeque<StaleRecord>>,
+    stale_records: Mutex<VecDeque<StaleResponseRecord>>,
     stale_counts: Family<StaleLabel, Counter>,
     ages: Histogram,
 }
@@ -127,7 +127,7 @@ impl OutageLog {
         if let Some(age) = age {
             self.ages.observe(age.as_secs_f64());
         }
-        let mut record = StaleRecord {
+        let mut record = StaleResponseRecord {
             host: truncate(&item.host),
             name: truncate(&item.name),
             reason,
@@ -180,7 +180,7 @@ impl OutageLog {
 
     /// Returns the records of stale responses, most recent first.
     #[must_use]
-    pub fn stale_records(&self) -> Vec<StaleRecord> {
+    pub fn stale_response_records(&self) -> Vec<StaleResponseRecord> {
         lock(&self.stale_records).iter().rev().cloned().collect()
     }
 }
@@ -224,7 +224,7 @@ mod tests {
             log.record_stale_response(&item(&other.to_string()), false, None);
             log.record_stale_response(&item("a"), true, Some(Duration::ZERO));
         }
-        let all = log.stale_records();
+        let all = log.stale_response_records();
         assert_eq!(all.len(), STALE_RECORDS_MAX);
         assert_eq!(all[0].requests, STALE_RECORDS_MAX as u64 + 1);
         assert_eq!(all[0].oldest_response_age, oldest);

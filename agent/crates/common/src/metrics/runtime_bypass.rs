@@ -78,7 +78,7 @@ impl RuntimeBypassLog {
 
     /// Returns the bytes that the runtime has downloaded without this agent.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn bypassed_bytes(&self) -> u64 {
         self.bytes.get()
     }
 
@@ -122,13 +122,16 @@ mod tests {
             log.record_stored(other, BLOB_BYTES_MIN, at);
         }
         assert_eq!(
-            (log.latest_bypass(), log.bytes()),
+            (log.latest_bypass(), log.bypassed_bytes()),
             (Some(at), BLOB_BYTES_MIN)
         );
         log.record_served(served);
         let later = at + Duration::from_secs(3600);
         log.record_stored(served, BLOB_BYTES_MIN, later);
-        assert_eq!((log.latest_bypass(), log.bytes()), (None, BLOB_BYTES_MIN));
+        assert_eq!(
+            (log.latest_bypass(), log.bypassed_bytes()),
+            (None, BLOB_BYTES_MIN)
+        );
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! `dfget_flags`: the flags that dfdaemon, the proxy of Dragonfly v1, passes to its downloader
-//! `dfget` for each download.
+//! `import_dfget_flags`: the flags that dfdaemon, the proxy of Dragonfly v1, passes to its
+//! downloader `dfget` for each download.
 //!
 //! <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/cmd/dfget/app/root.go>
 
-use super::{Importer, YamlNode, keys, port_or_zero, text};
+use super::{Importer, YamlNode, any_text, keys, port_or_zero};
 
 /// Short names of flags.
 const SHORT_NAMES: [(&str, &str); 9] = [
@@ -35,11 +35,11 @@ const SILENTLY_DROPPED: [&str; 4] = ["--dfdaemon", "--showbar", "-b", "--console
 impl Importer<'_> {
     /// Imports the supported flags. The user gets a note for each other one that is not in
     /// `SILENTLY_DROPPED`.
-    pub(super) fn dfget_flags(&mut self, node: &YamlNode) {
+    pub(super) fn import_dfget_flags(&mut self, node: &YamlNode) {
         const PATH: &str = "dfget_flags";
         let items = self.reader.list(node, PATH).iter();
         let words: Vec<_> = items
-            .filter_map(|item| Some((item, self.reader.scalar(item, PATH, text)?)))
+            .filter_map(|item| Some((item, self.reader.scalar(item, PATH, any_text)?)))
             .collect();
         let mut words = words.into_iter();
         while let Some((flag_node, word)) = words.next() {
@@ -104,7 +104,7 @@ impl Importer<'_> {
             }
             // The value lists the query parameters that v1 ignores in all URLs. It becomes the
             // `filter` of each imported rule that is not `direct`.
-            "--filter" => self.filter = Some(value),
+            "--filter" => self.ignored_query_parameters = Some(value),
             "--locallimit" => self.set("limits.per_task", &key, value_node, value),
             "--totallimit" => {
                 self.set("limits.download", &key, value_node, value.as_str());

@@ -26,7 +26,7 @@ const SUPPORTED: [&str; 12] = [
 pub(super) const INSECURE_NOTE: &str = "left out: certificates are always checked. Use certs for a private CA, or \
      registries.HOST.insecure_http for plain HTTP";
 
-/// The notes for unsupported keys and `dfget_flags`. Any others are unknown.
+/// The notes for unsupported keys and `import_dfget_flags`. Any others are unknown.
 const UNSUPPORTED: [(&[&str], &str); 18] = [
     (
         &["supernodes", "--node"],

@@ -57,7 +57,7 @@ pub(super) enum GossipCommand {
     Announce(TaskId, Geometry, u8),
     Withdraw(TaskId),
     /// Sets this node's zone number, which is a hash of the zone's name.
-    Zone(u16),
+    SetZone(u16),
     Leave,
 }
 
@@ -147,7 +147,7 @@ impl Gossip {
         let local = socket.local_addr().map_err(bind_error)?;
         let me = Member {
             id: node.id(),
-            gossip: SocketAddr::new(settings.advertise, local.port()),
+            gossip_address: SocketAddr::new(settings.advertise, local.port()),
             peer_address: SocketAddr::new(settings.advertise, settings.peer_port),
             epoch: node.signer().epoch,
             role: settings.role,
@@ -276,7 +276,7 @@ impl GossipLoop {
                 self.announcer
                     .withdraw(task, self.announced_quarters(&task), now);
             }
-            GossipCommand::Zone(zone) => self.membership.set_zone(zone, now),
+            GossipCommand::SetZone(zone) => self.membership.set_zone(zone, now),
             GossipCommand::Leave => {
                 self.membership.leave(now);
                 self.leaves_at = Some(now + LEAVE_LINGER);
@@ -302,7 +302,7 @@ impl GossipLoop {
             return;
         }
         self.families_due = now + FAMILIES_INTERVAL;
-        let advertised = self.membership.me().gossip.ip();
+        let advertised = self.membership.me().gossip_address.ip();
         let [v4, v6] = route::has_route_out_v4_v6();
         let v4 = v4 || advertised.is_ipv4();
         // A socket that is bound to an IPv4 address cannot send to IPv6 addresses.
@@ -325,7 +325,7 @@ impl GossipLoop {
         let reachable = named
             .filter(|ip| ip.is_ipv4() || self.listen.is_ipv6())
             .take(ROUTE_LOOKUPS_MAX);
-        let current = self.membership.me().gossip.ip();
+        let current = self.membership.me().gossip_address.ip();
         if let Some(ip) = join_status::better_address(
             current,
             reachable.filter_map(route::routable_source_address),
@@ -529,10 +529,11 @@ impl GossipLoop {
             _ => return,
         };
         self.choose_address();
-        let alone = AloneStatus::new(since, &self.seeds, self.membership.me().gossip);
-        if alone.is_problem() {
+        let alone = AloneStatus::new(since, &self.seeds, self.membership.me().gossip_address);
+        if alone.expects_members() {
             tracing::warn!("{alone}");
         }
-        self.alone_warning.record_check(now, alone.is_problem());
+        self.alone_warning
+            .record_check(now, alone.expects_members());
     }
 }

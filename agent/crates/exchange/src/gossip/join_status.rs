@@ -47,7 +47,7 @@ impl AloneStatus {
     /// Returns whether this node expected to find members. The first node of a cluster may have no
     /// bootstrap addresses, and then simply waits.
     #[must_use]
-    pub fn is_problem(&self) -> bool {
+    pub fn expects_members(&self) -> bool {
         !self.bootstrap_addresses.is_empty() || !self.empty_sources.is_empty()
     }
 }
@@ -267,13 +267,13 @@ mod tests {
         let text = "no other member is known; discovery gets no address from the file \
             /etc/darter/peers; this node pulls alone";
         assert_eq!(alone.to_string(), text);
-        assert!(alone.is_problem());
+        assert!(alone.expects_members());
         assert!(
             !AloneStatus {
                 empty_sources: Vec::new(),
                 ..alone
             }
-            .is_problem()
+            .expects_members()
         );
     }
 }

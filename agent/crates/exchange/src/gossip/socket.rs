@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use darter_swarm::membership::TcpTransmit;
-use darter_transport::{TunnelDatagram, Tunnels};
+use darter_transport::{DatagramTunnels, TunnelDatagram};
 use socket2::{Domain, Protocol, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -80,7 +80,7 @@ impl GossipSocket {
 
 /// Gossip over TCP. It uses the same port number as the UDP socket.
 pub(super) struct GossipTunnels {
-    tunnels: Arc<Tunnels>,
+    tunnels: Arc<DatagramTunnels>,
     received: mpsc::Receiver<TunnelDatagram>,
     _listener: Option<AbortOnDropHandle<()>>,
 }
@@ -89,7 +89,7 @@ impl GossipTunnels {
     /// Listens on TCP at `local`, the UDP socket's address. If the port is taken, this node can
     /// still open tunnels to others.
     pub(super) fn bind(local: SocketAddr) -> Self {
-        let (tunnels, received) = Tunnels::new(local);
+        let (tunnels, received) = DatagramTunnels::new(local);
         let listener = tunnels.clone().listen().inspect_err(|error| {
             tracing::warn!(
                 %error,

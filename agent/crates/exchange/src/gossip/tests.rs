@@ -268,7 +268,7 @@ async fn node_without_seeds_does_not_warn() {
     let _captured = log.capture();
     let node = start("lab", 1, BTreeSet::new());
     tokio::time::sleep(Duration::from_secs(3600)).await;
-    assert!(!node.gossip.alone_status().unwrap().is_problem());
+    assert!(!node.gossip.alone_status().unwrap().expects_members());
     let mut warnings = log.lines_with("WARN");
     // Another process may have the TCP port with the number of the UDP port.
     warnings.retain(|it| !it.contains("cannot listen for gossip on TCP"));

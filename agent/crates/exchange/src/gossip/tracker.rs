@@ -95,7 +95,7 @@ impl GossipTracker {
 
     /// Asks all members for a complete copy of a task, and returns its length. Returns `None` if no
     /// member reports one within [`times::SILENCE`].
-    pub(crate) async fn search_length(&self, task: TaskId) -> Option<u64> {
+    pub(crate) async fn search_cluster_for_length(&self, task: TaskId) -> Option<u64> {
         let search = self.search.find(task, self.view.me);
         let mut search = pin!(search.take_until(tokio::time::sleep(times::SILENCE)));
         loop {

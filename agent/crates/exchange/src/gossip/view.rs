@@ -18,18 +18,20 @@ pub(crate) struct AgentView {
     pub(crate) store: Arc<Store>,
     /// `None` for an agent without the cluster's secret: it has no peers, and is itself the home of
     /// every task.
-    pub(crate) peers: Option<(Arc<Gossip>, Transport)>,
+    pub(crate) gossip_and_transport: Option<(Arc<Gossip>, Transport)>,
 }
 
 impl AgentView {
     pub(crate) fn gossip(&self) -> Option<&Gossip> {
-        self.peers.as_ref().map(|(gossip, _)| &**gossip)
+        self.gossip_and_transport
+            .as_ref()
+            .map(|(gossip, _)| &**gossip)
     }
 
     /// Returns the transport and the address for a peer, or `None` if gossip does not know the
     /// peer.
     pub(crate) fn transport_to(&self, id: NodeId) -> Option<(&Transport, Peer)> {
-        let (gossip, transport) = self.peers.as_ref()?;
+        let (gossip, transport) = self.gossip_and_transport.as_ref()?;
         let addr = gossip.roster.borrow().other_members.get(&id)?.peer_address;
         Some((transport, Peer { id, addr }))
     }
@@ -64,12 +66,12 @@ impl NodeView for AgentView {
         let all = roster
             .iter()
             .flat_map(|roster| roster.other_members.values().chain([&roster.me]));
-        rendezvous::order(task, all.map(|member| (member.id, member.role)))
+        rendezvous::rank_as_homes(task, all.map(|member| (member.id, member.role)))
     }
 
     /// Returns the number of packets that have arrived from `node`.
     fn received(&self, node: NodeId) -> u64 {
-        let peers = self.peers.as_ref();
+        let peers = self.gossip_and_transport.as_ref();
         peers.map_or(0, |(_, transport)| transport.packets_received(node))
     }
 

@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
 
 use super::NodeLoop;
-use super::wire::{OwnCall, WireTracker};
+use super::wire::{CallToOwnHome, WireTracker};
 use crate::gossip::tracker::TrackerEvent;
 use crate::messages::dispatch;
 
@@ -26,7 +26,7 @@ pub(super) struct PendingCalls<'a, T> {
     /// Executes the other calls: those about image tags, and those between homes.
     wire: Arc<WireTracker>,
     /// The calls that this node makes to itself as a home.
-    own_calls: &'a mut mpsc::Receiver<OwnCall>,
+    own_calls: &'a mut mpsc::Receiver<CallToOwnHome>,
     /// The outgoing calls in progress.
     pub(super) outgoing: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
     /// The tokio tasks outside the loop that wait for the reply to an outgoing call.
@@ -49,7 +49,7 @@ impl<'a, T> PendingCalls<'a, T> {
     pub(super) fn new(
         homes: Arc<T>,
         wire: Arc<WireTracker>,
-        own_calls: &'a mut mpsc::Receiver<OwnCall>,
+        own_calls: &'a mut mpsc::Receiver<CallToOwnHome>,
     ) -> Self {
         Self {
             homes,
@@ -85,7 +85,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match event {
             TrackerEvent::Call(home, call, caller) => {
-                let number = self.node.expect_reply(home, &*self.view, now);
+                let number = self.node.track_call_outside_pull(home, &*self.view, now);
                 self.calls.callers.insert(number, caller);
                 self.send_call(home, None, number, *call);
             }

@@ -46,11 +46,14 @@ impl UploadSignals {
 
     /// Registers a stream whose peer has used its turn, and which waits for an upload slot.
     fn permit(&mut self, ticket: TurnTicket) -> UploadPermit {
-        let (start, started) = oneshot::channel();
-        let (stop, stopped) = oneshot::channel();
+        let (start, may_start) = oneshot::channel();
+        let (stop, must_stop) = oneshot::channel();
         self.turns_awaiting_slot.insert(ticket, start);
         self.stops.insert(ticket, stop);
-        UploadPermit { started, stopped }
+        UploadPermit {
+            may_start,
+            must_stop,
+        }
     }
 }
 

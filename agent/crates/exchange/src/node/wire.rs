@@ -18,14 +18,14 @@ use crate::peer;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call for which this node is itself the home, with the channel for its reply.
-pub(super) type OwnCall = (Call, oneshot::Sender<Reply>);
+pub(super) type CallToOwnHome = (Call, oneshot::Sender<Reply>);
 
 /// The [`darter_tracker::Tracker`] that sends calls to other members.
 pub(super) struct WireTracker {
     pub(super) view: Arc<AgentView>,
     /// The queue for the calls whose home is this node. The node's loop empties it after each call
     /// that it starts.
-    pub(super) own_home: mpsc::Sender<OwnCall>,
+    pub(super) own_home: mpsc::Sender<CallToOwnHome>,
 }
 
 impl WireTracker {

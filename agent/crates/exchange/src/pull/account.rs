@@ -27,7 +27,7 @@ use crate::traces::{FinishedSpan, SpanKind};
 pub(crate) struct Download {
     pub(super) account: ByteAccount,
     /// The bandwidth limit of this download.
-    pub(super) limit: TaskRateLimit,
+    pub(super) bandwidth_limit: TaskRateLimit,
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
     pub(super) runs_ahead_max: AtomicUsize,
@@ -44,7 +44,7 @@ impl Download {
     pub(super) fn new(limits: &Arc<RateLimits>) -> Arc<Self> {
         Arc::new(Self {
             account: ByteAccount::default(),
-            limit: limits.new_task_limit(),
+            bandwidth_limit: limits.new_task_limit(),
             runs_ahead_max: AtomicUsize::new(1),
             hashes_pieces_on_arrival: AtomicBool::new(false),
             has_used_other_supplier: AtomicBool::new(false),

@@ -85,7 +85,7 @@ impl ArrivingPieces {
 
     /// Waits, without a timeout, for bytes of `piece` from `offset`, which counts from the start of
     /// the piece.
-    pub(super) async fn bytes_from(&self, piece: PieceIndex, offset: u64) -> Bytes {
+    pub(super) async fn wait_for_bytes(&self, piece: PieceIndex, offset: u64) -> Bytes {
         let mut changes = self.changes.subscribe();
         loop {
             if let Some(bytes) = self.chunk_or_await(piece, offset) {
@@ -174,8 +174,8 @@ mod tests {
         let arriving = ArrivingPieces::default();
         let piece = PieceIndex(3);
         let arrival = arriving.begin(piece);
-        assert_eq!(arriving.bytes_from(piece, 0).now_or_never(), None);
-        let reader = arriving.bytes_from(piece, 2);
+        assert_eq!(arriving.wait_for_bytes(piece, 0).now_or_never(), None);
+        let reader = arriving.wait_for_bytes(piece, 2);
         let writer = async {
             tokio::task::yield_now().await;
             arrival.push(&Bytes::from("ab"));
@@ -183,17 +183,20 @@ mod tests {
         };
         assert_eq!(tokio::join!(reader, writer).0, Bytes::from("cde"));
         assert_eq!(
-            arriving.bytes_from(piece, 1).now_or_never(),
+            arriving.wait_for_bytes(piece, 1).now_or_never(),
             Some(Bytes::from("b"))
         );
         assert_eq!(
-            arriving.bytes_from(piece, 4).now_or_never(),
+            arriving.wait_for_bytes(piece, 4).now_or_never(),
             Some(Bytes::from("e"))
         );
-        assert_eq!(arriving.bytes_from(piece, 5).now_or_never(), None);
-        assert_eq!(arriving.bytes_from(PieceIndex(4), 0).now_or_never(), None);
+        assert_eq!(arriving.wait_for_bytes(piece, 5).now_or_never(), None);
+        assert_eq!(
+            arriving.wait_for_bytes(PieceIndex(4), 0).now_or_never(),
+            None
+        );
         drop(arrival);
-        assert_eq!(arriving.bytes_from(piece, 0).now_or_never(), None);
+        assert_eq!(arriving.wait_for_bytes(piece, 0).now_or_never(), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -233,16 +236,16 @@ mod tests {
         first.push(&Bytes::from("ef"));
         drop(first);
         assert_eq!(
-            arriving.bytes_from(piece, 2).now_or_never(),
+            arriving.wait_for_bytes(piece, 2).now_or_never(),
             Some(Bytes::from("c"))
         );
-        assert_eq!(arriving.bytes_from(piece, 3).now_or_never(), None);
+        assert_eq!(arriving.wait_for_bytes(piece, 3).now_or_never(), None);
         second.push(&Bytes::from("d"));
         assert_eq!(
-            arriving.bytes_from(piece, 3).now_or_never(),
+            arriving.wait_for_bytes(piece, 3).now_or_never(),
             Some(Bytes::from("d"))
         );
         drop(second);
-        assert_eq!(arriving.bytes_from(piece, 0).now_or_never(), None);
+        assert_eq!(arriving.wait_for_bytes(piece, 0).now_or_never(), None);
     }
 }

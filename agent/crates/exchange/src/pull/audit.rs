@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 
 use super::error::PullError;
 use super::excerpt;
-use super::file_digest::FileDigest;
+use super::file_digest::FileDigestVerifier;
 use super::integrity::wrong_bytes::{self, Evidence, WrongCopy};
 use super::piece_ranges::{bytes_of, has_range};
 use super::pulls::Pulls;
@@ -85,7 +85,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
     let copies: Vec<_> = blob.into_iter().chain([excerpt.clone()]).collect();
     let mut open_files = Vec::new();
     for copy in &copies {
-        open_files.push(copy.keep_open().await);
+        open_files.push(copy.keep_files_open().await);
     }
     let matches = timeout(AUDIT_TIMEOUT, matches(digest, slices)).await;
     let is_complete = pulls.find_complete(&task).is_some();
@@ -93,7 +93,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
         Ok(Ok(true)) if is_complete => {
             // The store removes no blob that is in use.
             drop((excerpt, copies, open_files));
-            let _ = spawn_blocking(move || store.remove(&excerpt_task)).await;
+            let _ = spawn_blocking(move || store.remove_unless_in_use(&excerpt_task)).await;
         }
         Ok(Ok(false)) => {
             // A client that has received wrong bytes may try to resume at any offset up to this.
@@ -111,7 +111,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
             });
             let copies = copies.await.unwrap_or_default();
             // The bytes that are fetched again need an audit, even if they are as many pieces.
-            pulls.reads.forget_audited_pieces(task);
+            pulls.reads.require_new_audit(task);
             let evidence = Evidence {
                 resume_offset_max,
                 copies,
@@ -126,15 +126,15 @@ async fn run(pulls: &Pulls, task: TaskId) {
 
 /// Returns whether the concatenated `slices` hash to `digest`.
 async fn matches(digest: Digest, slices: Slices) -> Result<bool, PullError> {
-    let mut digest = FileDigest::new(digest, None);
+    let mut digest = FileDigestVerifier::new(digest, None);
     for (copy, range) in slices {
         let mut reader = copy.reader(range);
         while let Some(bytes) = reader.next().await? {
             digest.update(bytes).await?;
         }
     }
-    // `FileDigest` is made for a file that is read part by part. Here all slices count as one part,
-    // and ending that part finishes the hashing.
+    // `FileDigestVerifier` is made for a file that is read part by part. Here all slices count as
+    // one part, and ending that part finishes the hashing.
     digest.end_part().await?;
     Ok(digest.matches_expected())
 }

@@ -80,7 +80,7 @@ impl Pulls {
     /// Returns the length of a task with a digest, if the cache has one of the parts into which it
     /// is split.
     #[must_use]
-    pub fn length_if_cached_in_parts(&self, task: &TaskId) -> Option<u64> {
+    pub fn length_if_any_part_cached(&self, task: &TaskId) -> Option<u64> {
         let length = self.reads.split_tasks().length(task)?;
         (!self.stored_parts(*task).is_empty()).then_some(length)
     }
@@ -88,7 +88,7 @@ impl Pulls {
     /// Returns the tasks that an operator means by `name`, starting with `name` itself. A digest
     /// also means the copies that [`is_per_upstream_copy_of`] accepts.
     #[must_use]
-    pub fn tasks_named(&self, name: TaskId) -> Vec<TaskId> {
+    pub fn task_and_per_upstream_copies(&self, name: TaskId) -> Vec<TaskId> {
         let stored = self
             .context
             .store
@@ -100,15 +100,18 @@ impl Pulls {
         std::iter::once(name).chain(copies).collect()
     }
 
-    /// Removes [`Self::tasks_named`] from the cache, each with its parts and its excerpt. Blocking.
-    pub(crate) fn remove_named(&self, name: TaskId) -> Vec<Removal> {
+    /// Removes [`Self::task_and_per_upstream_copies`] from the cache, each with its parts and its
+    /// excerpt. Blocking.
+    pub(crate) fn remove_task_and_copies(&self, name: TaskId) -> Vec<Removal> {
         let store = &self.context.store;
-        let named = self.tasks_named(name);
+        let named = self.task_and_per_upstream_copies(name);
         let parts = named.iter().flat_map(|task| self.stored_parts(*task));
         let excerpts = named.iter().map(excerpt::excerpt_id_of);
         let excerpts = excerpts.filter(|excerpt| store.peek(excerpt).is_some());
         let tasks = parts.chain(excerpts).chain(named.iter().copied());
-        let removals: Vec<_> = tasks.map(|task| store.remove(&task)).collect();
+        let removals: Vec<_> = tasks
+            .map(|task| store.remove_unless_in_use(&task))
+            .collect();
         // Once nothing is left, the record of each file's length and received bytes goes too.
         if !removals.contains(&Removal::InUse) {
             self.reads.forget_reads_in_parts(&named);

@@ -43,7 +43,7 @@ pub(crate) struct PullClient {
     pub(super) request: UpstreamRequest,
     /// An opaque hash of the URL and the user, which is sent to the home. When
     /// an upstream rate-limits one member, the home pauses all members with the same key.
-    pub(super) key: UpstreamKey,
+    pub(super) pause_key: UpstreamKey,
     credential: CredentialHash,
 }
 
@@ -51,7 +51,7 @@ impl PullClient {
     pub(super) fn new(request: UpstreamRequest) -> Self {
         let credential = request.credential_hash();
         Self {
-            key: key(&request, credential),
+            pause_key: key(&request, credential),
             credential,
             request,
         }
@@ -71,7 +71,7 @@ impl PullClient {
     }
 
     /// Returns whether the upstream sees the same URL and credentials from both clients.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn has_same_url_and_credentials(&self, other: &Self) -> bool {
         self.credential == other.credential && self.request.url == other.request.url
     }
 }
@@ -104,9 +104,9 @@ pub(super) fn file_name(request: &UpstreamRequest) -> String {
     redact(format_args!("{host}{}", request.url.path()))
 }
 
-/// Returns the [`PullClient::key`] of a URL and its user. No secret goes into it, because a member
-/// could test guesses against the hash. A user without a readable name thus gets a random key,
-/// which no other client shares.
+/// Returns the [`PullClient::pause_key`] of a URL and its user. No secret goes into it, because a
+/// member could test guesses against the hash. A user without a readable name thus gets a random
+/// key, which no other client shares.
 fn key(request: &UpstreamRequest, credential: CredentialHash) -> UpstreamKey {
     let url = &request.url;
     let user = if redact(url) != url.to_string() {
@@ -146,9 +146,9 @@ pub(super) struct PullClients {
     has_refusal: bool,
     /// The number of consecutive responses, up to the last, that were slow to begin.
     slow_responses: u32,
-    /// The [`PullClient::key`] of the client whose request last failed with no other client to
-    /// replace it. A pause that this node reports to the home names this key, unless it concerns a
-    /// run that still waits for its response.
+    /// The [`PullClient::pause_key`] of the client whose request last failed with no other client
+    /// to replace it. A pause that this node reports to the home names this key, unless it concerns
+    /// a run that still waits for its response.
     pub(super) last_paused_key: UpstreamKey,
 }
 
@@ -185,7 +185,7 @@ impl PullClients {
         };
         let replaced = newest_first()
             .find(|(_, known)| known.has_failed)
-            .or_else(|| newest_first().find(|(_, known)| known.client.key == new.key))
+            .or_else(|| newest_first().find(|(_, known)| known.client.pause_key == new.pause_key))
             .or_else(|| {
                 newest_first().min_by_key(|(_, known)| Reverse(count_with_same_url(known)))
             });
@@ -204,27 +204,28 @@ impl PullClients {
     fn position(&self, client: &PullClient) -> Option<usize> {
         self.queue
             .iter()
-            .position(|known| known.client.is_same(client))
+            .position(|known| known.client.has_same_url_and_credentials(client))
     }
 
     /// Returns whether the pull has no client, and has lost none to a refusal.
-    pub(super) fn has_no_client_or_refusal(&self) -> bool {
+    pub(super) fn is_empty_without_refusal(&self) -> bool {
         self.queue.is_empty() && !self.has_refusal
     }
 
     /// Returns the client for the next request.
-    pub(super) fn best(&self) -> Option<&PullClient> {
+    pub(super) fn next_client(&self) -> Option<&PullClient> {
         self.queue.first().map(|known| &known.client)
     }
 
     /// Returns whether the next request is made for a client that has not failed.
-    pub(super) fn is_best_without_failure(&self) -> bool {
+    pub(super) fn is_next_client_without_failure(&self) -> bool {
         self.queue.first().is_some_and(|known| !known.has_failed)
     }
 
     /// Returns whether the next request is made for another client than this one.
-    pub(super) fn is_best_other_than(&self, client: &PullClient) -> bool {
-        self.best().is_some_and(|best| !best.is_same(client))
+    pub(super) fn is_next_client_other_than(&self, client: &PullClient) -> bool {
+        self.next_client()
+            .is_some_and(|best| !best.has_same_url_and_credentials(client))
     }
 
     /// Records a failed request. Clients that are ready before `until` go first.
@@ -240,12 +241,13 @@ impl PullClients {
         }
     }
 
-    /// Records a pause that the home has announced for the clients with this [`PullClient::key`].
+    /// Records a pause that the home has announced for the clients with this
+    /// [`PullClient::pause_key`].
     pub(super) fn pause(&mut self, key: UpstreamKey, until: Instant) {
         for known in self
             .queue
             .iter_mut()
-            .filter(|known| known.client.key == key)
+            .filter(|known| known.client.pause_key == key)
         {
             known.ready_at = known.ready_at.max(until);
         }
@@ -266,7 +268,7 @@ impl PullClients {
     ) -> Vec<PullClient> {
         let mut probed = Vec::new();
         for known in &mut self.queue {
-            let is_due = if known.client.is_same(silent) {
+            let is_due = if known.client.has_same_url_and_credentials(silent) {
                 // The home pauses this client while its request gets no response, so `ready_at`
                 // does not count.
                 known.asked_again_at > Some(since + REPEAT_GAP_MIN)
@@ -295,7 +297,8 @@ impl PullClients {
 
     /// Removes a client whose upstream cannot serve this pull.
     pub(super) fn remove(&mut self, client: &PullClient) {
-        self.queue.retain(|known| !known.client.is_same(client));
+        self.queue
+            .retain(|known| !known.client.has_same_url_and_credentials(client));
     }
 
     /// Records that the registry rejected this client.
@@ -319,8 +322,8 @@ impl PullClients {
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
         for known in &self.queue {
             let request = &known.client.request;
-            let expires = request.auth.refresh_delegation().is_none()
-                && claims::expires_in(&request.headers, now).is_some();
+            let expires = request.auth.delegation_for_token_refresh().is_none()
+                && claims::token_expires_in(&request.headers, now).is_some();
             if expires || request.part.is_some() {
                 return None;
             }
@@ -328,7 +331,7 @@ impl PullClients {
         if self.next_request_may_be_last(now) {
             return None;
         }
-        Some(&self.best()?.request)
+        Some(&self.next_client()?.request)
     }
 
     /// Returns whether the next request may be the last that succeeds, so that it should fetch all
@@ -339,9 +342,9 @@ impl PullClients {
         let is_last = |request: &UpstreamRequest| {
             // A registry's token may end at any time, unless it says when or can be refreshed.
             let may_expire = claims::bearer_token(&request.headers).is_some()
-                && request.auth.refresh_delegation().is_none()
+                && request.auth.delegation_for_token_refresh().is_none()
                 && RegistryPath::parse(request.url.path()).is_some();
-            let expires_in = claims::expires_in(&request.headers, now);
+            let expires_in = claims::token_expires_in(&request.headers, now);
             is_replaceable(request)
                 || expires_in.map_or(may_expire, |remaining| remaining < EXPIRY_MARGIN)
         };
@@ -349,7 +352,9 @@ impl PullClients {
         // expire soon too.
         self.has_refusal
             || self.slow_responses > 1
-            || self.best().is_some_and(|best| is_last(&best.request))
+            || self
+                .next_client()
+                .is_some_and(|best| is_last(&best.request))
     }
 
     /// Returns whether the pull may start *tail runs*. A file that can be replaced is fetched with
@@ -359,7 +364,10 @@ impl PullClients {
     pub(super) fn may_fetch_tails(&self) -> bool {
         let allows_tails =
             |request: &UpstreamRequest| is_replaceable(request) && request.verbatim.is_none();
-        self.slow_responses == 0 && self.best().is_some_and(|best| allows_tails(&best.request))
+        self.slow_responses == 0
+            && self
+                .next_client()
+                .is_some_and(|best| allows_tails(&best.request))
     }
 }
 
@@ -392,7 +400,7 @@ mod tests {
     }
 
     fn best(clients: &PullClients) -> &str {
-        clients.best().unwrap().request.url.host().unwrap()
+        clients.next_client().unwrap().request.url.host().unwrap()
     }
 
     #[test]
@@ -408,7 +416,7 @@ mod tests {
         clients.record_failure(&pull_client("alice"), at(4));
         assert!(!clients.add(pull_client("bob"), at(5)));
         assert_eq!(best(&clients), "alice");
-        clients.pause(pull_client("alice").key, at(20));
+        clients.pause(pull_client("alice").pause_key, at(20));
         assert!(clients.add(pull_client("carol"), at(6)));
         clients.record_refusal(&pull_client("carol"));
         assert_eq!(best(&clients), "alice");
@@ -460,15 +468,15 @@ mod tests {
                 headers,
                 ..upstream_request(host)
             };
-            PullClient::new(upstream_request).key
+            PullClient::new(upstream_request).pause_key
         };
         // These encode the user names and passwords `a:1`, `a:2` and `b:1`.
         let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];
         assert_eq!(key("r", one), key("r", other_password));
         assert_ne!(key("r", one), key("r", other_user));
         assert_ne!(key("r", one), key("s", one));
-        assert_ne!(key("r", one), pull_client("r").key);
-        assert_eq!(pull_client("r").key, pull_client("r").key);
+        assert_ne!(key("r", one), pull_client("r").pause_key);
+        assert_eq!(pull_client("r").pause_key, pull_client("r").pause_key);
         assert_ne!(key("r", "Bearer opaque"), key("r", "Bearer opaque"));
     }
 

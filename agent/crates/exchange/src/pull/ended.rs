@@ -53,7 +53,7 @@ pub(super) fn report(
 impl Pulls {
     /// Returns the map from blobs to images.
     #[must_use]
-    pub fn names(&self) -> &TaskNames {
+    pub fn image_names(&self) -> &TaskNames {
         self.history.names()
     }
 
@@ -102,7 +102,7 @@ impl Pulls {
 
     /// Returns the bytes that a task's current or last pull has received.
     #[must_use]
-    pub fn received(&self, task: &TaskId) -> Option<ReceivedBytes> {
+    pub fn received_bytes(&self, task: &TaskId) -> Option<ReceivedBytes> {
         match self.running.get(task) {
             Some(handle) => Some(handle.download.account.received()),
             None => self.history.received(task),

@@ -105,7 +105,7 @@ impl From<UpstreamError> for PullError {
             // The bytes differ from the checksum in the upstream's response header.
             (_, UpstreamError::WrongChecksum) => Self::Poisoned,
             (ErrorClass::UnusableByAgent, _) => Self::Unsuited { reason },
-            (ErrorClass::WholeOnly, _) => Self::NoRange,
+            (ErrorClass::IgnoresRanges, _) => Self::NoRange,
             _ => Self::Unavailable { reason },
         }
     }

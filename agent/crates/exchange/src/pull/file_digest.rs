@@ -32,7 +32,7 @@ const JOB_CHUNKS_MAX: usize = 16;
 
 /// A part in the cache, and its version before the client read any of it. The digests of the part's
 /// pieces do not change while its version stays the same.
-pub(super) struct PartCopy {
+pub(super) struct CachedPart {
     blob: Arc<Blob>,
     version: BlobVersion,
     /// The piece that the client is reading.
@@ -42,7 +42,7 @@ pub(super) struct PartCopy {
     chunks_bytes: usize,
 }
 
-impl PartCopy {
+impl CachedPart {
     pub(super) fn new(blob: Arc<Blob>) -> Self {
         Self {
             version: blob.version(),
@@ -74,12 +74,12 @@ impl PartCopy {
 }
 
 /// The digest of the bytes that one client has read.
-pub(super) struct FileDigest {
+pub(super) struct FileDigestVerifier {
     expected: Digest,
     /// The state of the hash before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
     /// The copy that all bytes of the current part come from, if there is one.
-    copy: Option<PartCopy>,
+    copy: Option<CachedPart>,
     /// The midstates that hashing has yielded for that copy.
     recorded: BTreeMap<PieceIndex, PieceMidstates>,
     /// The hashing job that is running.
@@ -88,9 +88,9 @@ pub(super) struct FileDigest {
     waiting: Vec<(Option<PieceIndex>, Vec<Bytes>)>,
 }
 
-impl FileDigest {
+impl FileDigestVerifier {
     /// Begins the first part.
-    pub(super) fn new(expected: Digest, copy: Option<PartCopy>) -> Self {
+    pub(super) fn new(expected: Digest, copy: Option<CachedPart>) -> Self {
         Self {
             hasher: BlobHasher::new(&expected),
             expected,
@@ -110,7 +110,7 @@ impl FileDigest {
     }
 
     /// Begins a part, all of whose bytes come from `copy` if there is one.
-    pub(super) fn begin_part(&mut self, copy: Option<PartCopy>) {
+    pub(super) fn begin_part(&mut self, copy: Option<CachedPart>) {
         self.copy = copy;
     }
 
@@ -141,7 +141,7 @@ impl FileDigest {
 
     /// Records that the part's bytes may come from elsewhere than its copy. They are then all
     /// hashed, and leave no midstates.
-    pub(super) fn detach_copy(&mut self) {
+    pub(super) fn stop_relying_on_cached_part(&mut self) {
         if let Some(copy) = self.copy.take() {
             self.waiting.push((None, copy.chunks));
         }
@@ -155,7 +155,7 @@ impl FileDigest {
             .copy
             .as_ref()
             .map(|copy| (copy.blob.clone(), copy.version));
-        self.detach_copy();
+        self.stop_relying_on_cached_part();
         self.finish_hashing().await?;
         let recorded = take(&mut self.recorded);
         if let Some((blob, version)) = copy {
@@ -166,7 +166,7 @@ impl FileDigest {
 
     /// Returns whether the parts that have ended match the digest.
     pub(super) fn matches_expected(self) -> bool {
-        self.hasher.matches(&self.expected)
+        self.hasher.matches_or_has_no_digest(&self.expected)
     }
 
     /// Returns the hasher once it has hashed all chunks that are waiting.

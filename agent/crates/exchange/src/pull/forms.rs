@@ -74,8 +74,9 @@ impl PlannedRange {
 
     /// Plans the `rest` after a failure of the current form. Returns whether another form is left.
     pub(super) async fn change_form(&mut self, failure: Failure, rest: &Range<u64>) -> bool {
-        // `NoRange` means that the upstream ignores ranges, and sends only the whole blob.
-        if failure == Failure::NoRange {
+        // `UpstreamIgnoresRanges` means that the upstream ignores ranges, and sends only the whole
+        // blob.
+        if failure == Failure::UpstreamIgnoresRanges {
             self.blob
                 .pulls
                 .reads
@@ -119,7 +120,7 @@ impl PlannedRange {
     }
 
     /// Returns how long the first part may wait for cache space.
-    pub(super) fn space_timeout(&self) -> Duration {
+    pub(super) fn cache_space_timeout(&self) -> Duration {
         // After a failure the client has waited already, and its upstream can respond instead.
         if self.known.failed.is_empty() {
             SPACE_TIMEOUT
@@ -197,7 +198,7 @@ impl RequestedBlob {
         };
         vec![TaskRange {
             task,
-            length,
+            task_length: length,
             range: range.clone(),
         }]
     }
@@ -209,13 +210,13 @@ impl RequestedBlob {
         let task = &self.request.task;
         let store = &pulls.context.store;
         let mut known = Knowledge {
-            is_complete: pulls.find_complete(task).is_some(),
+            has_whole_blob: pulls.find_complete(task).is_some(),
             verifies_before_stream: store.verifies_before_stream(),
             ..Knowledge::default()
         };
         // A slow disk has made this node stream the blob without storing it, and the client now
         // asks for the rest.
-        known.is_start_discarded = read.range.start > 0
+        known.is_rest_of_truncated_blob = read.range.start > 0
             && read.intent.is_open_ended
             && pulls.reads.was_stream_only(*task)
             && (store.is_stream_only(task)
@@ -223,10 +224,10 @@ impl RequestedBlob {
         // A range that is the rest of the file may come from a client that resumes a download.
         if read.resumption(self.sizes()).is_some() {
             known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
-            known.may_have_served_start = self.knows_holder_of_start();
+            known.member_may_have_served_start = self.knows_holder_of_start();
         }
         if read.suits_excerpt(self.sizes()) {
-            let usual = read.usual_form(self.sizes());
+            let usual = read.whole_download_form(self.sizes());
             let is_full = |quarters| quarters == QUARTERS_ALL;
             known.is_pulling_whole_blob = pulls.running.is_pulling_whole_blob(task);
             known.is_verified_elsewhere =
@@ -245,11 +246,13 @@ impl RequestedBlob {
         self.task_ranges(form, range).iter().all(
             |TaskRange {
                  task,
-                 length,
+                 task_length,
                  range,
              }| {
                 let stored = self.pulls.context.store.peek(task);
-                stored.is_some_and(|(geometry, held)| has_range(&geometry, &held, *length, range))
+                stored.is_some_and(|(geometry, held)| {
+                    has_range(&geometry, &held, *task_length, range)
+                })
             },
         )
     }
@@ -259,11 +262,11 @@ impl RequestedBlob {
         let mut bytes = 0;
         for TaskRange {
             task,
-            length,
+            task_length,
             range,
         } in self.task_ranges(form, range)
         {
-            let geometry = self.pulls.geometry(&task, length).ok()?;
+            let geometry = self.pulls.known_or_new_geometry(&task, task_length).ok()?;
             let fetched = bytes_of(pieces_of(&geometry, &range), &geometry);
             bytes += fetched.end - fetched.start;
         }
@@ -285,11 +288,11 @@ impl RequestedBlob {
         }
         for TaskRange {
             task,
-            length,
+            task_length,
             range,
         } in self.task_ranges(form, range)
         {
-            let Ok(geometry) = self.pulls.geometry(&task, length) else {
+            let Ok(geometry) = self.pulls.known_or_new_geometry(&task, task_length) else {
                 return false;
             };
             let cached_search = self
@@ -300,7 +303,7 @@ impl RequestedBlob {
                 .pieces_of_any_member
                 .get_or_init(|| self.search(task, geometry))
                 .await;
-            if !has_range(&geometry, held, length, &range) {
+            if !has_range(&geometry, held, task_length, &range) {
                 return false;
             }
         }

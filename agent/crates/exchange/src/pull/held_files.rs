@@ -28,7 +28,7 @@ impl Pulls {
     /// tasks of the parts into which a large file is split. Returns `None` if any bytes are
     /// missing.
     #[must_use]
-    pub fn cached_tasks(&self, task: TaskId, length: u64) -> Option<Vec<TaskId>> {
+    pub fn tasks_if_fully_cached(&self, task: TaskId, length: u64) -> Option<Vec<TaskId>> {
         if self.find_complete(&task).is_some() {
             return Some(vec![task]);
         }
@@ -82,12 +82,12 @@ impl Pulls {
     /// # Errors
     /// Returns an error if the file's disk or the cache's disk fails, or if a task's length allows
     /// no piece layout.
-    pub async fn serve_from_file(&self, file: HeldDownload<'_>) -> Result<(), PullError> {
+    pub async fn start_serving_from_file(&self, file: HeldDownload<'_>) -> Result<(), PullError> {
         for (task, length, location) in self.locations(file) {
             if self.context.store.is_in_held_file(&task) {
                 continue;
             }
-            let geometry = self.geometry(&task, length)?;
+            let geometry = self.known_or_new_geometry(&task, length)?;
             let key = Arc::clone(&self.context.node_key);
             let sign = move |piece, digest| key.sign_piece(&task, &geometry, piece, digest);
             // The import returns `false` if the cache has all of the task, or has a partial copy

@@ -36,7 +36,7 @@ impl Pulls {
         if self.find_complete(&task).is_some() {
             return Ok(());
         }
-        let geometry = self.geometry(&task, bytes.len() as u64)?;
+        let geometry = self.known_or_new_geometry(&task, bytes.len() as u64)?;
         let blob = self.create_blob(task, geometry).await?;
         if self
             .store_pieces_until_complete(&blob, geometry.pieces(), bytes)

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use darter_common::lock::lock;
-use darter_store::Statement;
+use darter_store::SignedPieceStatement;
 use darter_tracker::TaskId;
 
 use self::damage_log::DamageLog;
@@ -30,7 +30,7 @@ pub(super) struct Integrity {
     /// The tasks of which clients may have received wrong bytes.
     damage: Arc<DamageLog>,
     /// The tasks that have failed their digest, with what members had signed about their pieces.
-    distrusted: Mutex<BTreeMap<TaskId, Vec<Statement>>>,
+    distrusted: Mutex<BTreeMap<TaskId, Vec<SignedPieceStatement>>>,
     /// Held while all members are told of wrong pieces.
     broadcast_lock: tokio::sync::Mutex<()>,
 }
@@ -47,13 +47,17 @@ impl Integrity {
 
     /// Makes this node refuse to resume a task at any offset up to `resume_offset_max`. Unlike
     /// `wrong_bytes::report_wrong_bytes`, this tells no other member and writes no file.
-    pub(super) fn record_damage(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
+    pub(super) fn refuse_resume_up_to(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         self.damage.record(task, resume_offset_max, now);
     }
 
     /// Makes the pulls of a task use only the upstream, until one of them succeeds. `statements`
     /// returns what members have signed about the wrong copy.
-    pub(super) fn avoid_peers(&self, task: TaskId, statements: impl FnOnce() -> Vec<Statement>) {
+    pub(super) fn avoid_peers(
+        &self,
+        task: TaskId,
+        statements: impl FnOnce() -> Vec<SignedPieceStatement>,
+    ) {
         let mut distrusted = lock(&self.distrusted);
         if distrusted.len() >= DISTRUSTED_MAX {
             distrusted.pop_first();
@@ -67,7 +71,7 @@ impl Integrity {
     }
 
     /// Lets a task use peers again. Returns the statements about its wrong copy, if it had one.
-    fn trust_peers(&self, task: &TaskId) -> Option<Vec<Statement>> {
+    fn trust_peers(&self, task: &TaskId) -> Option<Vec<SignedPieceStatement>> {
         lock(&self.distrusted).remove(task)
     }
 }

@@ -27,28 +27,28 @@ const JOIN_ATTEMPTS: usize = 3;
 /// Tells whether a stream has ended early because the cache has *truncated* its blob: the disk is
 /// too slow, so the cache stores no further pieces (see `task::slow_disk`). Also has what is needed
 /// to read the rest in *parts*, which are large slices of the blob with a task each.
-pub(super) struct Truncation {
+pub(super) struct TruncationWatch {
     /// Receives the offset at which the stream ends, if it ends early.
-    pub(super) end: oneshot::Receiver<EarlyEnd>,
+    pub(super) early_end: oneshot::Receiver<EarlyEnd>,
     /// The download of the truncated blob, whose byte counts the parts add to.
     pub(super) download: Arc<Download>,
     pub(super) opened_at: Instant,
 }
 
-impl Truncation {
+impl TruncationWatch {
     pub(super) fn has_happened(&self) -> bool {
-        !self.end.is_empty()
+        !self.early_end.is_empty()
     }
 }
 
 /// Opens a range of a blob, a part or an *excerpt*, which is a second task with a blob's bytes in
 /// small pieces. A part's bytes are counted towards `file`, the download of the whole that it
-/// belongs to. A [`Truncation`] is returned if the range is read from a pull.
+/// belongs to. A [`TruncationWatch`] is returned if the range is read from a pull.
 pub(super) async fn find_or_pull(
     pulls: &Arc<Pulls>,
     request: BlobRequest,
     file: Option<Arc<Download>>,
-) -> Result<(BlobStream, Option<Truncation>), PullError> {
+) -> Result<(BlobStream, Option<TruncationWatch>), PullError> {
     let BlobRequest { task, length, .. } = request;
     let range = request.range.clone();
     if length == 0 || range.is_empty() {
@@ -85,7 +85,7 @@ pub(super) async fn find_or_pull(
             length,
             ranges: &needed,
             client: Some(PullClient::new(request.upstream_request.clone())),
-            file: file.clone(),
+            whole_file_download: file.clone(),
             pulls_max: PULLS_MAX,
         };
         let handle = match running::join_or_start(pulls, demand).await {
@@ -110,8 +110,8 @@ pub(super) async fn find_or_pull(
         if request.is_file || file.is_some() {
             reader.wait_out_short_rate_limits();
         }
-        let truncation = Truncation {
-            end: reader.allow_early_end(),
+        let truncation = TruncationWatch {
+            early_end: reader.allow_early_end_if_truncated(),
             download,
             opened_at: Instant::now(),
         };
@@ -157,7 +157,7 @@ pub(super) async fn find_or_pull_from_peers(
         length,
         ranges: &needed,
         client: None,
-        file: None,
+        whole_file_download: None,
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await?;

@@ -25,7 +25,7 @@ const CONTEXT: &str = "darter: a part of a large file";
 pub(super) struct TaskRange {
     pub(super) task: TaskId,
     /// The length of the task.
-    pub(super) length: u64,
+    pub(super) task_length: u64,
     pub(super) range: Range<u64>,
 }
 
@@ -72,7 +72,7 @@ pub(super) fn split_range(
     let starts = (part_start(range.start, sizes)..range.end).step_by(sizes.part_bytes as usize);
     let range_in_part = |start: u64| TaskRange {
         task: part_id(file, start),
-        length: sizes.part_bytes.min(length - start),
+        task_length: sizes.part_bytes.min(length - start),
         range: range.start.saturating_sub(start)..sizes.part_bytes.min(range.end - start),
     };
     starts.map(range_in_part).collect()

@@ -37,7 +37,7 @@ pub(super) async fn fetch_pieces(
 ) -> PullEvent {
     let context = &pulls.context;
     let blob = &handle.blob;
-    let rate_limit = &handle.download.limit;
+    let rate_limit = &handle.download.bandwidth_limit;
     let task = *blob.task();
     let first @ PieceIndex(first_index) = pieces.first;
     if rate_limit.is_set() {
@@ -85,7 +85,7 @@ pub(super) async fn fetch_pieces(
                     "a peer sent a wrong piece"
                 );
             }
-            return PullEvent::PieceFailed(peer.id, first, error.kind_to_report());
+            return PullEvent::PeerBatchFailed(peer.id, first, error.kind_to_report());
         }
     };
     pieces.count = received.len() as u32;
@@ -102,12 +102,12 @@ pub(super) async fn fetch_pieces(
         if is_cross_zone {
             context.metrics.cross_zone_received_bytes.inc_by(length);
         }
-        pulls.peer_traffic.record_peer(peer.addr, length);
+        pulls.peer_traffic.record_bytes_from(peer.addr, length);
         handle.download.account.add_bytes_from_peer(peer.id, length);
         handle.piece_log.record_arrival(*piece, proof.signer.node());
         rate_limit.record_bytes(length);
     }
-    let write = blob.write_all(received, PieceOrigin::Peer);
+    let write = blob.write_pieces(received, PieceOrigin::Peer);
     // While the write waits for this node's disk, these events keep the node from blaming the peer
     // for the delay.
     let storing = || PullEvent::PeerBatchAwaitsDisk(peer.id);
@@ -132,7 +132,7 @@ pub(super) async fn fetch_pieces(
 
 /// Opens a session with a peer, and sends it this node's `offer` of pieces. `number` tells the
 /// node's loop which of its requests the returned event answers.
-pub(super) async fn connect(
+pub(super) async fn offer_session(
     transport: &Transport,
     peer: Peer,
     number: RequestNumber,
@@ -140,11 +140,11 @@ pub(super) async fn connect(
 ) -> PullEvent {
     let session = tokio::time::timeout(SESSION_TIMEOUT, peer::open_session(transport, peer, offer));
     match session.await.unwrap_or(Err(NetError::Silent.into())) {
-        Ok(session) => PullEvent::Connected(peer.id, number, Box::new(session)),
+        Ok(session) => PullEvent::SessionOpened(peer.id, number, Box::new(session)),
         // `LimitReached` means that a limit on connections or streams is reached. Nothing was sent,
         // so the peer does not count as unreachable.
         Err(PeerError::Declined | PeerError::Unreachable(NetError::LimitReached)) => {
-            PullEvent::Declined(number)
+            PullEvent::SessionDeclined(number)
         }
         Err(error) => {
             tracing::debug!(peer = %peer.addr, %error, "no session");

@@ -36,7 +36,7 @@ pub(super) fn has_range(
 }
 
 /// Returns the pieces that any of the readers wants, or `None` for the whole blob.
-pub(super) fn union<'a>(
+pub(super) fn wanted_by_any_reader<'a>(
     piece_count: u32,
     readers: impl IntoIterator<Item = &'a WantedPieces>,
 ) -> Option<Bitmap> {

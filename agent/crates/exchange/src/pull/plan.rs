@@ -53,7 +53,7 @@ pub(super) struct RangeRead {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Knowledge {
     /// Whether this node has the whole blob.
-    pub(super) is_complete: bool,
+    pub(super) has_whole_blob: bool,
     /// Whether this node is pulling all of the blob.
     pub(super) is_pulling_whole_blob: bool,
     /// Whether gossip knows of another member's copy that has matched its digest.
@@ -66,18 +66,18 @@ pub(super) struct Knowledge {
     pub(super) has_bytes_before_range: bool,
     /// Whether any member has about as many bytes as lie before the range, and so may have served
     /// them to the client.
-    pub(super) may_have_served_start: bool,
+    pub(super) member_may_have_served_start: bool,
     /// Whether the range is the rest of a blob that this node stopped storing because of a slow
     /// disk.
-    pub(super) is_start_discarded: bool,
+    pub(super) is_rest_of_truncated_blob: bool,
     /// The length in bytes of the *scan* that the range continues. A scan is a series of requests
     /// for consecutive ranges. The length is `None` for a whole download, for one of several ranges
     /// of a request, and after a failure.
     pub(super) scanned_bytes: Option<u64>,
     /// The bytes that the upstream would have to send for the range: first if it is read in the
-    /// form of a whole download ([`RangeRead::usual_form`]), and second if it is read from the
-    /// excerpt. It is `None` if the range does not suit an excerpt, or if a form has no valid piece
-    /// layout.
+    /// form of a whole download ([`RangeRead::whole_download_form`]), and second if it is read from
+    /// the excerpt. It is `None` if the range does not suit an excerpt, or if a form has no valid
+    /// piece layout.
     pub(super) usual_and_excerpt_upstream_bytes: Option<(u64, u64)>,
     /// The forms in which this node has the range.
     pub(super) local_forms: Vec<Form>,
@@ -91,7 +91,7 @@ pub(super) struct Knowledge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// The upstream ignores ranges.
-    NoRange,
+    UpstreamIgnoresRanges,
     /// The cache has no room, and the client has no byte yet.
     NoRoom,
     /// Neither the upstream nor a peer delivers, or the cache has filled up during the read.
@@ -182,7 +182,7 @@ impl RangeRead {
     }
 
     /// Returns the form of a whole download.
-    pub(super) fn usual_form(&self, sizes: &Sizes) -> Form {
+    pub(super) fn whole_download_form(&self, sizes: &Sizes) -> Form {
         if self.is_file && sizes.exceeds_split_threshold(self.length) {
             Form::Parts
         } else {
@@ -216,9 +216,10 @@ impl RangeRead {
         // A range from the start may begin a download that resumes later, so the digest must cover
         // its bytes. The module `audit` compares excerpts with digests, but not for a file in
         // parts.
-        let needs_digest =
-            self.range.start == 0 && self.has_digest && self.usual_form(sizes) == Form::Parts;
-        (1..=sizes.excerpt_bytes_max).contains(&self.bytes())
+        let needs_digest = self.range.start == 0
+            && self.has_digest
+            && self.whole_download_form(sizes) == Form::Parts;
+        (1..=sizes.excerpt_range_bytes_max).contains(&self.bytes())
             && self.bytes() != self.length
             && !needs_digest
             && !self.is_slice
@@ -278,11 +279,11 @@ impl Planner<'_> {
 
     /// Returns the form to use if the excerpt is not used.
     fn blob_form(&self) -> Decided<Form> {
-        Ok(match self.read.usual_form(self.sizes) {
+        Ok(match self.read.whole_download_form(self.sizes) {
             // A member of release 0.1.0 stores a file of any length whole. That release shares no
             // file under a digest, so the members are asked only about other files.
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
-            _ if self.known.is_start_discarded
+            _ if self.known.is_rest_of_truncated_blob
                 && self.sizes.is_longer_than_two_parts(self.read.length) =>
             {
                 Form::Parts
@@ -293,9 +294,10 @@ impl Planner<'_> {
 
     fn prefers_excerpt(&self) -> Decided<bool> {
         let Self { read, known, sizes } = self;
-        let usual = read.usual_form(sizes);
-        let has_blob =
-            known.is_complete || known.is_pulling_whole_blob || known.local_forms.contains(&usual);
+        let usual = read.whole_download_form(sizes);
+        let has_blob = known.has_whole_blob
+            || known.is_pulling_whole_blob
+            || known.local_forms.contains(&usual);
         if !self.may_use_excerpt() || has_blob {
             return Ok(false);
         }
@@ -327,11 +329,13 @@ impl Planner<'_> {
             && !self.known.verifies_before_stream;
         let parts = Some(Form::Parts).filter(|form| can_split && is_untried(form));
         match failed {
-            (Form::Excerpt, Failure::NoRange) => Ok(Some(self.blob_form()?).filter(is_untried)),
+            (Form::Excerpt, Failure::UpstreamIgnoresRanges) => {
+                Ok(Some(self.blob_form()?).filter(is_untried))
+            }
             (Form::Whole, Failure::NoRoom) if parts.is_some() => Ok(parts),
             (_, Failure::NoRoom | Failure::Unavailable) if self.may_use_excerpt() => {
                 // Members without room for all of a layer have it in parts.
-                let forms = [self.read.usual_form(self.sizes), Form::Excerpt];
+                let forms = [self.read.whole_download_form(self.sizes), Form::Excerpt];
                 for form in forms.into_iter().filter(is_untried).chain(parts) {
                     if self.is_held(form)? {
                         return Ok(Some(form));
@@ -346,10 +350,10 @@ impl Planner<'_> {
     fn check(&self, form: Form) -> Decided<Check> {
         let Self { read, known, sizes } = self;
         // Without a digest, a reread would have nothing to compare with.
-        let has_unchecked_digest = read.has_digest && !known.is_complete;
+        let has_unchecked_digest = read.has_digest && !known.has_whole_blob;
         if read.intent.is_fresh && self.may_use_excerpt() && known.failed.is_empty() {
             let other = match form {
-                Form::Excerpt => read.usual_form(sizes),
+                Form::Excerpt => read.whole_download_form(sizes),
                 _ => Form::Excerpt,
             };
             if self.is_held(other)? {
@@ -371,7 +375,8 @@ impl Planner<'_> {
             Some(Resumption::ClosedRange) if form == Form::Parts => Reread::Never,
             Some(_) if !has_unchecked_digest => Reread::Never,
             Some(_)
-                if known.may_have_served_start || read.is_long_open_ended_with_digest(sizes) =>
+                if known.member_may_have_served_start
+                    || read.is_long_open_ended_with_digest(sizes) =>
             {
                 Reread::Always
             }

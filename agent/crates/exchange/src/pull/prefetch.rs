@@ -199,11 +199,11 @@ fn poll_actions(pulls: &Pulls) -> (Vec<PrefetchAction<UpstreamRequest>>, Option<
 }
 
 /// Keeps a pull running without a reader, until this guard is dropped.
-pub(super) struct BackgroundGuard {
+pub(super) struct BackgroundPullGuard {
     handle: Arc<PullHandle>,
 }
 
-impl BackgroundGuard {
+impl BackgroundPullGuard {
     pub(super) fn new(handle: Arc<PullHandle>) -> Self {
         handle.background_fetch_count.fetch_add(1, Ordering::AcqRel);
         handle.readers_changed.notify_one();
@@ -211,7 +211,7 @@ impl BackgroundGuard {
     }
 }
 
-impl Drop for BackgroundGuard {
+impl Drop for BackgroundPullGuard {
     fn drop(&mut self) {
         self.handle
             .background_fetch_count
@@ -243,11 +243,11 @@ async fn fetch(
         length,
         ranges: from_ref(whole),
         client,
-        file: None,
+        whole_file_download: None,
         pulls_max: PULLS_MAX_FOR_BACKGROUND,
     };
     let guard = match running::join_or_start(pulls, demand).await {
-        Ok(handle) => BackgroundGuard::new(handle),
+        Ok(handle) => BackgroundPullGuard::new(handle),
         Err(error) => {
             // Another client's pull may have completed in the meantime.
             if let Some(blob) = pulls.find_complete(&task) {

@@ -128,7 +128,7 @@ impl PullReader {
 
     /// Lets the stream end early if the cache truncates the blob. The returned channel then
     /// receives the offset at which it ends.
-    pub(super) fn allow_early_end(&mut self) -> oneshot::Receiver<EarlyEnd> {
+    pub(super) fn allow_early_end_if_truncated(&mut self) -> oneshot::Receiver<EarlyEnd> {
         let (sender, receiver) = oneshot::channel();
         self.early_end = Some(sender);
         receiver
@@ -213,14 +213,14 @@ impl PullReader {
                 bytes => {
                     // Once a client has bytes, the proxy can no longer forward its request instead.
                     // The pull considers that before it gives up.
-                    handle.has_served.store(true, Ordering::Release);
+                    handle.has_client_received_bytes.store(true, Ordering::Release);
                     return Ok(bytes?);
                 }
             },
             // A piece that is arriving from the upstream is passed on before it is stored. The
             // reader compares these bytes with the stored piece later.
-            bytes = handle.arriving.bytes_from(piece, offset_in_piece()), if may_stream => {
-                handle.has_served.store(true, Ordering::Release);
+            bytes = handle.arriving.wait_for_bytes(piece, offset_in_piece()), if may_stream => {
+                handle.has_client_received_bytes.store(true, Ordering::Release);
                 return Ok(Some(self.reader.stream_unverified(bytes)));
             }
             ended = handle.wait_for_end() => ended,

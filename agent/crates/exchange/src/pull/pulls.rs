@@ -120,7 +120,11 @@ impl Pulls {
 
     /// Returns the blob's piece layout: the stored one, else the one from gossip. Returns a new one
     /// if there is neither, or if that layout has another `length`.
-    pub(super) fn geometry(&self, task: &TaskId, length: u64) -> Result<Geometry, PullError> {
+    pub(super) fn known_or_new_geometry(
+        &self,
+        task: &TaskId,
+        length: u64,
+    ) -> Result<Geometry, PullError> {
         let gossip = self.context.gossip.as_ref();
         let gossiped = gossip.and_then(|gossip| gossip.geometry(task));
         let stored = self.context.store.find(task).map(|blob| *blob.geometry());

@@ -30,7 +30,7 @@ use super::account::Download;
 use super::error::PullError;
 use super::forms::PlannedRange;
 use super::integrity::wrong_bytes::{self, Evidence};
-use super::open::{self, Truncation};
+use super::open::{self, TruncationWatch};
 use super::parts::reader::PartsReader;
 use super::plan::continuation::{
     Cause, Continuation, Interruption, Progress, Scope, Stage, Supplier, continuation,
@@ -38,7 +38,7 @@ use super::plan::continuation::{
 use super::plan::{Form, RangeRead};
 use super::pulls::Pulls;
 use super::refresh::{NoCacheRequest, UpstreamComparison};
-use super::request::{BlobRequest, BlobStream, Intent, Takeover};
+use super::request::{BlobRequest, BlobStream, Intent, UpstreamTakeover};
 use super::task_read::{Delivered, TaskRead};
 use super::{remainder, segments, uncached};
 
@@ -72,12 +72,12 @@ pub(super) struct RangeReader {
     bytes: BlobStream,
     /// Set while `bytes` come from a copy that the cache may *truncate*: if the disk is too slow,
     /// the stream ends early, and the rest is read in parts.
-    truncation: Option<Truncation>,
+    truncation: Option<TruncationWatch>,
     /// Set if the client has sent `no-cache`, and so wants the cached bytes compared with the
     /// upstream's.
     refresh: Option<UpstreamComparison>,
     /// The time at which the rest of the response is requested from the upstream, because the
-    /// signature of the client's request is about to expire (see `Takeover`).
+    /// signature of the client's request is about to expire (see `UpstreamTakeover`).
     deadline: Option<Instant>,
 }
 
@@ -119,7 +119,7 @@ impl RangeReader {
             refresh: None,
             deadline: None,
         };
-        reader.deadline = reader.takeover().and_then(Takeover::deadline);
+        reader.deadline = reader.takeover().and_then(UpstreamTakeover::deadline);
         Box::pin(async move {
             reader.open_read().await?;
             let chunks = stream::try_unfold(reader, async |mut reader| {
@@ -223,7 +223,7 @@ impl RangeReader {
             {
                 self.pulls.context.store.require_cached(&request.task);
             }
-            self.refresh = refresh.and_then(NoCacheRequest::start);
+            self.refresh = refresh.and_then(NoCacheRequest::start_upstream_comparison);
             if let Consumer::Client(range) = &mut self.consumer {
                 range.update_resume_offset_max();
             }
@@ -256,7 +256,7 @@ impl RangeReader {
         }
         self.bytes = match (self.read.clone(), &self.consumer) {
             (TaskRead::Blob(request), Consumer::Client(range)) if range.form == Form::Parts => {
-                PartsReader::open(pulls, *request, range.space_timeout())
+                PartsReader::open(pulls, *request, range.cache_space_timeout())
                     .boxed()
                     .await?
             }
@@ -288,7 +288,7 @@ impl RangeReader {
         let mut interruption = self.describe(cause, stage);
         loop {
             // A step can take seconds, and the response's headers may go out meanwhile.
-            interruption.allows_takeover = self.allows_takeover();
+            interruption.allows_upstream_takeover = self.allows_takeover();
             let step = continuation(&interruption);
             interruption.tried.push(step);
             let opened = match step {
@@ -340,7 +340,7 @@ impl RangeReader {
                     }
                     None
                 }
-                Continuation::Takeover => {
+                Continuation::UpstreamTakeover => {
                     let rest = self.take_over(error.is_some()).await?;
                     if let (Some(_), Some(error)) = (&rest, &error) {
                         let task = self.read.task();
@@ -365,7 +365,7 @@ impl RangeReader {
         } else if self.opened_at.elapsed() >= HEADERS_DELAY_MAX {
             // The proxy has stopped waiting for the first bytes, and has sent the headers.
             Progress::HeadersOnly
-        } else if self.read.is_committed() {
+        } else if self.read.is_response_committed() {
             // This read continues a response that has begun, as for a later part of a file.
             Progress::Committed
         } else {
@@ -386,17 +386,17 @@ impl RangeReader {
             is_finished: rest.is_empty(),
             has_sent_nothing,
             has_successor: self.pulls.successor.is_set(),
-            allows_takeover: self.allows_takeover(),
+            allows_upstream_takeover: self.allows_takeover(),
             is_stream_only: self.pulls.context.store.is_stream_only(&self.read.task()),
             tried: Vec::new(),
         }
     }
 
     /// Returns whether the upstream may send the rest of the response after a failure. That needs a
-    /// request with a [`Takeover`], and a response that has begun.
+    /// request with a [`UpstreamTakeover`], and a response that has begun.
     fn allows_takeover(&self) -> bool {
         self.takeover()
-            .is_some_and(Takeover::is_allowed_after_failure)
+            .is_some_and(UpstreamTakeover::is_allowed_after_failure)
     }
 
     /// Returns the rest of a truncated blob. The stream reports a failure to open it.
@@ -404,7 +404,11 @@ impl RangeReader {
         let TaskRead::Blob(request) = self.read.clone() else {
             return None;
         };
-        let rest = PartsReader::open_rest(self.pulls.clone(), *request, self.truncation.take()?);
+        let rest = PartsReader::open_after_truncation(
+            self.pulls.clone(),
+            *request,
+            self.truncation.take()?,
+        );
         Some(rest.try_flatten_stream().boxed())
     }
 
@@ -476,7 +480,7 @@ impl RangeReader {
     fn is_truncated(&self) -> bool {
         self.truncation
             .as_ref()
-            .is_some_and(Truncation::has_happened)
+            .is_some_and(TruncationWatch::has_happened)
     }
 
     fn scope(&self) -> Scope {
@@ -510,7 +514,7 @@ impl RangeReader {
         }
     }
 
-    fn takeover(&self) -> Option<&Takeover> {
+    fn takeover(&self) -> Option<&UpstreamTakeover> {
         match &self.consumer {
             Consumer::Client(range) => range.blob.request.takeover.as_deref(),
             _ => None,

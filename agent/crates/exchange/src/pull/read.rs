@@ -56,7 +56,11 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     // the scan that this range continues.
     let mut scanned_bytes = None;
     if further_ranges.is_empty() && !request.is_whole() {
-        scanned_bytes = Some(pulls.reads.record_scan(request.task, &range));
+        scanned_bytes = Some(
+            pulls
+                .reads
+                .record_range_and_measure_scan(request.task, &range),
+        );
     }
     let blob = RequestedBlob::new(pulls, request);
     if !further_ranges.is_empty() {
@@ -69,7 +73,8 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     // the digest, that would say nothing about those bytes. So a client that might append this
     // range to its earlier bytes without verifying the result (`may_resume`) is left to the
     // upstream. Other clients get the rest only if it can be read in parts.
-    if range.known.is_start_discarded && (range.read.intent.may_resume || range.form != Form::Parts)
+    if range.known.is_rest_of_truncated_blob
+        && (range.read.intent.may_resume || range.form != Form::Parts)
     {
         return Err(PullError::unsuited("the cache's disk was too slow"));
     }
@@ -170,13 +175,13 @@ async fn fetch_ahead(
         length: first.length,
         ranges: &missing,
         client: Some(PullClient::new(request.upstream_request.clone())),
-        file: None,
+        whole_file_download: None,
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await.ok()?;
     let mut idle_reader = PullReader::pulled(handle.clone(), first.range, &missing);
     idle_reader.request_pieces();
-    Some((idle_reader, handle.blob.keep_open().await))
+    Some((idle_reader, handle.blob.keep_files_open().await))
 }
 
 /// Opens a range, and adds the check that its plan demands. The future is boxed because a check
@@ -191,7 +196,7 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
             Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
         }
         let blob = range.blob.clone();
-        let is_verified = range.read.has_digest && range.known.is_complete;
+        let is_verified = range.read.has_digest && range.known.has_whole_blob;
         let bytes = RangeReader::open_range(range).await?;
         match check {
             Check::None => Ok(bytes),

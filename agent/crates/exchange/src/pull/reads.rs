@@ -143,7 +143,7 @@ impl Reads {
     /// Records the read of a range. Returns the length in bytes of the scan (the series of
     /// consecutive ranges) that the range continues, or 0 if there is no scan or the scan has too
     /// few ranges.
-    pub(super) fn record_scan(&self, task: TaskId, range: &Range<u64>) -> u64 {
+    pub(super) fn record_range_and_measure_scan(&self, task: TaskId, range: &Range<u64>) -> u64 {
         self.with_recent(task, |reads| {
             if reads.scan.end != range.start {
                 reads.scan.start = range.start;
@@ -198,7 +198,7 @@ impl Reads {
     }
 
     /// Has a task audited again, even if it is refetched with the same numbers of pieces.
-    pub(super) fn forget_audited_pieces(&self, task: TaskId) {
+    pub(super) fn require_new_audit(&self, task: TaskId) {
         self.with_recent(task, |reads| reads.audited = StoredPieceCounts::default());
     }
 

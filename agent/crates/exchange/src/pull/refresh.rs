@@ -61,7 +61,7 @@ impl NoCacheRequest {
     }
 
     /// Call this once the task is open. Returns `None` if this node has no unverified copy of it.
-    pub(super) fn start(self) -> Option<UpstreamComparison> {
+    pub(super) fn start_upstream_comparison(self) -> Option<UpstreamComparison> {
         let blob = self.pulls.context.store.find(&self.request.task)?;
         if is_verified(&blob) {
             return None;
@@ -120,7 +120,7 @@ impl UpstreamComparison {
         cached: Bytes,
     ) -> Result<Bytes, UpstreamError> {
         let piece = self.blob.geometry().piece_at(rest.start);
-        let received = self.pulls.received(self.blob.task());
+        let received = self.pulls.received_bytes(self.blob.task());
         // A piece that the pull has just fetched from the upstream need not be fetched again. A new
         // piece is known to be such a piece only if no peer has sent the pull anything.
         let is_just_fetched = !self.earlier_pieces.contains(piece)

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::account::Download;
 use super::error::PullError;
-use super::prefetch::{BackgroundGuard, PULLS_MAX_FOR_BACKGROUND};
+use super::prefetch::{BackgroundPullGuard, PULLS_MAX_FOR_BACKGROUND};
 use super::pulls::Pulls;
 use super::running::{self, Demand};
 
@@ -104,7 +104,7 @@ impl Pulls {
             length,
             ranges: from_ref(whole),
             client: None,
-            file,
+            whole_file_download: file,
             // Like a prefetch, this starts only while fewer than half of the allowed pulls are
             // running. The rest is reserved for clients' requests.
             pulls_max: PULLS_MAX_FOR_BACKGROUND,
@@ -114,7 +114,7 @@ impl Pulls {
             // The purpose is the stored copy, so the blob must not become stream-only.
             self.context.store.require_cached(&task);
         }
-        let _keeps_running = BackgroundGuard::new(handle.clone());
+        let _keeps_running = BackgroundPullGuard::new(handle.clone());
         // `wait_for_end` returns the pull's error, if it has one.
         Ok(handle.wait_for_end().await.is_none() && self.find_complete(&task).is_some())
     }

@@ -50,7 +50,7 @@ pub struct BlobRequest {
     pub client: Option<ClientIdentity>,
     /// Set if the upstream may finish the response. It applies only to a request for one range.
     #[serde(skip)]
-    pub takeover: Option<Arc<Takeover>>,
+    pub takeover: Option<Arc<UpstreamTakeover>>,
 }
 
 impl BlobRequest {
@@ -85,14 +85,14 @@ impl BlobRequest {
 /// response that has begun outlasts the signature, but a pull keeps sending new requests, which the
 /// upstream would then refuse.
 #[derive(Debug)]
-pub struct Takeover {
+pub struct UpstreamTakeover {
     deadline: Option<Instant>,
     /// Whether the upstream also takes over after a failure, and not only at `deadline`.
     follows_failures: AtomicBool,
     has_started: AtomicBool,
 }
 
-impl Takeover {
+impl UpstreamTakeover {
     /// Has the upstream take over at `deadline`, if there is one.
     #[must_use]
     pub fn new(deadline: Option<Instant>) -> Self {

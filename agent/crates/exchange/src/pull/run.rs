@@ -28,7 +28,7 @@ use crate::traces::FinishedSpan;
 
 /// The size of one read from the upstream. It keeps progress reports frequent and a fetcher's
 /// buffer small.
-pub(super) const READ_BYTES: usize = 64 * 1024;
+pub(super) const UPSTREAM_READ_BYTES: usize = 64 * 1024;
 
 pub(super) const ENDED_EARLY: UpstreamError =
     UpstreamError::InvalidResponse("the body ended early");
@@ -100,7 +100,7 @@ impl Run {
         let mut body = self.await_headers(self.request(pieces, is_awaited)).await?;
         // The response has confirmed the blob's length, so its space can be reserved. A full disk
         // must be noticed before a client gets bytes.
-        self.handle.blob.reserve().await?;
+        self.handle.blob.reserve_space().await?;
         let mut unstored = Vec::new();
         for piece in pieces.iter() {
             if batch_pieces_left == 0 {
@@ -188,7 +188,7 @@ impl Run {
         let mut chunks = Vec::new();
         let mut reported_at = clock::now();
         while remaining > 0 {
-            let next = body.read(READ_BYTES.min(remaining));
+            let next = body.read(UPSTREAM_READ_BYTES.min(remaining));
             let chunk = self.receive(next, &mut reported_at).await?;
             remaining -= chunk.len();
             arrival.push(&chunk);
@@ -206,9 +206,9 @@ impl Run {
         let PullHandle {
             download, events, ..
         } = &*self.handle;
-        download.limit.wait_for_capacity().await;
+        download.bandwidth_limit.wait_for_capacity().await;
         let bytes = next.await?.ok_or(ENDED_EARLY)?;
-        download.limit.record_bytes(bytes.len() as u64);
+        download.bandwidth_limit.record_bytes(bytes.len() as u64);
         if clock::since(*reported_at) >= times::PULSE {
             *reported_at = clock::now();
             // The event may be dropped, because the next piece shows the progress as well.
@@ -306,13 +306,13 @@ pub(super) async fn sign_and_store(
     // The iterator is lazy. It runs on the writing thread, which therefore hashes the bytes while
     // they are in its CPU cache.
     let signed = pieces.iter().map(move |piece| {
-        let bytes = joined.get_or_insert_with(|| buffers.join(&chunks));
+        let bytes = joined.get_or_insert_with(|| buffers.concat_into_buffer(&chunks));
         let bytes = bytes.split_to(geometry.piece_length(piece) as usize);
         let bytes = HashedBytes::hash_inline(bytes);
         let proof = key.sign_piece(&task, &geometry, piece, bytes.digest());
         (piece, proof, bytes)
     });
-    blob.write_all(signed, PieceOrigin::Registry)
+    blob.write_pieces(signed, PieceOrigin::Registry)
         .await
         .map(drop)
 }

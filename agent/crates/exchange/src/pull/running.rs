@@ -181,7 +181,7 @@ pub(super) struct Demand<'a> {
     pub(super) client: Option<PullClient>,
     /// The download of the whole file, if the task is one slice of it: a part (see `parts`) or a
     /// segment (see `segments`).
-    pub(super) file: Option<Arc<Download>>,
+    pub(super) whole_file_download: Option<Arc<Download>>,
     /// The number of running pulls at which no further one starts.
     pub(super) pulls_max: usize,
 }
@@ -235,7 +235,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
     if lock(&running.by_task).len() >= demand.pulls_max {
         return Err(PullError::unsuited("too many pulls at a time"));
     }
-    let geometry = pulls.geometry(&task, demand.length)?;
+    let geometry = pulls.known_or_new_geometry(&task, demand.length)?;
     let bytes = bytes_to_claim(pulls, &demand, geometry);
     let blob = pulls
         .open_blob_and_claim_space(task, geometry, bytes)
@@ -254,13 +254,13 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
         began_with_ranges: !demand.is_whole(),
-        is_slice_of_file: demand.file.is_some(),
+        is_slice_of_file: demand.whole_file_download.is_some(),
         verifies_first: context.store.verifies_before_stream(),
         download: demand
-            .file
+            .whole_file_download
             .unwrap_or_else(|| Download::new(&context.limits)),
         piece_log: PieceLog::default(),
-        has_served: AtomicBool::new(false),
+        has_client_received_bytes: AtomicBool::new(false),
         background_fetch_count: AtomicUsize::new(0),
         events: PullSender {
             queue: queue.clone(),
@@ -277,7 +277,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         handle: handle.clone(),
         _delays_stop: running.jobs.token(),
     };
-    slot.send(PullIo::start(
+    slot.send(PullIo::prepare_start_input(
         entry,
         demand.ranges,
         demand.client,
@@ -376,7 +376,7 @@ pub(super) struct PullHandle {
     pub(super) piece_log: PieceLog,
     /// Whether a client has received bytes. The proxy can then no longer forward its request to the
     /// upstream instead.
-    pub(super) has_served: AtomicBool,
+    pub(super) has_client_received_bytes: AtomicBool,
     /// The number of prefetches and background fetches that keep the pull running without a reader.
     pub(super) background_fetch_count: AtomicUsize,
     pub(super) events: PullSender,

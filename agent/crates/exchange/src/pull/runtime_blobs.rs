@@ -52,7 +52,7 @@ impl RuntimeBlobSharer {
 
     /// Waits until another blob can be served to peers. Never resolves if there is no runtime.
     pub async fn share_next_blob(&mut self) -> TaskId {
-        if !self.pulls.context.store.has_runtime() {
+        if !self.pulls.context.store.may_serve_runtime_blobs() {
             return std::future::pending().await;
         }
         let store = self.pulls.context.store.clone();
@@ -60,7 +60,7 @@ impl RuntimeBlobSharer {
             if self.pending.is_empty() {
                 self.scan().await;
             }
-            while let Some(blob) = self.pending.pop_if(|_| !store.is_fetching()) {
+            while let Some(blob) = self.pending.pop_if(|_| !store.is_any_blob_being_written()) {
                 if self.share(blob).await {
                     return blob.task;
                 }
@@ -72,7 +72,7 @@ impl RuntimeBlobSharer {
     }
 
     /// Shares the blobs that peers need, at full speed and even during pulls. Never returns.
-    pub async fn share_requested(pulls: Arc<Pulls>) {
+    pub async fn share_blobs_on_peer_demand(pulls: Arc<Pulls>) {
         let mut needed = pulls.context.store.subscribe_to_import_requests();
         let mut sharer = Self::new(pulls);
         // A rate of 0 means no limit.
@@ -142,7 +142,7 @@ impl RuntimeBlobSharer {
     async fn share(&mut self, blob: RuntimeBlob) -> bool {
         let RuntimeBlob { task, length, .. } = blob;
         let context = &self.pulls.context;
-        let Ok(geometry) = self.pulls.geometry(&task, length) else {
+        let Ok(geometry) = self.pulls.known_or_new_geometry(&task, length) else {
             // The blob is empty or too large.
             self.rejected.insert(task);
             return false;

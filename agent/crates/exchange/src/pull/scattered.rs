@@ -17,7 +17,7 @@ use darter_upstream::{RangeBody, UpstreamError};
 use futures_util::{Stream, TryStreamExt as _, stream};
 
 use super::piece_ranges::bytes_of;
-use super::run::{READ_BYTES, Run, RunError};
+use super::run::{Run, RunError, UPSTREAM_READ_BYTES};
 
 /// The number of ranges that fit a header line of 8 KiB, which is a common limit.
 const SHORT_HEADER_RANGES: usize = 256;
@@ -56,13 +56,13 @@ impl Run {
             let declined = match self.await_headers(response).await? {
                 Ok(bytes) => {
                     if may_save_limit {
-                        limits.lower(&self.upstream_request, limit);
+                        limits.lower_limit_to(&self.upstream_request, limit);
                     }
                     // `InvalidResponse` means that the multipart response is malformed. Such a
                     // server gets single ranges from now on.
                     let bytes = bytes.inspect_err(|error| {
                         if matches!(error, UpstreamError::InvalidResponse(_)) {
-                            limits.lower(&self.upstream_request, 1);
+                            limits.lower_limit_to(&self.upstream_request, 1);
                         }
                     });
                     self.store_runs(runs, bytes).await?;
@@ -81,7 +81,7 @@ impl Run {
                 rest = &rest[1..];
                 limit = 1;
                 if may_save_limit {
-                    limits.lower(&self.upstream_request, limit);
+                    limits.lower_limit_to(&self.upstream_request, limit);
                 }
             }
         }
@@ -96,7 +96,10 @@ impl Run {
         let is_awaited = true;
         let body = self.await_headers(self.request(pieces, is_awaited)).await?;
         let next = |mut body: RangeBody| async {
-            Ok(body.read(READ_BYTES).await?.map(|chunk| (chunk, body)))
+            Ok(body
+                .read(UPSTREAM_READ_BYTES)
+                .await?
+                .map(|chunk| (chunk, body)))
         };
         self.store_runs(&[pieces], stream::try_unfold(body, next))
             .await
@@ -109,7 +112,7 @@ impl Run {
         body: impl Stream<Item = Result<Bytes, UpstreamError>>,
     ) -> Result<(), RunError> {
         let blob = &self.handle.blob;
-        blob.reserve().await?;
+        blob.reserve_space().await?;
         let mut body = pin!(body);
         let mut buffer = BytesMut::new();
         let mut reported_at = clock::now();

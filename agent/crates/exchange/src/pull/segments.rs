@@ -38,9 +38,9 @@ use super::request::BlobStream;
 use super::{clients, ended};
 
 /// Pairs of an offset and the length of the segments that begin below it, both in units of
-/// [`Sizes::segment_bytes`]. Early segments are short, so that clients get their first bytes soon.
-/// Later ones are longer, so that a large file has only a few thousand. All releases must split
-/// alike, so new values need a new [`CONTEXT`].
+/// [`Sizes::first_segment_bytes`]. Early segments are short, so that clients get their first bytes
+/// soon. Later ones are longer, so that a large file has only a few thousand. All releases must
+/// split alike, so new values need a new [`CONTEXT`].
 const LENGTHS: [(u64, u64); 3] = [(4, 1), (32, 4), (4096, 8)];
 /// The length of all later segments, in the same unit.
 const LENGTH_MAX: u64 = 16;
@@ -88,9 +88,9 @@ pub(super) fn open(
 fn segment_length(offset: u64, sizes: &Sizes) -> u64 {
     let units = LENGTHS
         .iter()
-        .find(|(end, _)| offset < end * sizes.segment_bytes)
+        .find(|(end, _)| offset < end * sizes.first_segment_bytes)
         .map_or(LENGTH_MAX, |(_, length)| *length);
-    units * sizes.segment_bytes
+    units * sizes.first_segment_bytes
 }
 
 /// A file that a client has requested.
@@ -276,7 +276,10 @@ impl SegmentDelivery {
             }
             // A member may have the segment although the home does not know, so all are asked.
             let tracker = &self.file.pulls.context.tracker;
-            if let Some(length) = tracker.search_length(self.file.segment_id(offset)).await {
+            if let Some(length) = tracker
+                .search_cluster_for_length(self.file.segment_id(offset))
+                .await
+            {
                 return Ok(length);
             }
             self.start_upstream_read(claim)?;
@@ -342,7 +345,7 @@ impl SegmentDelivery {
         let Some(read) = read else {
             return Ok(false);
         };
-        let error = match read.wait_for(offset).await {
+        let error = match read.wait_for_new_segment(offset).await {
             Ok(is_stored) => return Ok(is_stored),
             Err(error) => error,
         };

@@ -101,13 +101,13 @@ pub(crate) struct PullIo {
     /// The job that tests whether the upstream serves ranges. Only if it does may the clients read
     /// the rest of the blob as separate tasks, its *parts*, when the disk is too slow (see
     /// `slow_disk`).
-    parts_probe: Option<AbortHandle>,
+    range_support_probe: Option<AbortHandle>,
 }
 
 impl PullIo {
     /// Prepares a pull of `ranges`, and returns the input that starts it. A pull that
     /// `avoids_peers` uses only the upstream.
-    pub(super) fn start(
+    pub(super) fn prepare_start_input(
         entry: PullEntry,
         ranges: &[Range<u64>],
         pull_client: Option<PullClient>,
@@ -122,19 +122,19 @@ impl PullIo {
             task: *blob.task(),
             geometry,
             have: blob.stored_pieces(),
-            wanted_pieces: super::piece_ranges::union(
+            wanted_pieces: super::piece_ranges::wanted_by_any_reader(
                 geometry.pieces(),
                 [&entry.handle.pieces_needed_for(ranges)],
             ),
             avoids_peers: avoids_peers,
             // An excerpt's readers want many short ranges, so one lease covers many runs.
             is_scattered: is_excerpt(blob.task()),
-            file_length: client
+            parent_file_length: client
                 .and_then(|client| client.request.part)
                 .map(|part| part.of),
             upstream: client.map(PullClient::server_key).unwrap_or_default(),
-            credentials: client.map(PullClient::account_key).unwrap_or_default(),
-            seed: rand::random(),
+            upstream_and_credentials: client.map(PullClient::account_key).unwrap_or_default(),
+            random_seed: rand::random(),
         };
         blob.mark_wanted(start.wanted_pieces.as_ref());
         let repository_names = client.map(|client| clients::short_and_full_name(&client.request));
@@ -161,12 +161,12 @@ impl PullIo {
             clients,
             readers: PullReaders::new(now),
             status,
-            parts_probe: None,
+            range_support_probe: None,
         };
         PullInput::Start(Box::new(start), Box::new(pull))
     }
 
-    fn account(&self) -> &ByteAccount {
+    fn byte_account(&self) -> &ByteAccount {
         &self.pull_handle().download.account
     }
 
@@ -223,7 +223,7 @@ impl PullIo {
                 // The client may be gone.
                 let _ = confirm.send(());
                 self.status
-                    .repository_names
+                    .short_and_full_repository
                     .get_or_insert_with(|| clients::short_and_full_name(&pull_client.request));
                 self.readers.expect_reader(now);
                 self.add_client(*pull_client, node, now);
@@ -233,13 +233,13 @@ impl PullIo {
             }
             // `number` identifies this node's request for a session, here and in the next two arms.
             // `offer` is the peer's list of its pieces.
-            PullEvent::Connected(peer, number, session) => {
+            PullEvent::SessionOpened(peer, number, session) => {
                 let (sender, receiver, offer) = *session;
-                if node.handle_offer_accepted(number, offer, now) {
+                if node.handle_session_accepted(number, offer, now) {
                     self.start_session(peer, sender, receiver, None);
                 }
             }
-            PullEvent::Declined(number) => node.handle_offer_declined(number, now),
+            PullEvent::SessionDeclined(number) => node.handle_session_declined(number, now),
             PullEvent::Unreachable(number) => {
                 // The text would be the reason for a failed call to a home. A session needs none.
                 node.handle_unanswered(number, String::new(), view, now);
@@ -276,9 +276,9 @@ impl PullIo {
             PullEvent::ThrottleOver(peer, piece) => {
                 node.handle_throttle_over(peer, task, piece, now);
             }
-            PullEvent::PieceFailed(peer, piece, refusal) => {
-                self.turns.piece_failed(peer, piece);
-                node.handle_piece_failed(peer, task, piece, refusal, view, now);
+            PullEvent::PeerBatchFailed(peer, piece, refusal) => {
+                self.turns.record_batch_failed(peer, piece);
+                node.handle_batch_failed(peer, task, piece, refusal, view, now);
             }
             PullEvent::RunPiecesStored(run, pieces) => {
                 self.record_run_progress(run, now);
@@ -294,7 +294,7 @@ impl PullIo {
             }
             PullEvent::RunAwaitsHeaders(run) => {
                 // The probes go to the upstream, with the URLs and headers of the pull's clients.
-                self.probe_clients(run, node, now);
+                self.probe_upstream_per_client(run, node, now);
                 node.with_downloader(task, now, |downloader| {
                     downloader.handle_upstream_preparing(run, now)
                 });
@@ -328,7 +328,7 @@ impl PullIo {
             downloader.set_may_fetch_tails(may_fetch_tails);
             // Replacing slow peers or a slow run does not help if this node's own rate limit is
             // what makes them slow.
-            downloader.set_may_replace_slow_sources(!download.limit.is_set());
+            downloader.set_may_replace_slow_sources(!download.bandwidth_limit.is_set());
             // The reader of a large file may open this many runs for parts that its client has not
             // reached yet.
             download

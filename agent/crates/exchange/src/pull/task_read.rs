@@ -74,7 +74,7 @@ impl TaskRead {
 
     /// Returns whether the client can no longer be sent an error status, so that the read outwaits
     /// a failing upstream for as long as the pull does. Only a [`Self::Blob`] records that.
-    pub(super) fn is_committed(&self) -> bool {
+    pub(super) fn is_response_committed(&self) -> bool {
         matches!(self, Self::Blob(request) if request.is_committed)
     }
 

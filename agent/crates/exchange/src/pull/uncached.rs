@@ -11,7 +11,7 @@ use super::account::Download;
 use super::error::PullError;
 use super::pulls::Pulls;
 use super::request::{BlobRequest, BlobStream};
-use super::run::READ_BYTES;
+use super::run::UPSTREAM_READ_BYTES;
 use super::withhold::{verify_digest, withhold_last_chunk};
 
 /// Opens the request's range, within the rate limit of `download` and counted towards it. A whole
@@ -27,11 +27,11 @@ pub(super) async fn open(
         .fetch_urgent(&request.upstream_request, range, request.length)
         .await?;
     let chunks = stream::try_unfold((body, download), |(mut body, download)| async move {
-        download.limit.wait_for_capacity().await;
-        let Some(chunk) = body.read(READ_BYTES).await? else {
+        download.bandwidth_limit.wait_for_capacity().await;
+        let Some(chunk) = body.read(UPSTREAM_READ_BYTES).await? else {
             return Ok(None);
         };
-        download.limit.record_bytes(chunk.len() as u64);
+        download.bandwidth_limit.record_bytes(chunk.len() as u64);
         download.account.add_bytes_from_upstream(chunk.len() as u64);
         Ok(Some((chunk, (body, download))))
     });

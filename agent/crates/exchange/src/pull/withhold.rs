@@ -32,7 +32,7 @@ pub fn verify_digest<E: Send + 'static>(
                 hasher.update(&chunk);
                 Ok(Some((chunk, (chunks, hasher))))
             }
-            None if hasher.matches(&digest) => Ok(None),
+            None if hasher.matches_or_has_no_digest(&digest) => Ok(None),
             None => Err(mismatch()),
         }
     });

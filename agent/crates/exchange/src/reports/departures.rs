@@ -52,7 +52,7 @@ impl Departures {
             .filter(|member| !self.roster.other_members.contains_key(&member.id));
         if new.any(|new| {
             self.recent()
-                .any(|(departed, _)| departed.gossip == new.gossip)
+                .any(|(departed, _)| departed.gossip_address == new.gossip_address)
         }) {
             self.successor_joined_at = Some(Instant::now());
         }
@@ -68,7 +68,10 @@ impl Departures {
     pub(super) fn is_hot_restart_in_progress(&self) -> bool {
         self.successor_joined_at
             .is_some_and(|joined| joined.elapsed() < ANNOUNCE_TIME)
-            || self.by_address().values().any(|(_, due)| due.is_some())
+            || self
+                .latest_member_by_address()
+                .values()
+                .any(|(_, due)| due.is_some())
     }
 
     /// Returns the departures for which a successor may still join.
@@ -80,15 +83,20 @@ impl Departures {
 
     /// Returns the latest member at each gossip address. A member that has left comes with the time
     /// until which its successor is expected.
-    pub(super) fn by_address(&self) -> BTreeMap<SocketAddr, (Member, Option<Instant>)> {
-        let recent = self
-            .recent()
-            .map(|(member, at)| (member.gossip, (*member, Some(*at + HOT_RESTART_MAX))));
+    pub(super) fn latest_member_by_address(
+        &self,
+    ) -> BTreeMap<SocketAddr, (Member, Option<Instant>)> {
+        let recent = self.recent().map(|(member, at)| {
+            (
+                member.gossip_address,
+                (*member, Some(*at + HOT_RESTART_MAX)),
+            )
+        });
         let present = self
             .roster
             .other_members
             .values()
-            .map(|member| (member.gossip, (*member, None)));
+            .map(|member| (member.gossip_address, (*member, None)));
         // A present member comes later, so it replaces a departed one at the same address.
         recent.chain(present).collect()
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use darter_common::readable::error_chain;
-use darter_upstream::{ProxyBody, Upstream};
+use darter_upstream::{Upstream, UpstreamRequestBody};
 use futures_util::future::BoxFuture;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Uri};
@@ -118,7 +118,7 @@ impl TraceExporter {
 
     async fn post(&self, spans: &[Span]) -> Result<(), String> {
         let body = export(&self.resource, spans).to_string();
-        let mut request = Request::new(ProxyBody::new(Full::new(Bytes::from(body))));
+        let mut request = Request::new(UpstreamRequestBody::new(Full::new(Bytes::from(body))));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.url.clone();
         request
@@ -164,11 +164,12 @@ pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
 fn span(span: &Span) -> Value {
     let operation = &span.operation;
     let started_at = span.ended_at.checked_sub(operation.duration);
-    // The root span covers the whole pull, and is the parent of each span that has a `child_id`.
+    // The root span covers the whole pull, and is the parent of each span that has a
+    // `id_unless_root`.
     let root_id = hex(&span.ids.root_span);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),
-        "spanId": span.child_id.map_or_else(|| root_id.clone(), |id| hex(&id)),
+        "spanId": span.id_unless_root.map_or_else(|| root_id.clone(), |id| hex(&id)),
         "name": operation.name,
         "kind": match operation.kind {
             SpanKind::Internal => 1,
@@ -179,7 +180,7 @@ fn span(span: &Span) -> Value {
         "endTimeUnixNano": nanoseconds(span.ended_at),
         "attributes": attributes(&operation.attributes),
     });
-    if span.child_id.is_some() {
+    if span.id_unless_root.is_some() {
         encoded["parentSpanId"] = root_id.into();
     }
     if let Some(error) = &operation.error {

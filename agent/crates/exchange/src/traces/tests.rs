@@ -24,12 +24,12 @@ fn trace_ids_depend_on_task_and_puller() {
 #[test]
 fn spans_are_encoded_as_otlp_json() {
     let started_at = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);
-    let span = |child_id, error| Span {
+    let span = |id_unless_root, error| Span {
         ids: TraceIds {
             trace: [0xab; 16],
             root_span: [1; 8],
         },
-        child_id,
+        id_unless_root,
         ended_at: started_at + Duration::from_secs(1),
         operation: FinishedSpan {
             name: "get a piece",

@@ -57,11 +57,11 @@ impl Uploader {
         };
         // A shutdown waits for this upload while the token exists.
         let _active = self.active_uploads.token();
-        let started = permit.started;
+        let started = permit.may_start;
         let sent = tokio::select! {
             sent = self.send_pieces(peer, task, started, with_midstates, &mut stream) => sent,
             // Dropping the stream notifies the peer.
-            _ = permit.stopped => return Ok(()),
+            _ = permit.must_stop => return Ok(()),
         };
         let outcome = match sent {
             Ok(Some(duration)) => PeerRequest::Uploaded(ticket, duration),
@@ -94,7 +94,7 @@ impl Uploader {
         let Some(blob) = context.store.find(&task) else {
             return stream.send_last(&PieceReply::NotHeld).await.map(|()| None);
         };
-        let _open = blob.keep_open().await;
+        let _open = blob.keep_files_open().await;
 
         let mut began = None;
         let mut sent_bytes = 0;
@@ -164,10 +164,10 @@ impl Uploader {
         let proof = keys.proof_under_sending_secret(blob.task(), blob.geometry(), piece, proof);
         let midstates = OptionFuture::from(with_midstates.then(|| blob.midstates(piece)));
         let midstates = midstates.await.flatten();
-        let voucher = vouchers.add(piece, &proof, &bytes, midstates.as_ref());
+        let voucher = vouchers.add_piece(piece, &proof, &bytes, midstates.as_ref());
         let shortcuts = VerificationShortcuts {
             vouchers: Vec::from_iter(voucher.await?),
-            midstates: midstates.map(|midstates| Box::new(midstates.starts())),
+            midstates: midstates.map(|midstates| Box::new(midstates.slice_start_states())),
         };
         Ok((proof, shortcuts, bytes))
     }

@@ -60,9 +60,9 @@ pub(crate) struct QueuedTurn {
 /// The permission to send pieces.
 pub(crate) struct UploadPermit {
     /// Fires when the limit on parallel uploads allows this one, with the pieces to send.
-    pub(crate) started: oneshot::Receiver<PieceRange>,
+    pub(crate) may_start: oneshot::Receiver<PieceRange>,
     /// Closes when the upload must stop.
-    pub(crate) stopped: oneshot::Receiver<Infallible>,
+    pub(crate) must_stop: oneshot::Receiver<Infallible>,
 }
 
 /// The queue from peers' streams to the node's loop.

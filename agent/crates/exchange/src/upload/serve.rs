@@ -29,7 +29,7 @@ const STREAMS_MAX: usize = 4096;
 pub type ServeImages =
     Box<dyn Fn(NodeId, PeerStream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
 
-/// Returns the response to [`OpeningFrame::Report`].
+/// Returns the response to [`OpeningFrame::RequestNodeReport`].
 pub type BuildNodeReport = Box<dyn Fn() -> NodeReport + Send + Sync>;
 
 /// Returns the response to [`OpeningFrame::Hold`].
@@ -42,7 +42,7 @@ pub type AnswerWhy = Box<dyn Fn(String) -> BoxFuture<'static, String> + Send + S
 pub struct Responders {
     /// Serves [`OpeningFrame::Images`].
     pub images: ServeImages,
-    /// Answers [`OpeningFrame::Report`].
+    /// Answers [`OpeningFrame::RequestNodeReport`].
     pub report: BuildNodeReport,
     /// Answers [`OpeningFrame::CrossZoneBytes`].
     pub cross_zone_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
@@ -157,8 +157,8 @@ impl Uploader {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
-            OpeningFrame::Name => stream.send_last(&self.member_names.own()).await,
-            OpeningFrame::Report => stream.send_last(&(self.responders.report)()).await,
+            OpeningFrame::RequestMemberName => stream.send_last(&self.member_names.own()).await,
+            OpeningFrame::RequestNodeReport => stream.send_last(&(self.responders.report)()).await,
             OpeningFrame::CrossZoneBytes => {
                 stream
                     .send_last(&(self.responders.cross_zone_bytes)())

@@ -94,7 +94,7 @@ impl FactStore {
     fn select(&self, filter: &FactFilter) -> Vec<(Scope, Facts)> {
         let mut selected = Vec::new();
         for (scope, facts) in lock(&self.exchange.table).scopes() {
-            if scope.repository.is_empty() || filter.has(&scope.repository) {
+            if scope.repository.is_empty() || filter.may_contain(&scope.repository) {
                 let facts = facts.iter().filter(|(subject, _)| filter.passes(subject));
                 let facts: Facts = facts
                     .map(|(subject, fact)| (subject.clone(), fact.clone()))

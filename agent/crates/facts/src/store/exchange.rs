@@ -196,7 +196,7 @@ impl FactExchange {
             updates.push((subject, change.after));
         }
         let copies = homes.iter().flatten();
-        let copies = copies.map(|home| self.store_at(*home, scope, &updates));
+        let copies = copies.map(|home| self.store_and_get_previous(*home, scope, &updates));
         let mut replies = join_all(copies).await.into_iter().flatten();
         // Many nodes may learn of the same change. Each compares the change with what the first
         // home knew before. Only the first of those nodes finds a difference, and so only that node
@@ -216,7 +216,7 @@ impl FactExchange {
     }
 
     /// Has a member store facts. Returns the facts that the member had before.
-    pub(super) async fn store_at(
+    pub(super) async fn store_and_get_previous(
         &self,
         member: Member,
         scope: &Scope,
@@ -248,7 +248,7 @@ impl FactExchange {
                 // and `Tag` for the others.
                 let overruled = match subject {
                     Subject::Access(grantee) => Some(Subject::manifests_only_access(*grantee)),
-                    _ => subject.other_tag_subject(),
+                    _ => subject.same_tag_for_other_clients(),
                 };
                 let is_known = has(subject) || overruled.as_ref().is_some_and(has);
                 // A rejected password is always kept, because it ends grants in other scopes.

@@ -38,7 +38,7 @@ impl FactStore {
             is_published,
         }) = postcard::from_bytes(encoded)
         {
-            self.add(&scope, subject, fact, is_published);
+            self.merge_first_hand_fact(&scope, subject, fact, is_published);
         }
     }
 

@@ -59,7 +59,7 @@ struct KeyFile {
 }
 
 /// This node's own key, and the credentials keys of the secrets that its cluster has used.
-pub struct LastingKeys {
+pub struct KeysOutlastingRotation {
     own: [u8; 32],
     /// The credentials keys: that of the present secret first, and then the others, newest first.
     used: watch::Sender<Vec<UsedCredentialsKey>>,
@@ -68,7 +68,7 @@ pub struct LastingKeys {
     directory: Option<PathBuf>,
 }
 
-impl LastingKeys {
+impl KeysOutlastingRotation {
     /// Returns a random own key and no credentials keys, which are never saved.
     pub(super) fn unsaved() -> Self {
         Self {
@@ -249,7 +249,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let open = |secrets: &[u8]| {
             let secrets = Vec::from_iter(secrets.iter().map(|byte| Redacted::new(vec![*byte])));
-            LastingKeys::open(directory.path(), &secrets)
+            KeysOutlastingRotation::open(directory.path(), &secrets)
         };
         let own = *open(&[0]).own_key();
         assert_eq!(open(&[0, 1]).credentials_keys(), [credentials_key(&[0])]);

@@ -130,7 +130,11 @@ impl FactTable {
 
     /// Removes expired grants, and with them the hashes of their credentials. Returns whether there
     /// were any. `credentials_ttl` is the operator's limit on their age (`login_ttl`), if set.
-    pub(super) fn expire(&mut self, credentials_ttl: Option<Duration>, now: WallTime) -> bool {
+    pub(super) fn expire_grants(
+        &mut self,
+        credentials_ttl: Option<Duration>,
+        now: WallTime,
+    ) -> bool {
         let before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
         let image_pullers: BTreeSet<Grantee> = subjects
@@ -151,8 +155,9 @@ impl FactTable {
                 fact.value().is_none() || subject.server_password_grantee(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
-                // A grant for a pulled image does not expire here, but in `expire_absent_images`.
-                // Its credentials need their other facts for as long as that grant exists.
+                // A grant for a pulled image does not expire here, but in
+                // `expire_grants_of_absent_images`. Its credentials need their other facts for as
+                // long as that grant exists.
                 None if image_pullers.contains(&grantee) => Duration::MAX,
                 None if records_an_end => ABSENT_IMAGE_TTL,
                 None => DEFAULT_REPOSITORY_GRANT_TTL,
@@ -164,7 +169,7 @@ impl FactTable {
 
     /// Removes old grants for images that this node does not have. `is_held` says whether this node
     /// has the content with a digest.
-    pub(super) fn expire_absent_images(
+    pub(super) fn expire_grants_of_absent_images(
         &mut self,
         is_held: impl Fn(&Digest) -> bool,
         now: WallTime,
@@ -229,7 +234,7 @@ impl FactTable {
             let changed_at = |subject: &Subject| self.get(&scope, subject).map(Fact::changed_at);
             // A tag has two facts (see `crate::tag`). If the other one is older, it is evicted too,
             // because it would otherwise be in force again.
-            if let Some(other_tag) = subject.other_tag_subject()
+            if let Some(other_tag) = subject.same_tag_for_other_clients()
                 && changed_at(&other_tag) < changed_at(&subject)
             {
                 self.remove(&scope, &other_tag);
@@ -297,7 +302,7 @@ impl FactTable {
         let counted = grants
             .clone()
             .filter(|(subject, _)| subject.granted_image().is_none());
-        if counted.clone().count() < self.sizes.repository_grants_max {
+        if counted.clone().count() < self.sizes.grants_per_repository_max {
             return;
         }
         tracing::debug!(target: THRESHOLD_LOG_TARGET, "the limit on grants is reached");
@@ -394,7 +399,7 @@ mod tests {
     use super::*;
 
     const BYTES_MAX: usize = Sizes::DEFAULT.facts_bytes_max;
-    const GRANTS_MAX: usize = Sizes::DEFAULT.repository_grants_max;
+    const GRANTS_MAX: usize = Sizes::DEFAULT.grants_per_repository_max;
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -507,8 +512,8 @@ mod tests {
         ] {
             put(&mut table, "a", subject, yes(1));
         }
-        assert!(!table.expire(None, at(0).plus(DAY)));
-        assert!(table.expire(None, at(1).plus(DAY)));
+        assert!(!table.expire_grants(None, at(0).plus(DAY)));
+        assert!(table.expire_grants(None, at(1).plus(DAY)));
         assert_eq!(table.scopes()[&scope("a")].len(), 2);
     }
 
@@ -528,11 +533,11 @@ mod tests {
         let held = pull(&mut table, "a", 0);
         pull(&mut table, "b", 1);
         let later = at(1).plus(365 * DAY);
-        table.expire_absent_images(|digest| *digest == Digest::Sha256(bytes(0)), later);
-        table.expire(None, later);
+        table.expire_grants_of_absent_images(|digest| *digest == Digest::Sha256(bytes(0)), later);
+        table.expire_grants(None, later);
         let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
         assert_eq!(left, [&access(0), &held]);
-        table.expire(Some(7 * DAY), later);
+        table.expire_grants(Some(7 * DAY), later);
         assert!(table.scopes().is_empty());
     }
 
@@ -584,7 +589,7 @@ mod tests {
             put(
                 &mut table,
                 "a",
-                older.other_tag_subject().unwrap(),
+                older.same_tag_for_other_clients().unwrap(),
                 resolves_to(2),
             );
             put(&mut table, "a", older, resolves_to(1));

@@ -105,7 +105,7 @@ impl RuntimeClient {
         };
         self.call::<()>("leases.v1.Leases/Create", request).await?;
         let mut channel = self.channel.clone();
-        channel.lease = Some(id);
+        channel.containerd_lease_id = Some(id);
         Ok(Self { channel })
     }
 
@@ -122,7 +122,7 @@ impl RuntimeClient {
         for (id, kind) in [(blob, "content".to_owned()), (snapshot, snapshots)] {
             let id = id.to_string();
             let request = AddResourceRequest {
-                lease: self.channel.lease.clone().unwrap_or_default(),
+                lease: self.channel.containerd_lease_id.clone().unwrap_or_default(),
                 resource: Some(ResourceMessage { id, kind }),
             };
             self.call::<()>("leases.v1.Leases/AddResource", request)
@@ -149,7 +149,10 @@ impl RuntimeClient {
             // blob never waits for this write.
             name: format!(
                 "{}-{digest}",
-                self.channel.lease.as_deref().unwrap_or_default()
+                self.channel
+                    .containerd_lease_id
+                    .as_deref()
+                    .unwrap_or_default()
             ),
             total: length,
             expected: digest.to_string(),
@@ -185,7 +188,7 @@ impl RuntimeClient {
         let method = "containerd.services.content.v1.Content/Write";
         tokio::select! {
             Err(error) = feed => Err(error),
-            written = self.channel.stream(method, requests) => {
+            written = self.channel.call_with_request_stream(method, requests) => {
                 tolerate(written, ErrorKind::AlreadyExists).map(drop)
             }
         }
@@ -211,7 +214,7 @@ impl RuntimeClient {
     /// Extracts a stored layer into a new snapshot with the temporary name `key`, under which no
     /// pull can find it. Returns the digest and the length of the uncompressed archive that
     /// containerd has read. That digest is the layer's OCI diff ID.
-    pub(crate) async fn extract(
+    pub(crate) async fn extract_layer(
         &self,
         key: &str,
         parent: Option<Digest>,
@@ -238,7 +241,7 @@ impl RuntimeClient {
 
     /// Commits the snapshot `key` under its final name. It is no error if containerd's own pull has
     /// already created a snapshot of that name.
-    pub(crate) async fn commit(&self, name: Digest, key: &str) -> io::Result<()> {
+    pub(crate) async fn commit_snapshot(&self, name: Digest, key: &str) -> io::Result<()> {
         let request = SnapshotRequest::new(&name.to_string(), key);
         let committed = self.call("snapshots.v1.Snapshots/Commit", request);
         tolerate(committed.await, ErrorKind::AlreadyExists).map(drop)

@@ -34,7 +34,7 @@ pub(super) struct Channel {
     sender: SendRequest<RequestBody>,
     _connection: Arc<AbortOnDropHandle<hyper::Result<()>>>,
     pub(super) namespace: String,
-    pub(super) lease: Option<String>,
+    pub(super) containerd_lease_id: Option<String>,
 }
 
 impl Channel {
@@ -47,7 +47,7 @@ impl Channel {
             sender,
             _connection: Arc::new(AbortOnDropHandle::new(tokio::spawn(connection))),
             namespace: namespace.to_owned(),
-            lease: None,
+            containerd_lease_id: None,
         })
     }
 
@@ -70,7 +70,7 @@ impl Channel {
     }
 
     /// Calls a method with a stream of requests, and discards its responses.
-    pub(super) async fn stream(
+    pub(super) async fn call_with_request_stream(
         &self,
         method: &str,
         requests: impl Stream<Item: Message> + Send + 'static,
@@ -91,7 +91,7 @@ impl Channel {
             .header(CONTENT_TYPE, "application/grpc")
             .header(TE, "trailers")
             .header("containerd-namespace", &self.namespace);
-        if let Some(lease) = &self.lease {
+        if let Some(lease) = &self.containerd_lease_id {
             request = request.header("containerd-lease", lease);
         }
         let request = request.body(body).map_err(io::Error::other)?;

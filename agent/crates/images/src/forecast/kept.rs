@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_common::readable::abbreviated_list;
-use darter_config::Repositories;
+use darter_config::RepositoryPolicies;
 use darter_facts::FactStore;
 use darter_facts::members::MemberClient;
 use tokio::time::{Instant, sleep};
@@ -30,7 +30,7 @@ const PAUSE_PER_MEMBER: Duration = Duration::from_secs(1);
 
 /// Runs the health check for the kept images.
 pub(crate) struct KeptImagesCheck<'a> {
-    pub(crate) repositories: &'a Repositories,
+    pub(crate) repositories: &'a RepositoryPolicies,
     pub(crate) keeper: &'a Keeper,
     pub(crate) facts: &'a FactStore,
     pub(crate) search: &'a ImageSearch,
@@ -114,7 +114,7 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         lacks_member_replies: false,
         is_shared_by_digest: true,
         shared_digest_for_name: Some(root),
-        is_on_earlier_release: false,
+        is_on_member_of_old_release: false,
     })
 }
 

@@ -117,7 +117,7 @@ impl KeepLedger {
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
         self.orders_except_releases()
             .flat_map(|order| &order.image.contents)
-            .map(|item| (item.task(), item.length))
+            .map(|item| (item.digest_only_task(), item.length))
             .collect()
     }
 
@@ -128,7 +128,7 @@ impl KeepLedger {
     fn trim(&mut self, repository: &str) {
         let is_in_repository =
             |order: &KeepOrder| order.image.name.qualified_repository() == repository;
-        let subject = |order: &KeepOrder| subject_of(&order.image.name);
+        let subject = |order: &KeepOrder| attached_image_digest(&order.image.name);
         let is_by_this_rule = |order: &KeepOrder| order.is_by_rule && is_in_repository(order);
         self.limit(IMAGES_PER_RULE_MAX, |order| {
             is_by_this_rule(order) && subject(order).is_none()
@@ -169,14 +169,14 @@ impl KeepLedger {
 
 /// Returns the image to which a tag attaches a signature or the like. Such a tag is `sha256-HEX`
 /// (the distribution specification's referrers tag schema), to which cosign adds a suffix.
-pub(super) fn subject_of(name: &ImageName) -> Option<Digest> {
+pub(super) fn attached_image_digest(name: &ImageName) -> Option<Digest> {
     let digest = name.tag()?.split('.').next()?;
     digest.replacen('-', ":", 1).parse().ok()
 }
 
-/// Makes up a tag in the form that [`subject_of`] parses, for the untagged manifest with the digest
-/// `attachment`. `subject` is the digest of the image that the manifest's field of that name refers
-/// to.
+/// Makes up a tag in the form that [`attached_image_digest`] parses, for the untagged manifest with
+/// the digest `attachment`. `subject` is the digest of the image that the manifest's field of that
+/// name refers to.
 pub(super) fn attachment_name(
     name: &ImageName,
     subject: Digest,

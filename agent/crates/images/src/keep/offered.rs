@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_tracker::Digest;
 
-use super::ledger::{IMAGES_PER_RULE_MAX, subject_of};
+use super::ledger::{IMAGES_PER_RULE_MAX, attached_image_digest};
 use crate::image::{Image, ImageName};
 
 /// How often the keepers hear that an image is still in use. A *use* is anything that advances the
@@ -35,15 +35,15 @@ impl SentKeepOrders {
 
     /// Takes this node's images, latest first. Returns those that are new, have gained a platform
     /// or have been used again. Attachments, such as signatures, come last, so that their images
-    /// are kept before them. `subject_of` returns `Some` only for an attachment.
+    /// are kept before them. `attached_image_digest` returns `Some` only for an attachment.
     pub(super) fn update_and_select_due(&mut self, mut images: Vec<Image>) -> Vec<Image> {
-        images.sort_by_key(|image| subject_of(&image.name).is_some());
+        images.sort_by_key(|image| attached_image_digest(&image.name).is_some());
         let before = std::mem::take(&mut self.images);
         // The times of each repository's images, latest first.
         let mut times = BTreeMap::<String, Vec<SystemTime>>::new();
         for image in images
             .iter()
-            .filter(|image| subject_of(&image.name).is_none())
+            .filter(|image| attached_image_digest(&image.name).is_none())
         {
             let own = times.entry(image.name.qualified_repository().to_owned());
             own.or_default().push(image.named_at);
@@ -55,7 +55,7 @@ impl SentKeepOrders {
             let is_too_old = times
                 .get(IMAGES_PER_RULE_MAX)
                 .is_some_and(|time| image.named_at < *time);
-            if is_too_old && subject_of(&image.name).is_none() {
+            if is_too_old && attached_image_digest(&image.name).is_none() {
                 return false;
             }
             let current = LastOffer {

@@ -47,7 +47,7 @@ mod tests {
             let id = NodeId::from_bytes([number + id_offset; 16]);
             Member {
                 id,
-                gossip: address,
+                gossip_address: address,
                 peer_address: address,
                 epoch: 1,
                 role,

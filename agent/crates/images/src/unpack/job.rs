@@ -81,17 +81,21 @@ impl UnpackJob {
         steps: &[UnpackStep<'_>],
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
-        self.delete_ended_leases().await?;
+        self.delete_ended_containerd_leases().await?;
         let ended = tokio::select! {
             ended = self.unpack(steps, state) => ended,
             error = self.wait_until_full() => Err(error),
         };
-        ended.and(self.delete_ended_leases().await.map_err(JobError::from))
+        ended.and(
+            self.delete_ended_containerd_leases()
+                .await
+                .map_err(JobError::from),
+        )
     }
 
     /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_to_delete`]
     /// chooses them.
-    pub(super) async fn delete_ended_leases(&self) -> io::Result<()> {
+    pub(super) async fn delete_ended_containerd_leases(&self) -> io::Result<()> {
         // `pulled` has the top snapshot of each image that containerd has pulled. It is needed only
         // if some image's lease exists, of whatever age.
         let pulled = if self
@@ -313,14 +317,14 @@ async fn extract(
     let failed = |error| JobError::Layer(step.blob, error);
     let layer = step.layer;
     let extracted = leased_client
-        .extract(key, step.parent, &layer.media_type, step.blob, layer.length)
+        .extract_layer(key, step.parent, &layer.media_type, step.blob, layer.length)
         .await;
     let (archive_digest, archive_length) = extracted.map_err(failed)?;
     if !step.matches_extracted_archive(&archive_digest, archive_length) {
         return Err(JobError::DiffId(step.blob));
     }
     leased_client
-        .commit(step.chain_id, key)
+        .commit_snapshot(step.chain_id, key)
         .await
         .map_err(failed)
 }

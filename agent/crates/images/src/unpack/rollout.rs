@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use darter_common::expiring::Expiring;
 use darter_common::image::Manifest;
-use darter_config::Repositories;
+use darter_config::RepositoryPolicies;
 use darter_facts::fact::Scope;
 use darter_facts::members::MemberClient;
 use darter_swarm::tags::{ManifestType, ResolvedTag};
@@ -58,7 +58,7 @@ const QUEUED_MAX: usize = 16;
 
 /// Announces and receives the images of rolling updates.
 pub(crate) struct Rollouts {
-    repositories: Repositories,
+    repositories: RepositoryPolicies,
     inventory: Arc<Inventory>,
     members: MemberClient,
     /// The images that were recently announced, each as its repository and its top snapshot.
@@ -69,7 +69,7 @@ pub(crate) struct Rollouts {
 
 impl Rollouts {
     pub(crate) fn new(
-        repositories: Repositories,
+        repositories: RepositoryPolicies,
         inventory: Arc<Inventory>,
         members: MemberClient,
     ) -> Self {
@@ -130,16 +130,21 @@ impl Rollouts {
         let content = &self.inventory.content;
         let log = |error: &PlanError| log_skipped(&name, &error.to_string());
         // The field `manifest` is the type of a manifest, and `None` for a blob.
-        let manifest = image_manifest(manifest.manifest?, &content.read(manifest).await?);
+        let manifest = image_manifest(
+            manifest.manifest?,
+            &content.read_manifest_or_config(manifest).await?,
+        );
         let manifest = manifest.inspect_err(log).ok()?;
-        let (digest, length) = UnpackPlan::config_of(&manifest).inspect_err(log).ok()?;
+        let (digest, length) = UnpackPlan::config_digest_and_length(&manifest)
+            .inspect_err(log)
+            .ok()?;
         let config = ImageContent {
             digest,
             length,
             manifest: None,
         };
         self.wait_until_stored(config).await;
-        let config = content.read(config).await?;
+        let config = content.read_manifest_or_config(config).await?;
         // Only a trusted registry's repositories have a recorded name, and their blobs are shared
         // under their plain digests.
         let task = |digest| Some(TaskId::blob(digest));

@@ -21,8 +21,8 @@ const SPACE_PER_LAYER_BYTE: u64 = 4;
 
 /// The directories of containerd's blobs and snapshots, and the space to leave free there.
 pub(super) struct RuntimeDisks {
-    pub(super) blobs: PathBuf,
-    pub(super) snapshots: PathBuf,
+    pub(super) blobs_dir: PathBuf,
+    pub(super) snapshots_dir: PathBuf,
     pub(super) min_free: DiskSpace,
 }
 
@@ -43,8 +43,8 @@ impl RuntimeDisks {
             .saturating_mul(SPACE_PER_LAYER_BYTE);
         let fits = |usage: DiskUsage| usage.has_room(needed, self.min_free);
         // An agent in a container may not see the snapshots, which are usually on the same disk.
-        let snapshots = DiskUsage::measure(self.snapshots.clone()).await.ok();
-        match DiskUsage::measure(self.blobs.clone()).await {
+        let snapshots = DiskUsage::measure(self.snapshots_dir.clone()).await.ok();
+        match DiskUsage::measure(self.blobs_dir.clone()).await {
             Ok(blobs) => Ok(fits(blobs) && snapshots.is_none_or(fits)),
             // containerd creates the directory with its first blob.
             Err(error) => snapshots.map(fits).ok_or(error),
@@ -53,7 +53,7 @@ impl RuntimeDisks {
 
     /// Makes freed space count as free. btrfs shows it only after its next commit.
     pub(super) async fn sync(&self) {
-        for directory in [self.snapshots.clone(), self.blobs.clone()] {
+        for directory in [self.snapshots_dir.clone(), self.blobs_dir.clone()] {
             let sync = move || io::Result::Ok(rustix::fs::syncfs(File::open(directory)?)?);
             // The agent may see only one of them.
             let _ = tokio::task::spawn_blocking(sync).await;
@@ -62,12 +62,12 @@ impl RuntimeDisks {
 
     /// Returns whether the disk of the snapshots can be measured.
     pub(super) async fn can_measure_snapshots(&self) -> bool {
-        DiskUsage::measure(self.snapshots.clone()).await.is_ok()
+        DiskUsage::measure(self.snapshots_dir.clone()).await.is_ok()
     }
 
     /// Returns whether a blob is in the directory that is taken to be containerd's.
     pub(super) async fn has_blob(&self, digest: Digest) -> bool {
-        let path = self.blobs.join(digest.algorithm()).join(digest.hex());
+        let path = self.blobs_dir.join(digest.algorithm()).join(digest.hex());
         tokio::fs::try_exists(path).await.unwrap_or(false)
     }
 }

@@ -85,7 +85,7 @@ impl AccessCache {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,
             // The registry objects to the form of this one request, which says nothing about the
             // client's access.
-            _ if access_result.objects_to_request_form() => return,
+            _ if access_result.refuses_only_this_request() => return,
             // This includes a missing blob. If the blob is pushed right afterwards, the grant from
             // a manifest that lists it replaces this refusal.
             AccessResult::Refused(_) => now + REFUSAL_TTL,
@@ -105,18 +105,18 @@ impl AccessCache {
     }
 
     /// Revokes a client's grants from before `now`.
-    pub(super) fn revoke(
+    pub(super) fn revoke_client_grants(
         &mut self,
         repository: &Repository,
         identity: OutageIdentity,
         now: Instant,
     ) {
-        self.refused.put((repository.scope(), identity), now);
+        self.refused.put((repository.fact_scope(), identity), now);
     }
 
     /// Returns when the request for a query's cached result was sent, or when the registry last
     /// refused the client, whichever is later.
-    pub(super) fn last_response_at(&self, query: &AccessQuery) -> Option<Instant> {
+    pub(super) fn last_asked_or_refused_at(&self, query: &AccessQuery) -> Option<Instant> {
         let access_result = self.access_results.peek(query);
         access_result
             .map(|entry| entry.decided_at)
@@ -144,14 +144,14 @@ impl AccessCache {
 
     /// Returns the length of a blob that a manifest lists. The registry's own response takes
     /// precedence.
-    pub(super) fn length(&mut self, repository: &Repository, blob: Descriptor) -> u64 {
+    pub(super) fn blob_length(&mut self, repository: &Repository, blob: Descriptor) -> u64 {
         let confirmed = self.lengths.get(&(repository.clone(), blob.digest));
         confirmed.copied().unwrap_or(blob.size)
     }
 
     /// Returns the client's last refusal, by the repository or by the registry as a whole.
     fn refused_at(&self, query: &AccessQuery) -> Option<Instant> {
-        let scope = query.repository.scope();
+        let scope = query.repository.fact_scope();
         let refusals =
             [scope.server_scope(), scope].map(|scope| self.refused.peek(&(scope, query.identity)));
         refusals.into_iter().flatten().max().copied()

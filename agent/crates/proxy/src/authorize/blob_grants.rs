@@ -58,7 +58,7 @@ impl BlobGrants {
     ) -> bool {
         let has_token = match client.proof {
             IdentityProof::Delegated { signed_in_at } => signed_in_at.is_some(),
-            proof => matches!(proof, IdentityProof::IssuedToken { .. }),
+            proof => matches!(proof, IdentityProof::TokenFetchedThroughAgent { .. }),
         };
         // An identity that gets no lasting grants is anonymous, or is a token that the agent cannot
         // trace to any credentials. Neither has to prove its access to blobs.
@@ -81,7 +81,11 @@ impl BlobGrants {
 
     /// Returns whether the client is anonymous, and the repository has recently served its identity
     /// a byte of a blob.
-    pub(super) fn is_public(&self, repository: &Repository, client: OutageIdentity) -> bool {
+    pub(super) fn is_anonymous_with_recent_read(
+        &self,
+        repository: &Repository,
+        client: OutageIdentity,
+    ) -> bool {
         let read_at = self
             .0
             .lock()

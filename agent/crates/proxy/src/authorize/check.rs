@@ -11,8 +11,8 @@ use std::time::Duration;
 use darter_common::headers::list_elements;
 use darter_store::verify::BlobHasher;
 use darter_upstream::{
-    FollowedResponse, Upstream, UpstreamError, UpstreamRequest, is_encoded, retain_headers,
-    strip_hop_by_hop,
+    FollowedResponse, Upstream, UpstreamError, UpstreamRequest, has_content_encoding,
+    retain_headers, strip_hop_by_hop,
 };
 use futures_util::TryStreamExt as _;
 use http::header::{
@@ -24,7 +24,9 @@ use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use super::destination;
-use super::headers::{API_VERSION, DIGEST, is_html_or_xml, known_manifest_type};
+use super::headers::{
+    API_VERSION_HEADER, CONTENT_DIGEST_HEADER, is_html_or_xml, known_manifest_type,
+};
 use super::query::{AccessResult, RepositoryItem};
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
@@ -38,8 +40,8 @@ const FORWARDED_HEADERS: [HeaderName; 9] = [
     LAST_MODIFIED,
     // The distribution specification uses this for messages to the user.
     WARNING,
-    DIGEST,
-    API_VERSION,
+    CONTENT_DIGEST_HEADER,
+    API_VERSION_HEADER,
 ];
 
 /// Headers that describe the body of one response, and not the file.
@@ -81,7 +83,7 @@ pub(super) async fn item(
         // The registry may object only to the range. The client's own request is then forwarded,
         // and gets the real response.
         let may_be_about_range = !item.is_manifest
-            && (access_result.objects_to_request_form()
+            && (access_result.refuses_only_this_request()
                 || status == StatusCode::FORBIDDEN && head().await.is_some());
         return if may_be_about_range {
             AccessResult::MustForward
@@ -93,7 +95,7 @@ pub(super) async fn item(
     // The response may come from the storage server to which the registry redirects, and that does
     // not send the digest.
     if let Ok(digest) = HeaderValue::try_from(item.digest.to_string()) {
-        headers.insert(DIGEST, digest);
+        headers.insert(CONTENT_DIGEST_HEADER, digest);
     }
     let mut length = followed.blob_length().or(listed_length);
     if !is_content(upstream, request, followed, item, by_get).await {
@@ -144,14 +146,14 @@ pub(crate) async fn file(
         let path = followed.last_url_on_requested_server.path().try_into();
         headers.extend(path.map(|path| (CONTENT_LOCATION, path)));
     }
-    destination::record(
+    destination::write_to_headers(
         &mut headers,
         &request.url,
         &followed.last_url_on_requested_server,
         &followed.url,
     );
     match length {
-        _ if is_encoded(&headers) => AccessResult::MustForward,
+        _ if has_content_encoding(&headers) => AccessResult::MustForward,
         Some(length) if length > 0 => AccessResult::Granted { length, headers },
         None if followed.response.status() == StatusCode::OK => {
             AccessResult::UnknownLength { headers }
@@ -207,8 +209,8 @@ async fn is_content(
         .any(|kind| kind.contains("text") || kind.contains("json"));
     // The headers decide most cases. For the others, this is a response with the whole body to
     // hash.
-    let whole = match headers.get(DIGEST) {
-        _ if is_encoded(headers) => return false,
+    let whole = match headers.get(CONTENT_DIGEST_HEADER) {
+        _ if has_content_encoding(headers) => return false,
         Some(reported) => return *reported == item.digest.to_string(),
         None if item.is_manifest => return known_manifest_type(headers).is_some(),
         None if is_html_or_xml(headers) => return false,
@@ -238,7 +240,9 @@ async fn is_content(
             hasher.update(&chunk);
             length += chunk.len() as u64;
         }
-        Some(length > MESSAGE_BYTES_MAX && !is_text || hasher.matches(&item.digest))
+        Some(
+            length > MESSAGE_BYTES_MAX && !is_text || hasher.matches_or_has_no_digest(&item.digest),
+        )
     };
     timeout(MESSAGE_TIMEOUT, hashed).await == Ok(Some(true))
 }

@@ -41,7 +41,12 @@ const SIGNATURE_NAMES: [&str; 12] = [
 
 /// Writes the destinations into the headers of a check's result, unless the redirects have changed
 /// no more than the scheme or a signature.
-pub(super) fn record(headers: &mut HeaderMap, requested: &Uri, last_on_server: &Uri, last: &Uri) {
+pub(super) fn write_to_headers(
+    headers: &mut HeaderMap,
+    requested: &Uri,
+    last_on_server: &Uri,
+    last: &Uri,
+) {
     // The upstream may have sent a header of this name.
     headers.remove(DESTINATION);
     let destinations = [last_on_server, last].map(stable_form);
@@ -58,7 +63,7 @@ pub(super) fn record(headers: &mut HeaderMap, requested: &Uri, last_on_server: &
 }
 
 /// Removes the destinations from the headers of a check's result, and returns them in order.
-pub(crate) fn take(headers: &mut HeaderMap) -> Vec<String> {
+pub(crate) fn take_from_headers(headers: &mut HeaderMap) -> Vec<String> {
     let values = headers.get_all(DESTINATION).iter();
     let urls = Vec::from_iter(values.map(|url| String::from_utf8_lossy(url.as_bytes()).into()));
     headers.remove(DESTINATION);
@@ -134,8 +139,8 @@ mod tests {
                 [on_server, last].map(|url| format!("https://{url}").parse().unwrap());
             let forged = (DESTINATION, HeaderValue::from_static("forged"));
             let mut headers = HeaderMap::from_iter([forged]);
-            record(&mut headers, &requested, &on_server, &last);
-            assert_eq!(take(&mut headers), expected);
+            write_to_headers(&mut headers, &requested, &on_server, &last);
+            assert_eq!(take_from_headers(&mut headers), expected);
             assert!(headers.is_empty());
         }
     }

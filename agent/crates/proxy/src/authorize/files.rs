@@ -62,7 +62,7 @@ impl FileChecks {
     /// Returns a grant that covers the request, or else the result of `ask`, which checks with the
     /// upstream. `by_get` says whether the check must be a GET, in which case no earlier HEAD
     /// covers it.
-    pub(crate) async fn check(
+    pub(crate) async fn reuse_grant_or_check(
         &self,
         request: &UpstreamRequest,
         by_get: bool,
@@ -183,7 +183,7 @@ mod tests {
                 headers: headers(&[response, &[("etag", "\"1\"")]].concat()),
             }
         };
-        checks.check(&sent, false, ask).await;
+        checks.reuse_grant_or_check(&sent, false, ask).await;
         is_asked
     }
 

@@ -37,7 +37,7 @@ pub(super) struct GranteeName {
     pub(super) at_registry: Grantee,
     /// Whether the secret is retired: it has been removed from this agent's configuration. Grants
     /// are found and revoked under this name, but no new one is stored.
-    pub(super) is_retired: bool,
+    pub(super) is_secret_retired: bool,
 }
 
 impl From<Grantee> for GranteeName {
@@ -45,7 +45,7 @@ impl From<Grantee> for GranteeName {
         Self {
             in_repository: anonymous,
             at_registry: anonymous,
-            is_retired: false,
+            is_secret_retired: false,
         }
     }
 }
@@ -80,7 +80,7 @@ impl PasswordHasher {
                 .map(|secret| credentials_key(secret.expose()))
                 .collect(),
             facts,
-            memory_kib: sizes.credentials_hash_kib,
+            memory_kib: sizes.credentials_hash_memory_kib,
             hashes: LruTable::default(),
             hash_permit: Arc::default(),
             background_permit: tokio::sync::Mutex::default(),
@@ -99,7 +99,7 @@ impl PasswordHasher {
             OutageIdentity::NoCredentials => vec![Grantee::NoCredentials.into()],
             OutageIdentity::AnonymousToken => vec![Grantee::AnonymousToken.into()],
             // Nobody can guess a signed token, so it needs no slow hash.
-            OutageIdentity::Token(token, _) => {
+            OutageIdentity::UntracedToken(token, _) => {
                 self.keyed_names(Grantee::Token, token.as_bytes(), repository)
             }
             // The node identity must have the same name on all nodes, whose passwords differ. So
@@ -109,8 +109,10 @@ impl PasswordHasher {
                 let hash = blake3::derive_key("darter node identity v1", registry.as_bytes());
                 self.keyed_names(Grantee::Credentials, &hash, repository)
             }
-            // `ShortLived` is a cloud's temporary token that the client sends as a password.
-            OutageIdentity::Credentials(password) | OutageIdentity::ShortLived(password) => {
+            // `ShortLivedPassword` is a cloud's temporary token that the client sends as a
+            // password.
+            OutageIdentity::Credentials(password)
+            | OutageIdentity::ShortLivedPassword(password) => {
                 let hash = self.hashes.get(&(repository.registry.clone(), password))?;
                 self.keyed_names(Grantee::Credentials, &hash, repository)
             }
@@ -119,7 +121,7 @@ impl PasswordHasher {
 
     /// Returns an identity's names in a repository, and computes the slow hash if necessary. Any
     /// work that was deferred for that hash is done first. There are no names if the hash fails.
-    pub(super) async fn names(
+    pub(super) async fn compute_grantee_names(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
@@ -138,7 +140,7 @@ impl PasswordHasher {
 
     /// Calls `then` with an identity's names in a repository, once they are known. The hashes of
     /// waiting clients are computed first.
-    pub(super) async fn defer(
+    pub(super) async fn run_once_names_are_known(
         &self,
         repository: Repository,
         identity: OutageIdentity,
@@ -156,7 +158,7 @@ impl PasswordHasher {
             work.push((repository.clone(), Box::new(then)));
         }
         let _permit = self.background_permit.lock().await;
-        self.names(&repository, identity).await;
+        self.compute_grantee_names(&repository, identity).await;
     }
 
     /// Computes and caches a slow hash, and does the work that was deferred for it.
@@ -192,7 +194,7 @@ impl PasswordHasher {
         let keyed_names = |key| GranteeName {
             in_repository: to_grantee(blake3::keyed_hash(key, &text).into()),
             at_registry: to_grantee(blake3::keyed_hash(key, hash).into()),
-            is_retired: retired.contains(key),
+            is_secret_retired: retired.contains(key),
         };
         self.keys.iter().chain(&retired).map(keyed_names).collect()
     }
@@ -231,7 +233,7 @@ mod tests {
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),
             name: "app".into(),
-            policy: WhenRegistryDown::Seen,
+            when_registry_down: WhenRegistryDown::Seen,
         };
         let client = darter_testing::origin("https://r/", &[("authorization", "Basic YTpi")]);
         let hash = client.credential_hash();
@@ -247,7 +249,7 @@ mod tests {
                 .map(Grantee::Credentials),
             ),
             (
-                OutageIdentity::Token(hash, 0),
+                OutageIdentity::UntracedToken(hash, 0),
                 [
                     "1fce95d13fd11e134ee68512894ee7d34eecf0ad5463a9e6fc62aa919ad5dbd2",
                     "d7422a260020106d18f03c41ec725d84945cd40a9c0b5ef028cdc3fbfc1e6567",
@@ -256,7 +258,7 @@ mod tests {
                 .map(Grantee::Token),
             ),
         ] {
-            let name = hasher.names(&repository, identity).await[0];
+            let name = hasher.compute_grantee_names(&repository, identity).await[0];
             assert_eq!([name.in_repository, name.at_registry], expected);
         }
     }
@@ -272,7 +274,7 @@ mod tests {
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),
             name: "app".into(),
-            policy: WhenRegistryDown::Seen,
+            when_registry_down: WhenRegistryDown::Seen,
         };
         let user = |number: u32| {
             let bare = CredentialHash::anonymous();
@@ -282,12 +284,12 @@ mod tests {
         let flood = join_all((0..20).map(|number| {
             let done = done.clone();
             let then = move |_| lock(&done).push(number);
-            hasher.defer(repository.clone(), user(number), then)
+            hasher.run_once_names_are_known(repository.clone(), user(number), then)
         }));
         tokio::select! {
             biased;
             _ = flood => {}
-            names = hasher.names(&repository, user(19)) => assert_eq!(names.len(), 1),
+            names = hasher.compute_grantee_names(&repository, user(19)) => assert_eq!(names.len(), 1),
         }
         assert_eq!(*lock(&done), [0, 19]);
     }

@@ -8,10 +8,11 @@ use http::header::{ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_TYPE, ETAG};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// The digest of the content, according to the registry.
-pub(crate) const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+pub(crate) const CONTENT_DIGEST_HEADER: HeaderName =
+    HeaderName::from_static("docker-content-digest");
 
 /// The header by which clients detect the registry API.
-pub(crate) const API_VERSION: HeaderName =
+pub(crate) const API_VERSION_HEADER: HeaderName =
     HeaderName::from_static("docker-distribution-api-version");
 
 /// Returns typical registry headers for a blob, for use when the registry was not asked about it.
@@ -21,12 +22,12 @@ pub(crate) fn default_blob_headers(digest: &Digest) -> HeaderMap {
         (ACCEPT_RANGES, "bytes"),
         // One year: content named by its digest never changes.
         (CACHE_CONTROL, "max-age=31536000"),
-        (API_VERSION, "registry/2.0"),
+        (API_VERSION_HEADER, "registry/2.0"),
     ];
     let mut headers =
         HeaderMap::from_iter(fixed.map(|(name, text)| (name, HeaderValue::from_static(text))));
     for (name, text) in [
-        (DIGEST, digest.to_string()),
+        (CONTENT_DIGEST_HEADER, digest.to_string()),
         (ETAG, format!("\"{digest}\"")),
     ] {
         headers.extend(HeaderValue::try_from(text).map(|value| (name, value)));
@@ -85,7 +86,12 @@ pub(crate) fn accepts_index_for(client: &HeaderMap, kind: ManifestType) -> bool 
 
 /// Returns the digest that a response names.
 pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
-    headers.get(DIGEST)?.to_str().ok()?.parse().ok()
+    headers
+        .get(CONTENT_DIGEST_HEADER)?
+        .to_str()
+        .ok()?
+        .parse()
+        .ok()
 }
 
 /// Returns whether a response is HTML or any kind of XML, such as a package feed.

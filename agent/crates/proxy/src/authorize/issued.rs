@@ -67,7 +67,11 @@ impl IssuedTokens {
     }
 
     /// Gives a client the identity behind its token, if that is known.
-    pub(super) fn resolve(&self, repository: &Repository, principal: Principal) -> Principal {
+    pub(super) fn with_identity_behind_token(
+        &self,
+        repository: &Repository,
+        principal: Principal,
+    ) -> Principal {
         let mut tokens = self.0.lock();
         let now = Instant::now();
         let mut find = |name| {
@@ -83,16 +87,16 @@ impl IssuedTokens {
         Principal {
             // In a repository for which the token was not requested, the token is an identity of
             // its own, even if it claims to be anonymous. The expiry of 0 gives its grants the
-            // shortest lifetime (see `OutageGrants::grant`).
+            // shortest lifetime (see `OutageGrants::record_grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
-                None => OutageIdentity::Token(principal.credential, 0),
+                None => OutageIdentity::UntracedToken(principal.credential, 0),
             },
-            proof: IdentityProof::IssuedToken {
+            proof: IdentityProof::TokenFetchedThroughAgent {
                 is_valid_for_repository: for_this_repository.is_some()
                     && now < token.expires
                     // This is false if the token's own `exp` claim has passed.
-                    && principal.speaks_for_identity(),
+                    && principal.refusal_applies_to_identity(),
                 was_accepted,
                 requested_at: token.requested_at,
             },

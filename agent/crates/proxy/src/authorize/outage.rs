@@ -119,12 +119,14 @@ impl OutageGrants {
         value: FactValue,
         at: WallTime,
     ) {
-        match repository.policy {
+        match repository.when_registry_down {
             WhenRegistryDown::Deny => {
                 self.facts
-                    .record_locally(&repository.scope(), subject, value, at)
+                    .record_locally(&repository.fact_scope(), subject, value, at)
             }
-            _ => self.facts.record(&repository.scope(), subject, value, at),
+            _ => self
+                .facts
+                .record(&repository.fact_scope(), subject, value, at),
         }
     }
 
@@ -132,29 +134,35 @@ impl OutageGrants {
     pub(crate) fn withdraw(&self, repository: &Repository, subject: Subject) {
         if repository.allows_stale() {
             self.facts
-                .withdraw(&repository.scope(), subject, WallTime::now());
+                .withdraw(&repository.fact_scope(), subject, WallTime::now());
         }
     }
 
     /// Returns this node's fact about a subject.
-    pub(crate) fn get(&self, repository: &Repository, subject: &Subject) -> Fact {
-        self.facts.get(&repository.scope(), subject)
+    pub(crate) fn local_fact(&self, repository: &Repository, subject: &Subject) -> Fact {
+        self.facts.get(&repository.fact_scope(), subject)
     }
 
     /// Asks the other members about a subject, and returns the newest fact.
-    pub(crate) async fn fetch(&self, repository: &Repository, subject: Subject) -> Fact {
+    pub(crate) async fn fetch_fact_from_members(
+        &self,
+        repository: &Repository,
+        subject: Subject,
+    ) -> Fact {
         self.facts
-            .fetch(&repository.scope(), vec![subject.clone()])
+            .fetch(&repository.fact_scope(), vec![subject.clone()])
             .await;
-        self.get(repository, &subject)
+        self.local_fact(repository, &subject)
     }
 
     /// Returns a blob that the repository is known to have, with which a client's access can be
     /// tested.
     pub(crate) async fn witness(&self, repository: &Repository) -> Option<Digest> {
-        let mut fact = self.get(repository, &Subject::Witness);
+        let mut fact = self.local_fact(repository, &Subject::Witness);
         if fact.value().is_none() {
-            fact = self.fetch(repository, Subject::Witness).await;
+            fact = self
+                .fetch_fact_from_members(repository, Subject::Witness)
+                .await;
         }
         fact.value()?.digest()
     }
@@ -166,7 +174,7 @@ impl OutageGrants {
     /// repository. The class [`MANIFESTS_ONLY_CLASS`] is granted instead of the repository. If the
     /// request was for the manifest of an `image`, credentials also get a lasting grant for that
     /// image.
-    pub(crate) fn grant(
+    pub(crate) fn record_grant(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
@@ -182,7 +190,7 @@ impl OutageGrants {
             // would come with another token, and could not be traced to this grant. So the grant
             // must end by itself, when the token expires. It lasts no longer than a repository's
             // grant to credentials, but at least as long as this node would cache it.
-            OutageIdentity::Token(_, expires) => FactValue::Until(
+            OutageIdentity::UntracedToken(_, expires) => FactValue::Until(
                 unix_time(expires).clamp(
                     at.plus(GRANT_TTL),
                     at.plus(
@@ -194,14 +202,16 @@ impl OutageGrants {
             ),
             // This is a cloud's short-lived password. The text tells the forecast that a new node,
             // which gets another password, cannot use the grant.
-            OutageIdentity::ShortLived(_) => FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned()),
+            OutageIdentity::ShortLivedPassword(_) => {
+                FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned())
+            }
             _ => FactValue::Yes,
         };
         let facts = self.facts.clone();
-        let scope = repository.scope();
+        let scope = repository.fact_scope();
         let record = move |names: Vec<GranteeName>| {
             // A name is retired if its secret has been removed from this agent's configuration.
-            for name in names.iter().filter(|name| !name.is_retired) {
+            for name in names.iter().filter(|name| !name.is_secret_retired) {
                 let grantee = name.in_repository;
                 if class.as_deref() != Some(MANIFESTS_ONLY_CLASS) {
                     facts.record(&scope, Subject::Access(grantee), value.clone(), at);
@@ -230,7 +240,11 @@ impl OutageGrants {
         }
         let hasher = self.hasher.clone();
         let repository = repository.clone();
-        let hash = async move { hasher.defer(repository, identity, record).await };
+        let hash = async move {
+            hasher
+                .run_once_names_are_known(repository, identity, record)
+                .await
+        };
         self.grants.spawn(hash);
     }
 
@@ -241,7 +255,7 @@ impl OutageGrants {
             return;
         }
         let facts = self.facts.clone();
-        let scope = repository.scope();
+        let scope = repository.fact_scope();
         let at = WallTime::now();
         let withdraw = move |names: Vec<GranteeName>| {
             for name in names {
@@ -260,7 +274,7 @@ impl OutageGrants {
         let withdraw_later = withdraw.clone();
         let deferred = async move {
             hasher
-                .defer(owned_repository, identity, withdraw_later)
+                .run_once_names_are_known(owned_repository, identity, withdraw_later)
                 .await
         };
         self.refusals.spawn(deferred);
@@ -281,7 +295,7 @@ impl OutageGrants {
             credentials.push(self.credentials(repository, identity).await);
         }
         AccessRequest {
-            scope: repository.scope(),
+            scope: repository.fact_scope(),
             policy,
             credentials_ttl: self.credentials_ttl,
             credentials,
@@ -347,12 +361,12 @@ impl OutageGrants {
         // manifest. They are always asked about any other content, because another member may have
         // seen it deleted.
         let is_known_blob =
-            |subject: &Subject| is_blob && self.get(repository, subject).value().is_some();
+            |subject: &Subject| is_blob && self.local_fact(repository, subject).value().is_some();
         let to_fetch = subject.iter().filter(|subject| !is_known_blob(subject));
         let to_fetch = to_fetch.cloned().collect();
         self.facts.fetch_for_access(&request, to_fetch).await;
 
-        let content = subject.map(|subject| self.get(repository, &subject));
+        let content = subject.map(|subject| self.local_fact(repository, &subject));
         match may_serve(&*self.facts, &request, content.as_ref(), WallTime::now()) {
             Ok(_) => StaleAccess::Granted(content.unwrap_or_default()),
             Err(NotServed::DenyPolicy | NotServed::NoGrant) => StaleAccess::Denied,
@@ -413,10 +427,12 @@ impl OutageGrants {
             grants.push(Subject::Access(name.in_repository));
             grants.push(Subject::manifests_only_access(name.in_repository));
         }
-        self.facts.fetch(&repository.scope(), grants.clone()).await;
+        self.facts
+            .fetch(&repository.fact_scope(), grants.clone())
+            .await;
         grants
             .iter()
-            .any(|grant| self.get(repository, grant).value().is_some())
+            .any(|grant| self.local_fact(repository, grant).value().is_some())
     }
 
     /// Returns whether a fact has a value that is younger than `credentials_ttl`. Without that
@@ -434,7 +450,7 @@ impl OutageGrants {
         if !self.records_grants(repository, identity) {
             return Vec::new();
         }
-        let names = self.hasher.names(repository, identity);
+        let names = self.hasher.compute_grantee_names(repository, identity);
         timeout(HASH_TIMEOUT, names).await.unwrap_or_default()
     }
 

@@ -43,13 +43,13 @@ pub(crate) enum OutageIdentity {
     /// The clients with this token, which the agent cannot trace to any credentials. The number is
     /// the Unix time at which the token expires. It is 0 for a token that was fetched through the
     /// agent for another repository, whose grant then has the shortest lifetime.
-    Token(CredentialHash, u64),
+    UntracedToken(CredentialHash, u64),
     /// The clients with this password or other lasting secret, whatever token they have got for it.
     Credentials(CredentialHash),
     /// Like [`Self::Credentials`], for a password whose user name marks it as a cloud's short-lived
     /// token. Only the outage forecast of `darter images` treats it differently, so a client gains
     /// nothing by choosing such a user name.
-    ShortLived(CredentialHash),
+    ShortLivedPassword(CredentialHash),
     /// The node identity, with any password that a node's credential provider has issued.
     Node,
 }
@@ -67,9 +67,9 @@ pub(crate) enum IdentityProof {
         signed_in_at: Option<Instant>,
     },
     /// It has a token that its client has not fetched through the agent.
-    ForeignToken { has_expired: bool },
+    TokenFetchedElsewhere { has_expired: bool },
     /// It has a token that its client has fetched through the agent.
-    IssuedToken {
+    TokenFetchedThroughAgent {
         /// Whether the token was requested for this repository, and has not expired.
         is_valid_for_repository: bool,
         /// Whether the registry has accepted it before.
@@ -100,7 +100,7 @@ impl OutageIdentity {
 
     fn for_password(credential: CredentialHash, headers: &HeaderMap) -> Self {
         if has_short_lived_password(headers) {
-            Self::ShortLived(credential)
+            Self::ShortLivedPassword(credential)
         } else {
             Self::Credentials(credential)
         }
@@ -110,8 +110,10 @@ impl OutageIdentity {
     /// guessed, so the caller must hash it again, slowly, before it names a stored grant.
     pub(crate) fn password_hash(self) -> Option<CredentialHash> {
         match self {
-            Self::Credentials(hash) | Self::ShortLived(hash) => Some(hash),
-            Self::NoCredentials | Self::AnonymousToken | Self::Token(..) | Self::Node => None,
+            Self::Credentials(hash) | Self::ShortLivedPassword(hash) => Some(hash),
+            Self::NoCredentials | Self::AnonymousToken | Self::UntracedToken(..) | Self::Node => {
+                None
+            }
         }
     }
 
@@ -126,7 +128,7 @@ impl OutageIdentity {
     }
 
     /// Returns the identities that are refused whenever this one is, including itself.
-    pub(crate) fn equivalents(self) -> Vec<Self> {
+    pub(crate) fn identities_refused_together(self) -> Vec<Self> {
         if self.is_anonymous() {
             Self::ANONYMOUS.into()
         } else {
@@ -146,9 +148,9 @@ impl Principal {
                 OutageIdentity::Node,
                 IdentityProof::Delegated { signed_in_at: None },
             )
-        } else if let Some(undelegated) = request.undelegated() {
-            // The agent signs in for this client. `undelegated` is the request as the client would
-            // send it itself, with the password in `Authorization`.
+        } else if let Some(undelegated) = request.as_sent_by_delegation_owner() {
+            // The agent signs in for this client. `as_sent_by_delegation_owner` is the request as
+            // the client would send it itself, with the password in `Authorization`.
             (
                 OutageIdentity::for_token_request(&undelegated),
                 IdentityProof::Delegated { signed_in_at: None },
@@ -160,11 +162,14 @@ impl Principal {
                 .is_some_and(|expiry| unix_time(expiry) < WallTime::now());
             let identity = match claims.exp {
                 _ if is_anonymous_token(request, &claims) => OutageIdentity::AnonymousToken,
-                Some(expires) => OutageIdentity::Token(credential, expires),
+                Some(expires) => OutageIdentity::UntracedToken(credential, expires),
                 // A token without a readable expiry counts as a lasting secret.
                 None => OutageIdentity::Credentials(credential),
             };
-            (identity, IdentityProof::ForeignToken { has_expired })
+            (
+                identity,
+                IdentityProof::TokenFetchedElsewhere { has_expired },
+            )
         } else if headers.contains_key(AUTHORIZATION) {
             (
                 OutageIdentity::for_password(credential, headers),
@@ -203,7 +208,7 @@ impl Principal {
     /// issue.
     pub(super) fn access_proved_at(&self, at: Instant) -> Instant {
         match self.proof {
-            IdentityProof::IssuedToken { requested_at, .. }
+            IdentityProof::TokenFetchedThroughAgent { requested_at, .. }
             | IdentityProof::Delegated {
                 signed_in_at: Some(requested_at),
             } => requested_at.min(at),
@@ -237,10 +242,10 @@ impl Principal {
 
     /// Returns whether a refusal of this request would be a refusal of its identity. It would not
     /// if the token has expired, or is for another repository.
-    pub(crate) fn speaks_for_identity(&self) -> bool {
+    pub(crate) fn refusal_applies_to_identity(&self) -> bool {
         match self.proof {
-            IdentityProof::ForeignToken { has_expired } => !has_expired,
-            IdentityProof::IssuedToken {
+            IdentityProof::TokenFetchedElsewhere { has_expired } => !has_expired,
+            IdentityProof::TokenFetchedThroughAgent {
                 is_valid_for_repository,
                 ..
             } => is_valid_for_repository,
@@ -262,21 +267,21 @@ impl Principal {
             IdentityProof::Nothing if wants_token => vec![self.identity],
             // The registry asks for a token, so it has not judged the password.
             IdentityProof::Password if wants_token => Vec::new(),
-            _ if !self.speaks_for_identity() => Vec::new(),
+            _ if !self.refusal_applies_to_identity() => Vec::new(),
             // The client does not fetch its tokens through the agent, so the token itself is its
             // identity.
-            IdentityProof::ForeignToken { .. } if !self.identity.is_anonymous() => {
+            IdentityProof::TokenFetchedElsewhere { .. } if !self.identity.is_anonymous() => {
                 vec![self.identity]
             }
-            IdentityProof::Delegated { .. } => self.identity.equivalents(),
+            IdentityProof::Delegated { .. } => self.identity.identities_refused_together(),
             // The registry objects to this one token, and not to the identity behind it.
             _ if says("invalid_token") => Vec::new(),
-            IdentityProof::IssuedToken { was_accepted, .. }
+            IdentityProof::TokenFetchedThroughAgent { was_accepted, .. }
                 if was_accepted && !says("insufficient_scope") =>
             {
                 Vec::new()
             }
-            _ => self.identity.equivalents(),
+            _ => self.identity.identities_refused_together(),
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct Repository {
     /// start. An empty name stands for the registry as a whole.
     pub(crate) name: String,
     /// The value of `when_registry_down` for this server.
-    pub(crate) policy: WhenRegistryDown,
+    pub(crate) when_registry_down: WhenRegistryDown,
 }
 
 impl Repository {
@@ -35,7 +35,7 @@ impl Repository {
         request: &UpstreamRequest,
         registry: Server,
         path: &RegistryPath,
-        policy: WhenRegistryDown,
+        when_registry_down: WhenRegistryDown,
     ) -> Self {
         let name = if path.name.is_empty() {
             path.prefixed_repository()
@@ -45,7 +45,7 @@ impl Repository {
         Self {
             registry,
             name,
-            policy,
+            when_registry_down,
         }
     }
 
@@ -88,17 +88,17 @@ impl Repository {
 
     /// Returns whether the cluster may serve stale responses for it.
     pub(crate) fn allows_stale(&self) -> bool {
-        self.policy != WhenRegistryDown::Deny
+        self.when_registry_down != WhenRegistryDown::Deny
     }
 
     /// Returns this repository's task for a digest. No other repository shares that task. `context`
     /// is the hash's domain separator. Returns `None` for a SHA-512 digest.
     pub(crate) fn task(&self, context: &str, digest: Digest) -> Option<TaskId> {
-        repository_task_in_domain(context, &self.scope(), digest)
+        repository_task_in_domain(context, &self.fact_scope(), digest)
     }
 
     /// Returns the key under which the repository's facts are stored.
-    pub(crate) fn scope(&self) -> Scope {
+    pub(crate) fn fact_scope(&self) -> Scope {
         Scope {
             server: self.registry.to_string(),
             repository: self.name.clone(),
@@ -129,7 +129,7 @@ impl RepositoryItem {
     }
 
     /// Returns the subject of the fact that the repository has it.
-    pub(crate) fn subject(self) -> Subject {
+    pub(crate) fn fact_subject(self) -> Subject {
         if self.is_manifest {
             Subject::Manifest(self.digest)
         } else {
@@ -171,7 +171,7 @@ impl AccessResult {
     }
 
     /// Returns whether the registry objects to the form of one request, and not to its credentials.
-    pub(super) fn objects_to_request_form(&self) -> bool {
+    pub(super) fn refuses_only_this_request(&self) -> bool {
         let Self::Refused(response) = self else {
             return false;
         };

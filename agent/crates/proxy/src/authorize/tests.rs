@@ -46,7 +46,7 @@ fn authorizer(upstream: Arc<Upstream>) -> Authorizer {
         &[secret],
         Some(CREDENTIALS_TTL),
         &Sizes {
-            credentials_hash_kib: 8,
+            credentials_hash_memory_kib: 8,
             ..Sizes::DEFAULT
         },
     )
@@ -79,7 +79,7 @@ impl AuthorizerFixture {
         Repository {
             registry: self.base.parse().unwrap(),
             name: name.to_owned(),
-            policy: self.policy,
+            when_registry_down: self.policy,
         }
     }
 
@@ -114,7 +114,7 @@ impl AuthorizerFixture {
                 has_node_identity: false,
             },
             identity,
-            Some(item.subject()),
+            Some(item.fact_subject()),
             item.digest,
         );
         let StaleAccess::Granted(fact) = cover.await else {
@@ -143,7 +143,7 @@ impl AuthorizerFixture {
         let body = darter_testing::manifest_of_layer(digest(letter), size);
         let client = origin("http://x/", client);
         let content_type = "application/vnd.oci.image.manifest.v1+json";
-        let manifest = self.authorizer.record_manifest(
+        let manifest = self.authorizer.record_manifest_blob_grants(
             &self.repository(name),
             &client,
             content_type,
@@ -553,11 +553,11 @@ async fn a_filtered_address_is_not_an_outage() {
     let repository = Repository {
         registry: registry.url("").parse().unwrap(),
         name: "a".to_owned(),
-        policy: WhenRegistryDown::Allow,
+        when_registry_down: WhenRegistryDown::Allow,
     };
     let body = darter_testing::manifest_of_layer(digest('d'), 5);
     let content_type = "application/vnd.oci.image.manifest.v1+json";
-    authorizer.record_manifest(
+    authorizer.record_manifest_blob_grants(
         &repository,
         &origin("http://x/", ANONYMOUS),
         content_type,

@@ -89,7 +89,7 @@ impl<C> ConnectionSlots<C> {
 
     /// Dequeues the oldest client that can have a slot. The caller must then [occupy](Self::occupy)
     /// the slot.
-    pub(crate) fn next(&mut self) -> Option<(SocketAddr, C)> {
+    pub(crate) fn dequeue(&mut self) -> Option<(SocketAddr, C)> {
         if self.occupied.len() >= self.limits.slots || self.waiting.is_empty() {
             return None;
         }
@@ -246,7 +246,7 @@ mod tests {
         }
 
         fn admit(&mut self) {
-            while let Some((address, client)) = self.slots.next() {
+            while let Some((address, client)) = self.slots.dequeue() {
                 let activity = WatchedConnection::new((), LIMITS.stall_timeout).activity();
                 let task = self.tasks.spawn(pending());
                 self.served.push((client, task.id(), activity.clone()));

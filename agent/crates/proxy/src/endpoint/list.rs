@@ -15,7 +15,7 @@ use super::{Endpoint, EndpointSettings};
 const KINDS: &[EndpointKind] = &[crate::hub::paths::ENDPOINT, crate::index::paths::ENDPOINT];
 
 /// Returns the endpoints that the configuration enables, with their settings.
-pub(crate) fn configured(config: &Config) -> Vec<(EndpointKind, EndpointSettings)> {
+pub(crate) fn enabled_endpoints(config: &Config) -> Vec<(EndpointKind, EndpointSettings)> {
     let mut enabled = Vec::new();
     for kind in KINDS {
         if let Some(url) = (kind.upstream_url)(&config.endpoints) {

@@ -36,7 +36,7 @@ pub(super) async fn describe(
 ) -> AccessResult {
     // This table has `true` for an *account* (a server and credentials) that its server has
     // accepted, and `false` for the key of a request whose last check was refused.
-    let accepted = &services.authorizer.files.head_or_get_hints;
+    let accepted = &services.authorizer.file_checks.head_or_get_hints;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(file.credential_hash().as_bytes(), server);
     // A password that the server has not yet accepted is checked with a GET. Other credentials are
@@ -155,6 +155,7 @@ async fn read_first_byte(services: &Services, file: &Content) -> Option<Instant>
     let followed = followed.await.ok()?;
     let has_length = grant.length.is_none() || grant.length == followed.blob_length();
     let is_not_modified = tag.is_some() && followed.response.status() == StatusCode::NOT_MODIFIED;
-    (is_not_modified || has_length && followed.is_success_with_version(&file.upstream_request))
-        .then_some(requested_at)
+    (is_not_modified
+        || has_length && followed.is_success_for_required_version(&file.upstream_request))
+    .then_some(requested_at)
 }

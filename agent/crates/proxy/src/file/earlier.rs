@@ -41,8 +41,8 @@ pub(super) fn task_in_earlier_release(
     let version = request.version.as_ref()?.value().as_bytes();
     let mut name = NameHasher::for_version(&url, hints, version, length);
     // The stored headers also include the request's delegation and client certificate.
-    name.add_varying_headers(&request.stored_headers(), response)?;
-    if let Some(credential_hash) = credential_hash(&request.stored_headers())
+    name.add_varying_headers(&request.headers_to_hash_or_seal(), response)?;
+    if let Some(credential_hash) = credential_hash(&request.headers_to_hash_or_seal())
         && !CacheControl::from_headers(response).is_public
     {
         name.add_field(credential_hash.as_bytes());

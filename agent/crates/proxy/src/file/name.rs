@@ -57,8 +57,9 @@ pub(crate) fn for_version(
     }
     let length = length.unwrap_or_default();
     let mut name = NameHasher::for_version(&url, hints, version, length);
-    // `stored_headers` also has the request's delegation and certificate, in the form of headers.
-    name.add_varying_headers(&request.stored_headers(), response)?;
+    // `headers_to_hash_or_seal` also has the request's delegation and certificate, in the form of
+    // headers.
+    name.add_varying_headers(&request.headers_to_hash_or_seal(), response)?;
     let mut client = request.clone();
     // Load balancers give each client a cookie of its own, but a package with a digest is the same
     // whatever the cookie. So the cookie's value is left out. Each such client proves its access

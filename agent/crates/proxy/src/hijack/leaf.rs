@@ -94,7 +94,11 @@ impl LeafIssuer {
 
     /// Returns a cached or newly minted leaf for `host`, which is a name or an address without
     /// brackets.
-    pub(super) fn leaf(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
+    pub(super) fn get_or_mint_leaf(
+        &self,
+        host: &str,
+        now: SystemTime,
+    ) -> Result<ServerIdentity, LeafError> {
         // Minting is quick and synchronous. Holding the lock lets concurrent handshakes share one
         // leaf.
         let mut leaves = self.leaves.lock();
@@ -158,19 +162,19 @@ mod tests {
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
-        let first = authority.leaf("a.example", now).unwrap();
+        let first = authority.get_or_mint_leaf("a.example", now).unwrap();
         assert!(
             first.ptr_eq(
                 &authority
-                    .leaf("a.example", now + Duration::from_secs(22 * 3600))
+                    .get_or_mint_leaf("a.example", now + Duration::from_secs(22 * 3600))
                     .unwrap()
             )
         );
-        assert!(!first.ptr_eq(&authority.leaf("b.example", now).unwrap()));
+        assert!(!first.ptr_eq(&authority.get_or_mint_leaf("b.example", now).unwrap()));
         assert!(
             !first.ptr_eq(
                 &authority
-                    .leaf("a.example", now + Duration::from_secs(23 * 3600))
+                    .get_or_mint_leaf("a.example", now + Duration::from_secs(23 * 3600))
                     .unwrap()
             )
         );
@@ -181,8 +185,10 @@ mod tests {
         let pair = ca(&KeyPair::generate().unwrap());
         let authority = LeafIssuer::new(&pair).unwrap().unwrap();
         let now = SystemTime::now();
-        let from_future = authority.leaf("a.example", now + 2 * BACKDATE).unwrap();
-        assert!(!from_future.ptr_eq(&authority.leaf("a.example", now).unwrap()));
+        let from_future = authority
+            .get_or_mint_leaf("a.example", now + 2 * BACKDATE)
+            .unwrap();
+        assert!(!from_future.ptr_eq(&authority.get_or_mint_leaf("a.example", now).unwrap()));
     }
 
     /// Checks the median, so that a busy machine does not fail the test.
@@ -195,7 +201,9 @@ mod tests {
         let mut times: Vec<Duration> = (0..99)
             .map(|host| {
                 let start = std::time::Instant::now();
-                authority.leaf(&format!("h{host}.example"), now).unwrap();
+                authority
+                    .get_or_mint_leaf(&format!("h{host}.example"), now)
+                    .unwrap();
                 start.elapsed()
             })
             .collect();
@@ -213,12 +221,14 @@ mod tests {
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
-        let first = authority.leaf("h.example", now).unwrap();
+        let first = authority.get_or_mint_leaf("h.example", now).unwrap();
         for host in 0..LEAVES_MAX {
-            authority.leaf(&format!("h{host}.example"), now).unwrap();
+            authority
+                .get_or_mint_leaf(&format!("h{host}.example"), now)
+                .unwrap();
         }
         assert_eq!(authority.leaves.lock().len(), LEAVES_MAX);
-        assert!(!first.ptr_eq(&authority.leaf("h.example", now).unwrap()));
+        assert!(!first.ptr_eq(&authority.get_or_mint_leaf("h.example", now).unwrap()));
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub(super) fn named_commit(response: &HeaderMap) -> Option<&str> {
 }
 
 /// Returns the file's URL at the commit that the hub's response names.
-pub(super) fn at_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
+pub(super) fn url_at_named_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
     let commit = named_commit(response)?;
     let (repository, _, file) = split(url.path())?;
     let path = format!("{repository}/resolve/{commit}/{file}{}", query_suffix(url));
@@ -75,7 +75,7 @@ pub(super) fn commit_location(
     client_request: &ClientRequest,
     response: &HeaderMap,
 ) -> Option<String> {
-    let commit_url = at_commit(client_request.url(), response)?;
+    let commit_url = url_at_named_commit(client_request.url(), response)?;
     if commit_url == *client_request.url()
         || !follows_redirect(
             &client_request.method,
@@ -86,10 +86,10 @@ pub(super) fn commit_location(
         return None;
     }
     let mapped = client_request
-        .links
+        .link_map
         .as_ref()
         .and_then(|links| links.to_agent_path(&commit_url));
-    // A client of the HTTP proxy has no `links`, because it uses the hub's own paths.
+    // A client of the HTTP proxy has no `link_map`, because it uses the hub's own paths.
     let path = mapped.unwrap_or_else(|| {
         format!(
             "{}{}",
@@ -105,8 +105,8 @@ pub(super) fn commit_location(
 /// Such a client must get no stale response, which could be from an older commit than that
 /// download.
 pub(super) fn may_mix_commits(client_request: &ClientRequest) -> bool {
-    let resumes =
-        client_request.has_any(&[RANGE]) || client_request.quirks.has(Quirk::ResumesInLaterProcess);
+    let resumes = client_request.has_any_header(&[RANGE])
+        || client_request.quirks.has(Quirk::ResumesInLaterProcess);
     resumes && client_request.is_get() && !is_at_commit(client_request.url())
 }
 
@@ -183,7 +183,7 @@ mod tests {
             let request = request.header(AUTHORIZATION, "Bearer t").body(()).unwrap();
             let (request, ()) = request.into_parts();
             assert_eq!(
-                at_commit(&request.uri, &response).filter(|it| *it != request.uri
+                url_at_named_commit(&request.uri, &response).filter(|it| *it != request.uri
                     && follows_redirect(
                         &request.method,
                         Quirks::from_headers(&request.headers),

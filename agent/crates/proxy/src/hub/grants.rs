@@ -64,7 +64,11 @@ impl HubGrants {
     }
 
     /// Like `get`, but also returns a description that has expired. The result authorizes nothing.
-    pub(super) fn last_description(&self, url: &Uri, client: &UpstreamRequest) -> Option<HubFile> {
+    pub(super) fn get_even_if_expired(
+        &self,
+        url: &Uri,
+        client: &UpstreamRequest,
+    ) -> Option<HubFile> {
         let key = (url.clone(), client.credential_hash());
         let mut grants = lock(&self.files);
         Some(grants.get_even_if_expired(&key)?.value.clone())
@@ -75,7 +79,7 @@ impl HubGrants {
     pub(super) fn insert(&self, head: &UpstreamRequest, file: &HubFile) {
         let url_bytes = head.url.to_string().len() + file.url.to_string().len();
         if fit_in_cache_entry(&file.headers, url_bytes)
-            && let Some(url) = file_url::at_commit(&head.url, &file.headers)
+            && let Some(url) = file_url::url_at_named_commit(&head.url, &file.headers)
         {
             let now = Instant::now();
             let grant = CachedGrant {
@@ -94,7 +98,7 @@ impl HubGrants {
     /// Starts to save a commit's metadata for an outage, unless that was recently done for the same
     /// credentials.
     pub(super) fn spawn_outage_preparation(&self, work: OutagePreparation) {
-        let repository = work.hub_facts.resource.repository.clone();
+        let repository = work.hub_facts.resource.repository_url_path.clone();
         let key = (
             repository,
             work.commit.clone(),

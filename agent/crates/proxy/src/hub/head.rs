@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use darter_common::metrics::MissReason;
 use darter_tracker::Digest;
-use darter_upstream::{ProxyBody, UpstreamError, UpstreamRequest};
+use darter_upstream::{UpstreamError, UpstreamRequest, UpstreamRequestBody};
 use http::header::{CONTENT_TYPE, ETAG, IF_RANGE, LOCATION, RANGE};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -14,7 +14,7 @@ use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
 use crate::authorize::{AccessResult, check_file};
 use crate::endpoint::unescape;
-use crate::forward::{UpstreamResponse, adapt_head_failure};
+use crate::forward::{UpstreamResponse, adapt_head_failure_to_method};
 use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 
@@ -131,7 +131,7 @@ impl HubRequest<'_> {
         upstream_request: &UpstreamRequest,
         file: &HubFile,
     ) -> Option<Digest> {
-        let known = self.grants.last_description(&file.url, upstream_request);
+        let known = self.grants.get_even_if_expired(&file.url, upstream_request);
         let known = known.filter(|known| known.headers.get(ETAG) == file.headers.get(ETAG));
         if let Some(digest) = known.and_then(|known| known.digest) {
             return Some(digest);
@@ -153,7 +153,7 @@ impl HubRequest<'_> {
             .append_pair("paths", &path)
             .finish();
         let read = async {
-            let form = ProxyBody::new(Full::new(Bytes::from(form)));
+            let form = UpstreamRequestBody::new(Full::new(Bytes::from(form)));
             let sent = self.services.forwarder.send(&Method::POST, &call, form);
             let body = Limited::new(sent.await.ok()?.response, ENTRY_BYTES_MAX);
             body.collect().await.ok()
@@ -203,7 +203,7 @@ impl HubRequest<'_> {
                 _ => {}
             }
         }
-        let failed = |failure| adapt_head_failure(failure, &client_request.method);
+        let failed = |failure| adapt_head_failure_to_method(failure, &client_request.method);
         let response = self.require_success(head_response).map_err(failed)?;
         Ok(Reply::new(response, ServedFrom::NotSwarmContent))
     }

@@ -7,7 +7,7 @@
 use http::{HeaderMap, Uri};
 use serde_json::Value;
 
-use super::metadata::HTTP_FILE_BYTES_MAX;
+use super::metadata::WITHOUT_XET_BYTES_MAX;
 use crate::endpoint::{Endpoint, query_suffix};
 use crate::links::{LinkMap, edit_links};
 use crate::rewrite;
@@ -65,7 +65,7 @@ pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) ->
 pub(super) fn without_xet_hint(entry: &[u8]) -> Option<Vec<u8>> {
     rewrite::json_entry(entry, |entry| {
         let size = entry.get("size").and_then(Value::as_u64);
-        if size.is_some_and(|size| size > HTTP_FILE_BYTES_MAX) {
+        if size.is_some_and(|size| size > WITHOUT_XET_BYTES_MAX) {
             return false;
         }
         let Some(fields) = entry.as_object_mut() else {
@@ -93,7 +93,7 @@ mod tests {
             Some(json!({"path": "a", "size": 5, "lfs": {"oid": "2"}}))
         );
         for unchanged in [
-            json!({"path": "b", "size": HTTP_FILE_BYTES_MAX + 1, "xetHash": "3"}),
+            json!({"path": "b", "size": WITHOUT_XET_BYTES_MAX + 1, "xetHash": "3"}),
             json!({"path": "c", "type": "directory"}),
         ] {
             assert_eq!(plain(unchanged), None);

@@ -7,7 +7,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-use super::file_url::at_commit;
+use super::file_url::url_at_named_commit;
 
 /// The file's SHA-256 and length, sent when the hub redirects to the server that stores the file's
 /// bytes.
@@ -15,10 +15,10 @@ const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
 
 /// The hub's reason for a refusal. huggingface_hub chooses its exception by it.
-pub(super) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
+pub(super) const ERROR_CODE_HEADER: HeaderName = HeaderName::from_static("x-error-code");
 
 /// The hub's code for a file or folder that a commit does not have.
-pub(super) const ENTRY_MISSING: &str = "EntryNotFound";
+pub(super) const ENTRY_NOT_FOUND_CODE: &str = "EntryNotFound";
 
 /// Headers that point clients to Xet, the hub's chunk-based protocol, which bypasses the agent.
 const XET_HINTS: [HeaderName; 3] = [
@@ -30,7 +30,7 @@ const XET_HINTS: [HeaderName; 3] = [
 /// huggingface_hub 2.8.0 refuses to download larger files without Xet (`MAX_HTTP_DOWNLOAD_SIZE`),
 /// so those keep their Xet hints.
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/constants.py>
-pub(super) const HTTP_FILE_BYTES_MAX: u64 = 50_000_000_000;
+pub(super) const WITHOUT_XET_BYTES_MAX: u64 = 50_000_000_000;
 
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     for name in [LOCATION, CONTENT_LENGTH, CONTENT_ENCODING, SET_COOKIE] {
         headers.remove(name);
     }
-    if length <= HTTP_FILE_BYTES_MAX {
+    if length <= WITHOUT_XET_BYTES_MAX {
         for name in &XET_HINTS {
             headers.remove(name);
         }
@@ -109,7 +109,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     }
     headers.insert(ETAG, HeaderValue::try_from(format!("\"{bare_tag}\"")).ok()?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let commit_url = at_commit(url, response);
+    let commit_url = url_at_named_commit(url, response);
     Some(HubFile {
         is_at_commit: commit_url.is_some(),
         redirects_to_storage: false,

@@ -16,7 +16,7 @@ use http::{HeaderMap, Response, StatusCode};
 use serde::Deserialize;
 
 use super::file_url::{self, COMMIT_HEADER};
-use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile};
+use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile};
 use super::refs::{HubRefs, described_commit};
 use super::resource::{HubItem, HubResource};
 use crate::adapter::Services;
@@ -80,8 +80,8 @@ impl HubFacts {
             repository: Repository {
                 registry: hub.server.clone(),
                 // No repository of a registry on the same server has such a name.
-                name: format!("hub:{}", resource.repository),
-                policy: client_request.outage_policy,
+                name: format!("hub:{}", resource.repository_url_path),
+                when_registry_down: client_request.outage_policy,
             },
             identity: Principal::of(&client_request.upstream_request)
                 .with_query(query)
@@ -115,14 +115,16 @@ impl HubFacts {
     ) -> bool {
         let grants = &self.authorizer.outage_grants;
         let commit = self.learn_commit(headers);
-        let code = headers.get(ERROR_CODE).and_then(|code| code.to_str().ok());
+        let code = headers
+            .get(ERROR_CODE_HEADER)
+            .and_then(|code| code.to_str().ok());
         let is_refused = match (status.as_u16(), code) {
             (401 | 451, _) | (403, Some(_)) | (404, Some("RepoNotFound")) => true,
             // A third-party copy of the hub may not implement the list of branches and tags, so its
             // error is no refusal unless a list has been saved before. The list's subject ignores
             // the revision, hence the empty string.
             _ if self.resource.item == HubItem::Refs
-                && self.get(&self.subject("")).value().is_none() =>
+                && self.local_fact(&self.item_subject_at("")).value().is_none() =>
             {
                 false
             }
@@ -131,7 +133,7 @@ impl HubFacts {
                 grants.withdraw(&self.repository, self.revision_subject());
                 false
             }
-            (404, Some(ENTRY_MISSING)) => {
+            (404, Some(ENTRY_NOT_FOUND_CODE)) => {
                 let saved = documents::to_saved_response(status, headers, 0, None);
                 self.record_served(commit.unwrap_or(&self.resource.revision), saved, None);
                 false
@@ -276,9 +278,10 @@ impl HubFacts {
         }
     }
 
-    /// Records the response to this request at a revision, and the client's grant as in `grant`.
+    /// Records the response to this request at a revision, and the client's grant as in
+    /// `record_grant`.
     fn record_served(&self, revision: &str, saved: SavedResponse, class: Option<String>) {
-        self.record_response(self.subject(revision), saved);
+        self.record_response(self.item_subject_at(revision), saved);
         self.grant(class);
     }
 
@@ -302,7 +305,7 @@ impl HubFacts {
         if self.may_save() {
             let grants = &self.authorizer.outage_grants;
             let image = None;
-            grants.grant(
+            grants.record_grant(
                 &self.repository,
                 self.identity,
                 class,
@@ -324,22 +327,26 @@ impl HubFacts {
     }
 
     /// Returns this node's fact about a subject.
-    pub(super) fn get(&self, subject: &Subject) -> Fact {
-        self.authorizer.outage_grants.get(&self.repository, subject)
+    pub(super) fn local_fact(&self, subject: &Subject) -> Fact {
+        self.authorizer
+            .outage_grants
+            .local_fact(&self.repository, subject)
     }
 
     /// Asks the other members about a subject, and returns the newest fact.
-    pub(super) async fn fetch(&self, subject: Subject) -> Fact {
+    pub(super) async fn fetch_from_members(&self, subject: Subject) -> Fact {
         let grants = &self.authorizer.outage_grants;
-        grants.fetch(&self.repository, subject).await
+        grants
+            .fetch_fact_from_members(&self.repository, subject)
+            .await
     }
 
     /// Returns a saved API response about a commit. A commit never changes, so the members are
     /// asked only if this node has no such response.
     pub(super) async fn saved_commit_response(&self, subject: Subject) -> Option<SavedResponse> {
-        let mut fact = self.get(&subject);
+        let mut fact = self.local_fact(&subject);
         if fact.value().is_none() {
-            fact = self.fetch(subject).await;
+            fact = self.fetch_from_members(subject).await;
         }
         let saved = fact
             .response()
@@ -353,7 +360,7 @@ impl HubFacts {
     }
 
     /// Returns the subject of the requested item at a revision.
-    pub(super) fn subject(&self, revision: &str) -> Subject {
+    pub(super) fn item_subject_at(&self, revision: &str) -> Subject {
         let query = self.resource.query.as_deref().unwrap_or_default();
         self.resource.item.subject(query, revision)
     }

@@ -69,7 +69,7 @@ pub(super) fn is_repository_api_url(hub: &Endpoint, url: &Uri) -> bool {
 }
 
 /// Returns whether `url` lists the files of a repository.
-pub(super) fn is_listing(hub: &Endpoint, url: &Uri) -> bool {
+pub(super) fn is_file_listing_url(hub: &Endpoint, url: &Uri) -> bool {
     let is_listing_call = |path: &str| path.contains("/tree/") || path.contains("/paths-info/");
     is_repository_api_url(hub, url) && hub.relative_path(url).is_some_and(is_listing_call)
 }
@@ -122,7 +122,7 @@ mod tests {
             ] {
                 let url: Uri = format!("{base}{path}").parse().unwrap();
                 assert_eq!(
-                    (super::is_file(&hub, &url), is_listing(&hub, &url)),
+                    (super::is_file(&hub, &url), is_file_listing_url(&hub, &url)),
                     (is_file, is_list),
                     "{url}"
                 );

@@ -59,9 +59,9 @@ impl OutagePreparation {
             let page = self.get(HubItem::ROOT, &[&query]).await?;
             match NextPage::from_headers(&documents::headers(&page)) {
                 NextPage::Query(next) => query = next,
-                // `NotSaved` is a next page whose link has no query, or one that may have a
+                // `UnsafeToSave` is a next page whose link has no query, or one that may have a
                 // credential.
-                NextPage::End | NextPage::NotSaved => break,
+                NextPage::End | NextPage::UnsafeToSave => break,
             }
         }
         self.get(HubItem::RevisionDescription, &DESCRIPTION_QUERIES)
@@ -101,7 +101,7 @@ impl OutagePreparation {
         );
         let url = paths::api_url(
             hub,
-            &hub_facts.resource.repository,
+            &hub_facts.resource.repository_url_path,
             &call,
             &format!("?{query}"),
         )?;

@@ -27,7 +27,9 @@ pub(super) async fn follow(
         let Some(mut target) = HubResource::parse(hub, url) else {
             return false;
         };
-        target.repository.clone_from(&resource.repository);
+        target
+            .repository_url_path
+            .clone_from(&resource.repository_url_path);
         target == *resource
     };
     for _ in 0..REDIRECTS_MAX {

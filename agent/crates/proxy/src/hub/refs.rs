@@ -8,7 +8,7 @@ use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::{Value, json};
 
 use super::file_url;
-use super::resource::MAIN;
+use super::resource::DEFAULT_BRANCH;
 
 /// In an outage, the agent serves a saved list of branches and tags, and updates their commits from
 /// newer facts. This is the number of names in one list that are recorded as facts, and updated
@@ -35,7 +35,7 @@ impl HubRefs {
 
     /// Builds a list whose only branch is `main`, at `commit`.
     pub(super) fn with_only_main(commit: &str) -> Self {
-        let main = json!({"name": MAIN, "ref": format!("refs/heads/{MAIN}"), TARGET: commit});
+        let main = json!({"name": DEFAULT_BRANCH, "ref": format!("refs/heads/{DEFAULT_BRANCH}"), TARGET: commit});
         Self(json!({"branches": [main], "tags": [], "converts": []}))
     }
 
@@ -49,7 +49,7 @@ impl HubRefs {
             .filter_map(|entry| entry["name"].as_str().zip(entry[TARGET].as_str()))
             .filter(|(name, commit)| file_url::is_commit(commit) && !file_url::is_commit(name))
             .collect();
-        targets.sort_by_key(|(name, _)| (*name != MAIN, *name));
+        targets.sort_by_key(|(name, _)| (*name != DEFAULT_BRANCH, *name));
         // A name that is both a branch and a tag is left out. Only the hub knows which one it
         // means.
         let unique = targets
@@ -62,7 +62,7 @@ impl HubRefs {
     }
 
     /// Moves a listed branch or tag to `commit`, or removes it if `commit` is `None`.
-    pub(super) fn set(&mut self, name: &str, commit: Option<&str>) {
+    pub(super) fn move_or_remove(&mut self, name: &str, commit: Option<&str>) {
         let Self(document) = self;
         for kind in KINDS {
             let Some(Value::Array(entries)) = document.get_mut(kind) else {

@@ -57,7 +57,7 @@ const ALL_FILES_CLASS: &str = "files";
 const REFS_CLASS: &str = "/";
 
 /// The default branch.
-pub(super) const MAIN: &str = "main";
+pub(super) const DEFAULT_BRANCH: &str = "main";
 
 /// The queries with which the hub sends all fields of a revision's description. The second adds
 /// each file's size and hash.
@@ -67,7 +67,7 @@ pub(super) const DESCRIPTION_QUERIES: [&str; 2] = ["", "blobs=true"];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HubResource {
     /// The path that the URLs of the repository's files begin with.
-    pub(super) repository: String,
+    pub(super) repository_url_path: String,
     /// A branch, a tag or a commit.
     pub(super) revision: String,
     pub(super) item: HubItem,
@@ -107,15 +107,15 @@ impl HubItem {
 impl HubResource {
     /// Returns `None` if the URL is not one with which clients load a model.
     pub(crate) fn parse(hub: &Endpoint, url: &Uri) -> Option<Self> {
-        let (repository, revision, item) = if paths::is_file(hub, url) {
-            let (repository, revision, path) = file_url::split(url.path())?;
+        let (repository_url_path, revision, item) = if paths::is_file(hub, url) {
+            let (repository_url_path, revision, path) = file_url::split(url.path())?;
             let item = HubItem::File(unescape(&format!("/{path}"))?);
-            (repository.to_owned(), revision, item)
+            (repository_url_path.to_owned(), revision, item)
         } else {
             parse_api_call(hub, url)?
         };
         Some(Self {
-            repository,
+            repository_url_path,
             revision: unescape(revision)?,
             item,
             query: canonical_query(url.query().unwrap_or_default()),
@@ -124,8 +124,8 @@ impl HubResource {
 
     /// Returns the repository's name, such as `org/model`, without a kind such as `datasets`.
     pub(super) fn repository_name(&self, hub: &Endpoint) -> &str {
-        let path = self.repository.strip_prefix(hub.base_path());
-        let path = path.unwrap_or(&self.repository);
+        let path = self.repository_url_path.strip_prefix(hub.base_path());
+        let path = path.unwrap_or(&self.repository_url_path);
         let mut kinds = ["/datasets/", "/spaces/", "/kernels/", "/"].into_iter();
         kinds
             .find_map(|kind| path.strip_prefix(kind))
@@ -189,8 +189,8 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
     // A call without a revision means the default branch. The list of branches and tags has no
     // revision, and gets the default branch too.
     let (revision, item) = match rest {
-        [] => (MAIN, HubItem::RevisionDescription),
-        ["refs"] => (MAIN, HubItem::Refs),
+        [] => (DEFAULT_BRANCH, HubItem::RevisionDescription),
+        ["refs"] => (DEFAULT_BRANCH, HubItem::Refs),
         ["revision", revision] => (*revision, HubItem::RevisionDescription),
         ["tree", revision, folder @ ..] => {
             let folder: String = folder.iter().map(|segment| format!("/{segment}")).collect();
@@ -264,8 +264,8 @@ mod tests {
         ] {
             let [call, file] = [call, file].map(|path| parse(path).unwrap());
             assert_eq!(
-                (call.repository, call.revision),
-                (file.repository, file.revision)
+                (call.repository_url_path, call.revision),
+                (file.repository_url_path, file.revision)
             );
         }
         for other in [

@@ -23,10 +23,10 @@ use tokio::sync::Semaphore;
 
 use super::description;
 use super::file_url::{self, COMMIT_HEADER};
-use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
+use super::metadata::{ENTRY_NOT_FOUND_CODE, ERROR_CODE_HEADER, HubFile, parse_file};
 use super::outage::HubFacts;
 use super::refs::HubRefs;
-use super::resource::{DESCRIPTION_QUERIES, HubItem, MAIN};
+use super::resource::{DEFAULT_BRANCH, DESCRIPTION_QUERIES, HubItem};
 use super::tree::{FIRST_PAGE_QUERY, NextPage, SearchKind, SearchResult, TreeSearch};
 use crate::adapter::Services;
 use crate::client_request::ClientRequest;
@@ -52,7 +52,7 @@ pub(super) enum StaleContent {
     /// A file's description, and where its bytes are. The second field may be `None` if the request
     /// needs no bytes, if the file has a digest and is large enough for the swarm, so that its task
     /// follows from the digest, or if no fact says where the bytes are.
-    File(Box<HubFile>, Option<FileBody>),
+    File(Box<HubFile>, Option<FileBodyLocation>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
     /// A response of the API that the agent has composed.
@@ -60,7 +60,7 @@ pub(super) enum StaleContent {
 }
 
 /// The place where the cluster has a file's bytes.
-pub(super) enum FileBody {
+pub(super) enum FileBodyLocation {
     Empty,
     /// The file is small, and was saved as a response (`crate::documents`).
     Document(SavedResponse),
@@ -92,7 +92,9 @@ impl StaleSearch<'_> {
             return self.refs().await;
         }
         // This fact has the commit that the requested branch, tag or commit last resolved to.
-        let revision = hub_facts.fetch(hub_facts.revision_subject()).await;
+        let revision = hub_facts
+            .fetch_from_members(hub_facts.revision_subject())
+            .await;
         let commit = match revision.value() {
             Some(FactValue::Text(commit)) => commit,
             // No member has seen this revision resolved or withdrawn. There may be responses under
@@ -102,8 +104,8 @@ impl StaleSearch<'_> {
             _ => return None,
         };
         let subjects = [
-            hub_facts.subject(commit),
-            hub_facts.subject(&resource.revision),
+            hub_facts.item_subject_at(commit),
+            hub_facts.item_subject_at(&resource.revision),
             HubItem::ROOT.subject(FIRST_PAGE_QUERY, commit),
             Subject::Revision(commit.clone()),
         ];
@@ -113,7 +115,7 @@ impl StaleSearch<'_> {
         // In the order of `subjects`: the response saved under the commit, the one saved under the
         // requested revision's name, the listing's first page, and the fact that the commit exists.
         let [at_commit, saved_by_name, listing, commit_fact] =
-            subjects.map(|subject| hub_facts.get(&subject));
+            subjects.map(|subject| hub_facts.local_fact(&subject));
         // A response that was saved under a branch's name is valid until the branch moves.
         let is_newer_by_name = saved_by_name.confirmed_at > at_commit.confirmed_at
             && saved_by_name.confirmed_at >= revision.first_confirmed_at;
@@ -253,7 +255,10 @@ impl StaleSearch<'_> {
             .await?
         {
             SearchResult::Absent => {
-                headers.insert(ERROR_CODE, HeaderValue::from_static(ENTRY_MISSING));
+                headers.insert(
+                    ERROR_CODE_HEADER,
+                    HeaderValue::from_static(ENTRY_NOT_FOUND_CODE),
+                );
                 Some(StaleContent::Absent(headers))
             }
             SearchResult::Folder(entries) => self.json(entries),
@@ -337,25 +342,25 @@ impl StaleSearch<'_> {
         }
         let _permit = self.listing_permits.acquire().await.ok()?;
         for page in pages {
-            search.read(&self.read(&page).await?)?;
+            search.scan_page(&self.read(&page).await?)?;
         }
         search.finish()
     }
 
-    async fn file_body(&self, file: &HubFile) -> Option<FileBody> {
+    async fn file_body(&self, file: &HubFile) -> Option<FileBodyLocation> {
         if file.length == 0 {
-            return Some(FileBody::Empty);
+            return Some(FileBodyLocation::Empty);
         }
         let fact = self
             .hub_facts
-            .fetch(self.hub_facts.body_subject(file))
+            .fetch_from_members(self.hub_facts.body_subject(file))
             .await;
         match fact.value()? {
             FactValue::Response(saved) if saved.length == file.length => {
-                Some(FileBody::Document((**saved).clone()))
+                Some(FileBodyLocation::Document((**saved).clone()))
             }
             FactValue::Blob(task, length) if *length == file.length => {
-                Some(FileBody::Task(TaskId::blob(*task)))
+                Some(FileBodyLocation::Task(TaskId::blob(*task)))
             }
             _ => None,
         }
@@ -367,11 +372,14 @@ impl StaleSearch<'_> {
         let hub_facts = self.hub_facts;
         // The subject of the list is the same for any revision. A request for the list counts as
         // one for `main`, so the second subject is that branch's commit.
-        let subjects = [hub_facts.subject(MAIN), hub_facts.revision_subject()];
+        let subjects = [
+            hub_facts.item_subject_at(DEFAULT_BRANCH),
+            hub_facts.revision_subject(),
+        ];
         let allows = self
             .access_check(hub_facts.resource.required_grant(), subjects.to_vec())
             .await;
-        let [list, main] = subjects.map(|subject| hub_facts.get(&subject));
+        let [list, main] = subjects.map(|subject| hub_facts.local_fact(&subject));
         let _permit = self.listing_permits.acquire().await.ok()?;
         let (mut refs, confirmed_at) = if let Some(saved) =
             list.response().filter(|_| allows(&list))
@@ -389,19 +397,19 @@ impl StaleSearch<'_> {
             .map(|(name, _)| Subject::Revision(name.clone()));
         let names = names.collect();
         let facts = &self.services.authorizer.outage_grants.facts;
-        facts.fetch(&hub_facts.repository.scope(), names).await;
+        facts.fetch(&hub_facts.repository.fact_scope(), names).await;
         for (name, listed) in targets {
-            let fact = hub_facts.get(&Subject::Revision(name.clone()));
+            let fact = hub_facts.local_fact(&Subject::Revision(name.clone()));
             match fact.value() {
                 // The list is at least as new as the fact.
                 _ if fact.changed_at() <= confirmed_at => {}
                 Some(FactValue::Text(commit)) if *commit == listed || allows(&fact) => {
-                    refs.set(&name, Some(commit));
+                    refs.move_or_remove(&name, Some(commit));
                 }
                 // A branch or tag that the hub has withdrawn is left out of the list. If that is
                 // `main`, there is no stale response, because llama.cpp would load another branch
                 // from such a list.
-                None if name != MAIN => refs.set(&name, None),
+                None if name != DEFAULT_BRANCH => refs.move_or_remove(&name, None),
                 // `main` is withdrawn, or the name has moved to a commit that the client may not
                 // see.
                 _ => return None,

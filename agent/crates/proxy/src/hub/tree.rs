@@ -22,7 +22,7 @@ pub(super) enum NextPage {
     Query(String),
     /// There is a next page, but it is not saved. Its link has no query, or one with an unknown
     /// parameter, which may be a credential.
-    NotSaved,
+    UnsafeToSave,
 }
 
 impl NextPage {
@@ -37,7 +37,7 @@ impl NextPage {
         let query = url
             .split_once('?')
             .and_then(|(_, query)| canonical_query(query));
-        query.map_or(Self::NotSaved, Self::Query)
+        query.map_or(Self::UnsafeToSave, Self::Query)
     }
 }
 
@@ -112,7 +112,7 @@ impl<'a> TreeSearch<'a> {
     }
 
     /// Reads a page. Returns `None` if that is malformed, or the result grows too long.
-    pub(super) fn read(&mut self, page: &[u8]) -> Option<()> {
+    pub(super) fn scan_page(&mut self, page: &[u8]) -> Option<()> {
         for entry in serde_json::from_slice::<Vec<Value>>(page).ok()? {
             let path = entry["path"].as_str()?;
             for (end, _) in path.match_indices('/') {

@@ -38,8 +38,8 @@ pub(crate) fn repositories_with_tag(
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());
     let mirrored = mirrored.map(|mirrored| UpstreamRequest {
         // This is the name by which a pull-through cache, if there is one, knows the registry.
-        namespace: mirror.pull_through_namespace(&mirrored.named),
-        ..request_for(mirrored.url)
+        namespace: mirror.pull_through_namespace(&mirrored.named_server),
+        ..request_for(mirrored.contacted_url)
     });
     let direct = direct.filter_map(|url| url.parse().ok()).map(request_for);
     Some(

@@ -66,7 +66,7 @@ pub(crate) struct Inbound {
     pub(crate) is_preheat: bool,
     /// Whether the preheat reads in order to fill the cache, and not to fill a *held folder*: the
     /// directory with a model's files that pods mount.
-    pub(crate) keeps_copy: bool,
+    pub(crate) preheat_fills_cache: bool,
     /// Whether the agent signs in for the client. Only its own requests set this: those of a
     /// preheat and of `confirm`.
     pub(crate) agent_signs_in: bool,
@@ -75,7 +75,7 @@ pub(crate) struct Inbound {
     pub(crate) is_image_confirmation: bool,
     /// The registry that this listener mirrors, if it is a port for that one registry. On any other
     /// port, the mirror's settings apply.
-    pub(crate) port_registry: Option<Server>,
+    pub(crate) mirror_port_registry: Option<Server>,
     /// Whether the listener is `endpoints.listen`, which serves only the endpoints and S3.
     pub(crate) endpoints_only: bool,
     /// Whether the agent has no usable configuration, and is only a plain proxy for local clients.

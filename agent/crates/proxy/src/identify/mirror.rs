@@ -7,7 +7,7 @@ use darter_common::quirks::{Quirk, Quirks};
 use darter_common::registry::API_ROOT_PATH;
 use darter_common::server::{Server, ServerError};
 use darter_config::{HostNames, HostPattern};
-use darter_upstream::Namespace;
+use darter_upstream::PullThroughNamespace;
 use http::Uri;
 
 use crate::endpoint::{query_suffix, unescape};
@@ -25,7 +25,7 @@ pub struct MirrorSettings {
     /// its credentials to Docker Hub.
     pub is_remote_explicit: bool,
     /// Keeps mirrored blobs out of the swarm.
-    pub direct: bool,
+    pub bypasses_swarm: bool,
     /// Pull-through caches: the URL of each, with a pattern for the registry behind it. A registry
     /// with several names has an entry for each. The URL's path replaces `/v2`.
     pub via: Vec<(HostPattern, Uri)>,
@@ -66,12 +66,12 @@ pub(crate) struct Mirror {
 #[derive(Debug)]
 pub(super) struct MirroredRequest {
     /// The registry that the client has named.
-    pub(super) named: Server,
+    pub(super) named_server: Server,
     /// The URL there, without the `ns` parameter.
     pub(super) named_url: Uri,
     /// The URL to contact, which differs from `named_url` if a pull-through cache is asked in the
     /// registry's place.
-    pub(super) url: Uri,
+    pub(super) contacted_url: Uri,
     /// Maps the URLs in the contacted registry's responses back to paths of the agent.
     pub(super) links: LinkMap,
 }
@@ -106,7 +106,7 @@ impl Mirror {
     }
 
     /// Returns whether there is a pull-through cache whose API is below `prefix` on `server`.
-    pub(super) fn has_via_under(&self, server: &Server, prefix: &str) -> bool {
+    pub(super) fn has_pull_through_cache_under(&self, server: &Server, prefix: &str) -> bool {
         let root = format!("{prefix}{API_ROOT_PATH}/");
         self.via.iter().any(|via| {
             via.server.address() == server.address()
@@ -138,30 +138,33 @@ impl Mirror {
         quirks: Quirks,
         port_registry: Option<&Server>,
     ) -> Result<MirroredRequest, Refusal> {
-        let (namespace, query) = split_namespace(uri.query().unwrap_or_default())?;
+        let (ns_parameter, query) = split_namespace(uri.query().unwrap_or_default())?;
         let remote_applies = self.is_explicit || quirks.has(Quirk::ImpliesDockerHub);
         let remote = self.remote.as_ref().filter(|_| remote_applies);
-        let named = match &namespace {
-            Some(namespace) => self
-                .registry_for_namespace(namespace, quirks.has(Quirk::TreatsMirrorAsDockerHub))
+        let named_server = match &ns_parameter {
+            Some(ns_parameter) => self
+                .registry_for_namespace(ns_parameter, quirks.has(Quirk::TreatsMirrorAsDockerHub))
                 .ok_or(Refusal::Malformed("ns is not the name of a registry"))?,
             None => port_registry
                 .or(remote)
                 .cloned()
-                .ok_or(Refusal::NoRegistry)?,
+                .ok_or(Refusal::NoRegistryNamed)?,
         };
         let separator = if query.is_empty() { "" } else { "?" };
-        let named_url = named.url(&format!("{}{separator}{query}", uri.path()));
+        let named_url = named_server.url(&format!("{}{separator}{query}", uri.path()));
         let named_url = named_url.ok_or(Refusal::Malformed("the path is invalid"))?;
         let without_cache = || (named_url.clone(), links(API_ROOT_PATH));
-        let (url, links) = self
-            .pull_through_url(&named, &named_url)
+        let (contacted_url, links) = self
+            .pull_through_url(&named_server, &named_url)
             .unwrap_or_else(without_cache);
         Ok(MirroredRequest {
-            named,
+            named_server,
             named_url,
-            url,
-            links: LinkMap { namespace, ..links },
+            contacted_url,
+            links: LinkMap {
+                ns_parameter,
+                ..links
+            },
         })
     }
 
@@ -175,7 +178,7 @@ impl Mirror {
 
     /// Returns the name by which the pull-through cache in front of `named` knows that registry, if
     /// there is such a cache.
-    pub(super) fn pull_through_namespace(&self, named: &Server) -> Option<Namespace> {
+    pub(super) fn pull_through_namespace(&self, named: &Server) -> Option<PullThroughNamespace> {
         let cache = self.via.iter().find(|via| named.matches(&via.behind))?;
         let name = named
             .authority()
@@ -187,7 +190,7 @@ impl Mirror {
             .via
             .iter()
             .filter(|via| via.server == cache.server && via.base_path == cache.base_path);
-        Some(Namespace {
+        Some(PullThroughNamespace {
             is_ambiguous: with_same_url.any(is_other_registry),
             name: name.to_string(),
         })
@@ -216,8 +219,8 @@ impl Mirror {
 /// Returns the map between the agent's `/v2` and `base_path` at the contacted registry.
 fn links(base_path: &str) -> LinkMap {
     LinkMap {
-        prefix: API_ROOT_PATH.to_owned(),
-        base_path: base_path.to_owned(),
+        agent_path_prefix: API_ROOT_PATH.to_owned(),
+        upstream_base_path: base_path.to_owned(),
         ..LinkMap::default()
     }
 }
@@ -278,7 +281,7 @@ mod tests {
         Mirror::new(&MirrorSettings {
             remote: Some(remote.into()),
             is_remote_explicit,
-            direct: false,
+            bypasses_swarm: false,
             via,
             accepted_host_names: HostNames::default(),
         })
@@ -353,7 +356,11 @@ mod tests {
             ),
         ] {
             let mirrored = ask(&mirror(remote, true, &[]), CONTAINERD, asked).unwrap();
-            assert_eq!(mirrored.url.to_string(), expected, "{remote} {asked}");
+            assert_eq!(
+                mirrored.contacted_url.to_string(),
+                expected,
+                "{remote} {asked}"
+            );
         }
         for namespace in [
             "",
@@ -382,7 +389,7 @@ mod tests {
             "docker/20.10.24+dfsg1 go/go1.19.8 UpstreamClient(Docker-Client/20.10.24)",
         ] {
             assert_eq!(
-                ask(&default, client, "/v2/").unwrap().url,
+                ask(&default, client, "/v2/").unwrap().contacted_url,
                 "https://index.docker.io/v2/",
                 "{client}"
             );
@@ -396,7 +403,7 @@ mod tests {
             "my docker/1",
         ] {
             assert!(
-                matches!(ask(&default, client, "/v2/"), Err(Refusal::NoRegistry)),
+                matches!(ask(&default, client, "/v2/"), Err(Refusal::NoRegistryNamed)),
                 "{client}"
             );
             let listener: Server = "https://quay.io".parse().unwrap();
@@ -407,7 +414,7 @@ mod tests {
                     Some(&listener),
                 )
                 .unwrap();
-            assert_eq!(asked.url, "https://quay.io/v2/a");
+            assert_eq!(asked.contacted_url, "https://quay.io/v2/a");
         }
     }
 
@@ -424,7 +431,12 @@ mod tests {
                 true,
                 &[(name, "https://cache.example/v2/hub")],
             );
-            let url = |mirror, asked| ask(mirror, client, asked).unwrap().url.to_string();
+            let url = |mirror, asked| {
+                ask(mirror, client, asked)
+                    .unwrap()
+                    .contacted_url
+                    .to_string()
+            };
             assert_eq!(
                 url(&explicit, "/v2/a?ns=docker.io"),
                 "https://harbor.example/v2/a"
@@ -479,9 +491,12 @@ mod tests {
             ),
         ] {
             let mirrored = ask(&mirror, client, asked).unwrap();
-            assert_eq!(mirrored.url.to_string(), url);
+            assert_eq!(mirrored.contacted_url.to_string(), url);
             assert_eq!(
-                mirrored.links.to_agent_path(&mirrored.url).as_deref(),
+                mirrored
+                    .links
+                    .to_agent_path(&mirrored.contacted_url)
+                    .as_deref(),
                 Some(asked)
             );
         }
@@ -494,7 +509,10 @@ mod tests {
             ("/other?ns=docker.io", "https://harbor.example/other"),
         ] {
             assert_eq!(
-                ask(&mirror, CONTAINERD, asked).unwrap().url.to_string(),
+                ask(&mirror, CONTAINERD, asked)
+                    .unwrap()
+                    .contacted_url
+                    .to_string(),
                 url
             );
         }

@@ -58,7 +58,7 @@ impl PasswordSealer {
             .parse()
             .ok()?;
         let request = self.mirror.resolve(&uri, Quirks::default(), None).ok()?;
-        Server::from_url(&request.url).ok()
+        Server::from_url(&request.contacted_url).ok()
     }
 
     /// Returns the `Authorization` that stands for a Basic `password` at `server`, and nowhere
@@ -71,7 +71,7 @@ impl PasswordSealer {
 }
 
 /// Removes all sealed passwords from a request, so that none is forwarded, and returns the first.
-pub(super) fn take_sealed(headers: &mut HeaderMap) -> Option<String> {
+pub(super) fn take_sealed_password(headers: &mut HeaderMap) -> Option<String> {
     let is_sealed = |value: &HeaderValue| {
         value
             .as_bytes()
@@ -105,7 +105,7 @@ pub(super) fn use_sealed_password(
     client_request: &mut ClientRequest,
 ) {
     let is_registry_api = client_request
-        .resource()
+        .registry_resource()
         .is_some_and(|resource| *resource != Resource::Other);
     if is_registry_api
         && client_request.is_read()

@@ -38,12 +38,12 @@ pub(crate) struct Rules {
 pub(crate) struct RuleDecision<'a> {
     /// Whether the swarm may serve the URL if it is a path of a registry's API, such as a blob's or
     /// a manifest's.
-    pub(crate) shares_blobs: bool,
+    pub(crate) shares_registry_content: bool,
     /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule,
     /// except for a package that a mirror's client asks for.
     pub(crate) shares_files: bool,
     /// Whether the operator explicitly excluded the swarm.
-    pub(crate) direct: bool,
+    pub(crate) operator_excludes_swarm: bool,
     /// Whether the scheme becomes https.
     pub(crate) use_https: bool,
     /// The host that replaces the URL's.
@@ -55,16 +55,16 @@ pub(crate) struct RuleDecision<'a> {
 impl RuleDecision<'_> {
     /// Bypasses the swarm and rewrites nothing.
     pub(crate) const UNMATCHED: Self = Self {
-        shares_blobs: false,
+        shares_registry_content: false,
         shares_files: false,
-        direct: false,
+        operator_excludes_swarm: false,
         use_https: false,
         redirect: None,
         ignored_query_parameters: None,
     };
     /// Serves blobs from the swarm and rewrites nothing.
     pub(crate) const SWARM: Self = Self {
-        shares_blobs: true,
+        shares_registry_content: true,
         ..Self::UNMATCHED
     };
 
@@ -102,9 +102,9 @@ impl Rules {
             return RuleDecision::UNMATCHED;
         };
         RuleDecision {
-            shares_blobs: !rule.direct,
+            shares_registry_content: !rule.direct,
             shares_files: !rule.direct,
-            direct: rule.direct,
+            operator_excludes_swarm: rule.direct,
             use_https: rule.use_https,
             redirect: rule.replacement_host.as_ref(),
             ignored_query_parameters: rule.ignored_query_params.as_deref(),
@@ -119,7 +119,7 @@ impl Rules {
         match sample_blob_url(url) {
             Some(blob) if !self.rules.iter().any(|rule| rule.regex.is_match(&text)) => {
                 RuleDecision {
-                    shares_blobs: self.decide(&blob).shares_blobs,
+                    shares_registry_content: self.decide(&blob).shares_registry_content,
                     ..RuleDecision::UNMATCHED
                 }
             }
@@ -146,9 +146,9 @@ impl Rules {
             .iter()
             .any(|suffix| client_url.path().ends_with(suffix));
         RuleDecision {
-            shares_blobs: !image_rule.is_some_and(|rule| rule.direct),
+            shares_registry_content: !image_rule.is_some_and(|rule| rule.direct),
             shares_files: rule.map_or(is_package, |rule| !rule.direct),
-            direct: rule.or(image_rule).is_some_and(|rule| rule.direct),
+            operator_excludes_swarm: rule.or(image_rule).is_some_and(|rule| rule.direct),
             ignored_query_parameters: rule.and_then(|rule| rule.ignored_query_params.as_deref()),
             ..RuleDecision::UNMATCHED
         }
@@ -197,7 +197,7 @@ mod tests {
     fn outcome(rules: &Rules, url: &str) -> (bool, String) {
         let decision = rules.decide(url);
         (
-            decision.shares_blobs,
+            decision.shares_registry_content,
             decision.rewrite(url.parse().unwrap()).unwrap().to_string(),
         )
     }
@@ -226,7 +226,10 @@ mod tests {
                 };
                 let rules = Rules::new(&rules);
                 let decision = rules.decide_mirrored([&url("r"), &url("cache")]);
-                assert_eq!(decision.shares_blobs, uses_swarm, "{rules:?} {rest}");
+                assert_eq!(
+                    decision.shares_registry_content, uses_swarm,
+                    "{rules:?} {rest}"
+                );
             }
         }
     }

@@ -4,7 +4,7 @@ use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
-use darter_upstream::{Verbatim, strip_hop_by_hop};
+use darter_upstream::{VerbatimHeaders, strip_hop_by_hop};
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderMap, Uri};
@@ -48,7 +48,7 @@ impl RequestIdentifier {
         // signature in the query does not override another meaning of the path. `has_ns_parameter`
         // finds the parameter in which a mirror's client names its registry.
         let has_other_meaning = is_image
-            || has_registries && (inbound.port_registry.is_some() || has_ns_parameter(uri))
+            || has_registries && (inbound.mirror_port_registry.is_some() || has_ns_parameter(uri))
             || has_registries && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || self.endpoints.find(uri.path()).is_some();
@@ -81,10 +81,10 @@ impl RequestIdentifier {
             Some(url) => check_host(url, headers)?,
             None => {
                 // The request is addressed to the agent itself, so a web page may have caused it.
-                self.check_browser(headers, inbound)?;
+                self.check_not_from_web_page(headers, inbound)?;
                 if signature::is_signed(uri, headers) {
                     // The signature covers `Host`, so the store must get the agent's name.
-                    self.s3.check_own_host(headers)?;
+                    self.s3.check_host_header_is_agent(headers)?;
                 } else {
                     headers.remove(HOST);
                 }
@@ -93,16 +93,16 @@ impl RequestIdentifier {
         let path = uri.path_and_query().map_or("/", |target| target.as_str());
         let url = store.url(path).ok_or(INVALID_PATH)?;
         // An operator's rule with `direct` makes the matching URLs bypass the swarm.
-        let is_direct = self.rules.decide_proxied(&url).direct;
+        let is_direct = self.rules.decide_proxied(&url).operator_excludes_swarm;
         // A description of the file from `darter get` does not apply to a store's object.
         request.hints = FileHints::default();
         let mut client_request = request.into_client_request(Item::S3, store, url, None)?;
         // All headers but `Range` must reach the store unchanged. The adapter changes this to
         // `WithRange` when it pulls a range that the client has signed.
-        client_request.upstream_request.verbatim = Some(Verbatim::ExceptRange);
+        client_request.upstream_request.verbatim = Some(VerbatimHeaders::ExceptRange);
         // The store is in the configuration, or `s3_store_for` would not have returned it.
-        client_request.is_trusted = true;
-        client_request.bypass = is_direct.then_some(MissReason::Direct);
+        client_request.is_upstream_trusted = true;
+        client_request.configured_bypass = is_direct.then_some(MissReason::Direct);
         Ok(client_request)
     }
 }

@@ -38,10 +38,10 @@ impl SealedUrls {
 
     /// Returns the `Location` for a client that has been granted a blob, if it needs one.
     pub(crate) fn location(&self, client_request: &ClientRequest) -> Option<String> {
-        let is_blob = matches!(client_request.resource(), Some(Resource::Blob(_)));
+        let is_blob = matches!(client_request.registry_resource(), Some(Resource::Blob(_)));
         if !is_blob
-            || client_request.has_any(&[RANGE])
-            || !client_request.quirks.has(Quirk::NeedsLocation)
+            || client_request.has_any_header(&[RANGE])
+            || !client_request.quirks.has(Quirk::NeedsLocationForBlobs)
         {
             return None;
         }
@@ -50,7 +50,7 @@ impl SealedUrls {
         // the client.
         let mut credentials = client_request
             .upstream_request
-            .stored_headers()
+            .headers_to_hash_or_seal()
             .into_owned();
         retain_only_credentials(&mut credentials);
         if credentials.is_empty() {
@@ -65,7 +65,7 @@ impl SealedUrls {
     /// Decrypts credentials. Returns `None` unless this node has sealed them for `url` and they are
     /// still valid.
     pub(super) fn unseal(&self, sealed: &str, url: &Uri) -> Option<HeaderMap> {
-        self.key.open(sealed, &url.to_string())
+        self.key.unseal(sealed, &url.to_string())
     }
 }
 

@@ -19,7 +19,7 @@ pub struct S3Stores {
     pub hosts: Vec<HostPattern>,
     /// The host names of the agent that a client may send in a signed `Host` header, apart from
     /// `localhost` and IP addresses.
-    pub own_names: Vec<HostPattern>,
+    pub agent_host_names: Vec<HostPattern>,
 }
 
 impl S3Stores {
@@ -45,7 +45,7 @@ impl S3Stores {
         let is_exposed = is_signed && !named.is_https() && named.host().contains(".amazonaws.com");
         if with_tls.is_none() && is_exposed && !self.hosts.is_empty() {
             let host = named.host().to_owned();
-            return Err(Refusal::UnlistedStore { host });
+            return Err(Refusal::UnlistedS3Host { host });
         }
         Ok(with_tls)
     }
@@ -56,25 +56,31 @@ impl S3Stores {
         let (Ok(named), Some(listener)) = (Server::from_url(url), inbound.agent_address) else {
             return false;
         };
-        let is_listed = self.own_names.iter().any(|pattern| named.matches(pattern));
+        let is_listed = self
+            .agent_host_names
+            .iter()
+            .any(|pattern| named.matches(pattern));
         // `is_loopback_client` means that the client has connected over loopback.
         let is_own_host = named.host().parse() == Ok(listener.ip().to_canonical())
             || inbound.is_loopback_client && named.host() == "localhost";
-        // On the listener for the endpoints, one of `own_names` counts with any port, because a
-        // Service may have another port than the listener behind it.
+        // On the listener for the endpoints, one of `agent_host_names` counts with any port,
+        // because a Service may have another port than the listener behind it.
         (is_own_host || is_listed) && named.port() == listener.port()
             || is_listed && inbound.endpoints_only
     }
 
     /// Checks that `Host` is one of the agent's names. The store receives that header, so any other
     /// name could select another virtual host at the store's address.
-    pub(super) fn check_own_host(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+    pub(super) fn check_host_header_is_agent(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
         let named = host.and_then(|host| format!("http://{host}").parse::<Server>().ok());
         let is_own = named.is_some_and(|named| {
             named.host().parse::<IpAddr>().is_ok()
                 || named.host() == "localhost"
-                || self.own_names.iter().any(|pattern| named.matches(pattern))
+                || self
+                    .agent_host_names
+                    .iter()
+                    .any(|pattern| named.matches(pattern))
         });
         if is_own {
             Ok(())
@@ -96,7 +102,7 @@ mod tests {
             hosts: ["*.s3.example", "ceph.example:8443"]
                 .map(|it| it.parse().unwrap())
                 .into(),
-            own_names: Vec::new(),
+            agent_host_names: Vec::new(),
         };
         for (url, expected) in [
             ("http://minio.example:9000", "http://minio.example:9000"),
@@ -121,7 +127,7 @@ mod tests {
     #[test]
     fn the_agent_is_told_from_other_servers_on_its_port() {
         let stores = S3Stores {
-            own_names: vec!["darter-models".parse().unwrap()],
+            agent_host_names: vec!["darter-models".parse().unwrap()],
             ..S3Stores::default()
         };
         let inbound = Inbound {
@@ -139,7 +145,10 @@ mod tests {
             let url = format!("http://{host}/bucket").parse().unwrap();
             assert_eq!(stores.is_agent(&url, &inbound), is_agent, "{host}");
             let headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
-            assert_eq!(stores.check_own_host(&headers).is_ok(), may_be_signed);
+            assert_eq!(
+                stores.check_host_header_is_agent(&headers).is_ok(),
+                may_be_signed
+            );
         }
     }
 }

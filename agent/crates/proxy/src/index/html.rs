@@ -15,7 +15,7 @@ static HREF: LazyLock<Option<Regex>> = LazyLock::new(|| {
 });
 
 /// Returns the position of a tag's link, and the link without its escapes.
-pub(super) fn link(tag: &str) -> Option<(Range<usize>, String)> {
+pub(super) fn find_href(tag: &str) -> Option<(Range<usize>, String)> {
     let found = HREF.as_ref()?.captures(tag)?;
     // Exactly one of the three groups, one per kind of quoting, has matched.
     let value = found.iter().skip(1).flatten().next()?;

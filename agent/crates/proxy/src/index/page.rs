@@ -127,7 +127,7 @@ impl IndexPage {
         };
         let origin = &self.agent_origin;
         let rest = &url[Position::BeforePath..];
-        Some(format!("{origin}{}{rest}", package.folder()))
+        Some(format!("{origin}{}{rest}", package.agent_path_prefix()))
     }
 
     /// Returns whether a client that resolves `link` against the agent's URL reaches `url`. Any
@@ -154,7 +154,7 @@ impl IndexPage {
     }
 
     /// Points the link of an HTML tag at the agent. Returns `None` if the tag stays as it is.
-    pub(super) fn rewrite_tag(&mut self, tag: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn rewrite_html_tag(&mut self, tag: &[u8]) -> Option<Vec<u8>> {
         let tag = std::str::from_utf8(tag).ok()?;
         let is_comment = self.is_in_comment || tag.starts_with("<!--");
         self.is_in_comment = is_comment && !tag.contains("-->");
@@ -167,7 +167,7 @@ impl IndexPage {
                 .iter()
                 .any(|element| name.eq_ignore_ascii_case(element))
         });
-        let (at, link) = html::link(tag)?;
+        let (at, link) = html::find_href(tag)?;
         let is_base = tag
             .get(..5)
             .is_some_and(|start| start.eq_ignore_ascii_case("<base"));
@@ -185,7 +185,7 @@ impl IndexPage {
 
     /// Points the link of a file in a JSON page (PEP 691) at the agent. Returns `None` if the entry
     /// stays as it is.
-    pub(super) fn rewrite_file(&self, file: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn rewrite_json_file_entry(&self, file: &[u8]) -> Option<Vec<u8>> {
         rewrite::json_entry(file, |file| {
             let digest = file["hashes"]["sha256"].as_str();
             let url = file["url"].as_str();
@@ -258,7 +258,7 @@ mod tests {
             ("<a href='a'>", Some("<a href='AGENT/f/p/a'>")),
         ] {
             let expected = expected.map(|it| it.replace("AGENT", "http://h:1/pypi/files"));
-            let rewritten = page.rewrite_tag(tag.as_bytes());
+            let rewritten = page.rewrite_html_tag(tag.as_bytes());
             assert_eq!(rewritten.map(|it| String::from_utf8(it).unwrap()), expected);
         }
     }
@@ -311,11 +311,11 @@ mod tests {
             let [page, rewritten] =
                 [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
             let entry = page.as_bytes();
-            let edited = index.rewrite_tag(entry);
-            let edited = edited.or_else(|| index.rewrite_file(entry));
+            let edited = index.rewrite_html_tag(entry);
+            let edited = edited.or_else(|| index.rewrite_json_file_entry(entry));
             assert_eq!(edited.as_deref().unwrap_or(entry), rewritten.as_bytes());
         }
-        index.rewrite_tag(br#"<a href="https://g.example/help">"#);
+        index.rewrite_html_tag(br#"<a href="https://g.example/help">"#);
         assert!(index.hosts.contains("f.example:8443") && !index.hosts.contains("g.example"));
     }
 }

@@ -67,9 +67,9 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     // out before their prefix is built, because such a URL leads to another file of the server,
     // which does not have this digest.
     request.hints.digest = package.digest.take();
-    request.links.prefix = package.folder();
+    request.links.agent_path_prefix = package.agent_path_prefix();
     // Every path of the package's server can be mapped to a path below that prefix.
-    request.links.base_path = String::new();
+    request.links.upstream_base_path = String::new();
     let url = package
         .url(index, request.query)
         .ok_or(Refusal::Malformed("the path is invalid"))?;
@@ -144,7 +144,7 @@ impl<'a> PackagePath<'a> {
     }
 
     /// Returns the agent's path for the package, without its own path on its server.
-    pub(super) fn folder(&self) -> String {
+    pub(super) fn agent_path_prefix(&self) -> String {
         let digest = self
             .digest
             .map(|digest| format!("{digest}/").replace("sha256:", ""));
@@ -218,7 +218,7 @@ mod tests {
             let package = PackagePath::parse(&path).unwrap();
             assert_eq!((package.page.as_str(), package.path), (page, file));
             assert_eq!(package.digest.is_some(), folder.starts_with(&hex));
-            assert_eq!(package.folder(), format!("/pypi/files/{folder}"));
+            assert_eq!(package.agent_path_prefix(), format!("/pypi/files/{folder}"));
             let metadata = format!("{path}.metadata");
             let metadata = PackagePath::parse(&metadata).unwrap();
             assert!(metadata.digest.is_none() && metadata.page == page);

@@ -64,7 +64,7 @@ impl Heartbeat {
     }
 
     /// Sends heartbeats until `response` is ready, and then whenever its body stalls.
-    pub(super) async fn during(
+    pub(super) async fn send_during(
         &self,
         response: impl Future<Output = Response<ResponseBody>>,
     ) -> Response<ResponseBody> {

@@ -46,8 +46,8 @@ pub(super) async fn serve<F>(
     let (io, ambiguous_framing) = inspect_heads(heartbeat.wrap(io));
     let requested = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {
-        // The connection has sent a head with both a length and a transfer coding. `framing::check`
-        // refuses a request that has this extension.
+        // The connection has sent a head with both a length and a transfer coding.
+        // `framing::check_safe_to_forward` refuses a request that has this extension.
         if ambiguous_framing.was_seen() {
             request.extensions_mut().insert(ambiguous_framing.clone());
         }
@@ -61,7 +61,7 @@ pub(super) async fn serve<F>(
         let activity = activity.clone();
         async move {
             let mut response = match heartbeat {
-                Some(heartbeat) => heartbeat.during(response).await,
+                Some(heartbeat) => heartbeat.send_during(response).await,
                 None => response.await,
             };
             if !supports_chunks && !response.headers().contains_key(CONTENT_LENGTH) {

@@ -162,7 +162,7 @@ impl Transfers {
 
     /// Returns the number of transfers.
     #[must_use]
-    pub fn running(&self) -> usize {
+    pub fn running_count(&self) -> usize {
         self.state.borrow().running.values().sum()
     }
 
@@ -219,7 +219,7 @@ impl Transfers {
     /// clients wait in the kernel's backlog. If all transfers end in that time, this returns with
     /// the listeners still paused. Otherwise they resume, and the attempt is repeated.
     ///
-    /// If this future is cancelled, call [`Self::resume`].
+    /// If this future is cancelled, call [`Self::resume_accepting`].
     pub async fn pause_until_idle(&self, pause: Duration) {
         loop {
             self.wait_for_running().await;
@@ -227,13 +227,13 @@ impl Transfers {
             if timeout(pause, self.wait_until_idle()).await.is_ok() {
                 return;
             }
-            self.resume();
+            self.resume_accepting();
             sleep(pause).await;
         }
     }
 
     /// Lets the listeners accept clients again after `Self::pause_until_idle`.
-    pub fn resume(&self) {
+    pub fn resume_accepting(&self) {
         self.is_paused.send_replace(false);
     }
 

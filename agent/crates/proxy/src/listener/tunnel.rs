@@ -50,7 +50,11 @@ pub(super) async fn dial(
     upstream: &Upstream,
     server: &Server,
 ) -> Result<UpstreamStream, UpstreamError> {
-    let dialled = timeout(ATTEMPT_TIMEOUT, upstream.dial(server.host(), server.port())).await;
+    let dialled = timeout(
+        ATTEMPT_TIMEOUT,
+        upstream.dial_for_tunnel(server.host(), server.port()),
+    )
+    .await;
     let host = server.host().to_owned();
     dialled.unwrap_or(Err(UpstreamError::TimedOut { host }))
 }

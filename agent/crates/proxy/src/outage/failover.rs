@@ -47,7 +47,7 @@ use super::route::{AttemptFailure, Route, RouteConfig, RouteId, Suspicion, Upstr
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// The first attempt is under way, and nothing suggests an outage.
-    Waiting,
+    AwaitingFirstAttempt,
     /// The upstream is suspect. Retries would only delay the client's error unless the cluster
     /// has a stale response, so the machine finds that out first.
     LookingUpStale,
@@ -79,16 +79,16 @@ pub(crate) enum Event {
     AttemptFailed(RouteId, AttemptFailure),
     /// The time of [`Action::Wait`] has come, or the status of an upstream has changed.
     Woken,
-    /// The reply to [`Action::Resume`].
-    Resumed,
+    /// The reply to [`Action::DecideAgain`].
+    DecideAgain,
     /// The result of [`Action::LookUpStale`]: `None` if no candidate has a stale response.
     LookedUp(Option<StaleKind>),
     /// [`Action::ServeStale`] has produced no response.
     StaleUnavailable,
 }
 
-/// An output of the state machine. Each list of actions ends with exactly one of `Resume`, `Wait`
-/// and `Fail`.
+/// An output of the state machine. Each list of actions ends with exactly one of `DecideAgain`,
+/// `Wait` and `Fail`.
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Sends the request on this route, in addition to any attempts under way.
@@ -99,9 +99,9 @@ pub(crate) enum Action {
     LookUpStale(Vec<Candidate>),
     /// Serves the stale response of the first candidate that has one. Success ends the request.
     ServeStale(Vec<Candidate>),
-    /// Reports [`Event::Resumed`] at once. The next decision depends on the upstreams' status
+    /// Reports [`Event::DecideAgain`] at once. The next decision depends on the upstreams' status
     /// after the preceding `Probe`s.
-    Resume,
+    DecideAgain,
     /// Waits for the next event, and reports [`Event::Woken`] at this time at the latest. `None`
     /// sets no deadline.
     Wait(Option<Instant>),
@@ -187,7 +187,7 @@ impl Failover {
             Some(via) => ((RouteId::Via, via), Some(own)),
         };
         Self {
-            phase: Phase::Waiting,
+            phase: Phase::AwaitingFirstAttempt,
             routes: vec![Route::new(first_id, first, upstreams, now)],
             next_route,
             attempts_under_way: 0,
@@ -223,10 +223,10 @@ impl Failover {
                 self.enter(next, upstreams, now, &mut actions);
             }
             Event::StaleUnavailable => self.enter(Phase::Draining, upstreams, now, &mut actions),
-            Event::Woken | Event::Resumed => {}
+            Event::Woken | Event::DecideAgain => {}
         }
-        // `Resumed` directly follows an update of the routes, which need not be repeated.
-        let mut needs_update = !matches!(event, Event::Resumed);
+        // `DecideAgain` directly follows an update of the routes, which need not be repeated.
+        let mut needs_update = !matches!(event, Event::DecideAgain);
         // This loop ends because a phase only ever leads to a later one.
         loop {
             if needs_update {
@@ -239,7 +239,7 @@ impl Failover {
                 .iter()
                 .any(|action| matches!(action, Action::Probe(_)))
             {
-                actions.push(Action::Resume);
+                actions.push(Action::DecideAgain);
                 return actions;
             }
             let Some(next) = self.next_phase(upstreams, now) else {
@@ -262,7 +262,9 @@ impl Failover {
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (&RouteInfo, ObservedRateLimit)> {
-        self.routes.iter().filter_map(move |route| route.limit(now))
+        self.routes
+            .iter()
+            .filter_map(move |route| route.observed_rate_limit(now))
     }
 
     /// Returns the phase that follows the current one, if the current one is over.
@@ -270,10 +272,12 @@ impl Failover {
         let is_settled =
             || self.have_all_failed(upstreams, now) || self.has_working_fallback(upstreams);
         match self.phase {
-            Phase::Waiting if self.routes.iter().any(Route::is_healthy) => None,
+            Phase::AwaitingFirstAttempt if self.routes.iter().any(Route::is_healthy) => None,
             // The lookup only serves to avoid useless retries, and a known outage needs no retries.
-            Phase::Waiting if self.have_all_failed(upstreams, now) => Some(Phase::Retrying),
-            Phase::Waiting => Some(Phase::LookingUpStale),
+            Phase::AwaitingFirstAttempt if self.have_all_failed(upstreams, now) => {
+                Some(Phase::Retrying)
+            }
+            Phase::AwaitingFirstAttempt => Some(Phase::LookingUpStale),
 
             Phase::Retrying if !is_settled() => None,
             Phase::Retrying if self.awaits_members(upstreams, now) => Some(Phase::LookingUpGranted),
@@ -354,13 +358,13 @@ impl Failover {
             }
             Phase::Revalidating => {
                 for route in &mut self.routes {
-                    if route.revalidate(upstreams, now) {
+                    if route.reattempt_if_recovering(upstreams, now) {
                         self.attempts_under_way += 1;
                         actions.push(Action::Send(route.id));
                     }
                 }
             }
-            Phase::Waiting | Phase::AskingMembers | Phase::Draining => {}
+            Phase::AwaitingFirstAttempt | Phase::AskingMembers | Phase::Draining => {}
         }
     }
 
@@ -374,7 +378,7 @@ impl Failover {
         self.updated_at = now;
         let may_serve_stale = !matches!(
             self.phase,
-            Phase::Waiting | Phase::LookingUpStale | Phase::Draining
+            Phase::AwaitingFirstAttempt | Phase::LookingUpStale | Phase::Draining
         );
         for route in &mut self.routes {
             route.update_verdict(upstreams, now);
@@ -468,7 +472,7 @@ impl Failover {
     }
 
     /// Returns the next time at which a retry is due or a verdict may change. It counts from the
-    /// last update, so that no change between that update and an [`Event::Resumed`] is missed.
+    /// last update, so that no change between that update and an [`Event::DecideAgain`] is missed.
     fn deadline(&self, upstreams: &impl UpstreamView) -> Option<Instant> {
         let deadline = |route: &Route| route.deadline(upstreams, self.updated_at);
         self.routes.iter().filter_map(deadline).min()

@@ -17,7 +17,7 @@ use http::{HeaderMap, StatusCode};
 use super::RouteInfo;
 use super::monitor::UpstreamMonitor;
 use crate::adapter::Description;
-use crate::authorize::headers::{API_VERSION, is_html_or_xml};
+use crate::authorize::headers::{API_VERSION_HEADER, is_html_or_xml};
 use crate::outcome::Failure;
 
 /// Headers that only a model hub, such as Hugging Face, sends.
@@ -46,7 +46,7 @@ pub(crate) async fn reclassify_as_outage(
                     .await
                     .is_some()
             {
-                return Err(Failure::Answered {
+                return Err(Failure::ErrorResponse {
                     error_class: ErrorClass::Down,
                     status,
                     response: Box::new(reply.response),
@@ -88,7 +88,7 @@ pub(crate) async fn reclassify_refusal_as_outage(
     {
         return bad_gateway();
     }
-    if let Failure::Answered {
+    if let Failure::ErrorResponse {
         error_class: error_class @ ErrorClass::Refused,
         status,
         response,
@@ -107,7 +107,7 @@ pub(crate) async fn reclassify_refusal_as_outage(
 fn is_from_upstream(headers: &HeaderMap) -> bool {
     let is_json =
         list_elements(headers, &CONTENT_TYPE).any(|media_type| media_type.contains("json"));
-    (is_json && headers.contains_key(API_VERSION))
+    (is_json && headers.contains_key(API_VERSION_HEADER))
         || HUB_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 

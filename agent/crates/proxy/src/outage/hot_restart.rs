@@ -19,9 +19,9 @@ const SAVED_LIST_TTL: Duration = Duration::from_secs(60);
 type SavedOutage = (String, String, bool, WallTime);
 
 /// Saves the upstreams that are down, each with the start of its outage.
-pub(super) fn write(facts: &FactStore, outages: Vec<(ProbeTarget, WallTime)>) {
+pub(super) fn save_outages(facts: &FactStore, outages: Vec<(ProbeTarget, WallTime)>) {
     let entry = |(probe_target, since): (ProbeTarget, WallTime)| -> SavedOutage {
-        let is_token_service = probe_target.role == ProbeRole::Tokens;
+        let is_token_service = probe_target.role == ProbeRole::TokenService;
         (
             probe_target.server.to_string(),
             probe_target.url.to_string(),
@@ -39,7 +39,7 @@ pub(super) fn write(facts: &FactStore, outages: Vec<(ProbeTarget, WallTime)>) {
 }
 
 /// Returns the outages that the previous agent has just saved for its hot restart.
-pub(super) fn read(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
+pub(super) fn load_outages(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
     let (scope, subject) = fact_key();
     let saved = facts.get(&scope, &subject);
     let entries: Vec<SavedOutage> = match saved.value() {
@@ -53,7 +53,7 @@ pub(super) fn read(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
             server: server.parse().ok()?,
             url: url.parse().ok()?,
             role: if is_token_service {
-                ProbeRole::Tokens
+                ProbeRole::TokenService
             } else {
                 ProbeRole::Content
             },

@@ -55,7 +55,7 @@ const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 
 /// The same for a single tag at the registry behind a pull-through cache
-/// (`ProbeRole::FallbackTag`).
+/// (`ProbeRole::ClientFallbackTag`).
 const TAG_INTEREST_TTL: Duration = Duration::from_secs(30);
 
 /// The same for an upstream that was down before a hot restart. The new configuration may not use
@@ -131,7 +131,7 @@ impl UpstreamMonitor {
     }
 
     /// Has an upstream probed until it responds.
-    pub(crate) fn suspect(&self, suspicion: &Suspicion) {
+    pub(crate) fn probe_until_responsive(&self, suspicion: &Suspicion) {
         let target = &suspicion.upstream;
         let mut statuses = lock(&self.statuses);
         let (status, _) = statuses.get_or_insert_ref(target, || {
@@ -150,8 +150,8 @@ impl UpstreamMonitor {
         status.send_modify(|status| {
             status.health.on_suspicion(clock::now());
             status.is_shown_to_operator |= suspicion.is_shown_to_operator;
-            if suspicion.asks_members {
-                status.asks_members = self.peer_probes.get().is_some();
+            if suspicion.asks_members_to_probe {
+                status.asks_members_to_probe = self.peer_probes.get().is_some();
             }
         });
     }
@@ -218,7 +218,7 @@ impl UpstreamMonitor {
     pub(crate) fn enable_peer_probes(&self, peer_probes: &Arc<PeerProbes>) {
         self.peer_probes.get_or_init(|| peer_probes.clone());
         let prober = self.prober.clone();
-        peer_probes.set_probe(move |request| {
+        peer_probes.set_local_prober(move |request| {
             let prober = prober.clone();
             Box::pin(async move { prober.probe_for_member(request).await })
         });
@@ -240,7 +240,8 @@ impl UpstreamMonitor {
             let mut is_confirmed = false;
             if let Some(peer_probes) = peer_probes {
                 for request in &requests {
-                    is_confirmed = is_confirmed || peer_probes.is_down_for_members(request).await;
+                    is_confirmed =
+                        is_confirmed || peer_probes.is_down_for_all_asked_members(request).await;
                 }
             }
             metrics.misses.record_outage_extent(&host, is_confirmed);
@@ -253,17 +254,17 @@ impl UpstreamMonitor {
         let outages = statuses.iter().filter_map(|(target, (status, _))| {
             Some((target.clone(), shown_down_since(&status.borrow())?))
         });
-        hot_restart::write(&self.facts, outages.collect());
+        hot_restart::save_outages(&self.facts, outages.collect());
     }
 
     /// Continues to probe, and to show the operator, the upstreams that the previous agent found
     /// down before its hot restart.
     pub(crate) fn restore_outages(&self) {
-        for (target, since) in hot_restart::read(&self.facts) {
-            self.suspect(&Suspicion {
+        for (target, since) in hot_restart::load_outages(&self.facts) {
+            self.probe_until_responsive(&Suspicion {
                 upstream: target.clone(),
                 is_shown_to_operator: false,
-                asks_members: false,
+                asks_members_to_probe: false,
             });
             // An inherited outage is shown to the operator whatever `is_shown_to_operator` says.
             self.update(&target, |status| status.inherited_outage = Some(since));
@@ -374,7 +375,7 @@ impl ProbeTask {
             self.report(&status);
             self.changed.notify_waiters();
             let interest_ttl = match target.role {
-                ProbeRole::FallbackTag => TAG_INTEREST_TTL,
+                ProbeRole::ClientFallbackTag => TAG_INTEREST_TTL,
                 _ if status.is_shown_to_operator => INTEREST_TTL,
                 _ if status.inherited_outage.is_some() => INHERITED_INTEREST_TTL,
                 _ => UNSHOWN_INTEREST_TTL,
@@ -409,10 +410,10 @@ impl ProbeTask {
                 }
                 () = clock::wait_until(status.health.next_probe_at()) => {
                     let sent_at = clock::now();
-                    self.status.send_modify(|status| status.health.on_probe(sent_at));
+                    self.status.send_modify(|status| status.health.on_probe_sent(sent_at));
                     let probe = prober.probe(&target);
                     probes.push(async move { (probe.await, sent_at) });
-                    let is_due = status.asks_members && sent_at >= next_peer_probe_at;
+                    let is_due = status.asks_members_to_probe && sent_at >= next_peer_probe_at;
                     if is_due && let Some(peer_probes) = &peer_probes {
                         next_peer_probe_at = sent_at + PEER_PROBE_INTERVAL;
                         let is_up = peer_probes.is_up_for_any_member(&request);

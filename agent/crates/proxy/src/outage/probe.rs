@@ -1,6 +1,6 @@
 //! Probes: the agent's own requests that show whether an upstream is up. A probe has no client's
 //! headers or credentials, so no client can make it fail. The probe of a tag
-//! (`ProbeRole::FallbackTag`) does have the path that a client has requested.
+//! (`ProbeRole::ClientFallbackTag`) does have the path that a client has requested.
 //!
 //! A gateway, such as a load balancer, responds even if its back end is gone: with a 404, a 403 or
 //! an HTML page. Some working upstreams give a probe such responses too. To tell the two apart, the
@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
-use darter_common::image::accept_any_manifest;
+use darter_common::image::manifest_accept_header;
 use darter_common::readable::error_chain;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
@@ -23,7 +23,7 @@ use darter_facts::fact::{FactValue, Scope, Subject};
 use darter_facts::peer_probe::ProbeRequest;
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::{
-    Auth, Credentials, Delegation, ProxyBody, Upstream, UpstreamError, content_length,
+    Auth, Credentials, Delegation, Upstream, UpstreamError, UpstreamRequestBody, content_length,
     error_class_of,
 };
 use http::header::{ACCEPT, USER_AGENT};
@@ -77,12 +77,12 @@ pub(crate) enum ProbeRole {
     /// The registry or hub to which the agent sends the request.
     Content,
     /// That registry's token service.
-    Tokens,
+    TokenService,
     /// The registry behind a pull-through cache, to which a client turns by itself after an error.
-    Fallback,
+    ClientFallback,
     /// A tag at that registry. Only an outage or a 429 counts as a failure, because a refusal of
     /// the anonymous probe may not apply to the client's credentials.
-    FallbackTag,
+    ClientFallbackTag,
 }
 
 impl ProbeTarget {
@@ -99,14 +99,16 @@ impl ProbeTarget {
         Self {
             server: registry.clone(),
             url,
-            role: ProbeRole::Tokens,
+            role: ProbeRole::TokenService,
         }
     }
 
     /// Returns the name under which logs and `darter status` show the upstream.
     pub(crate) fn name(&self) -> String {
         match (self.role, Server::from_url(&self.url)) {
-            (ProbeRole::Tokens, Ok(host)) => format!("{}{}", host.authority(), self.url.path()),
+            (ProbeRole::TokenService, Ok(host)) => {
+                format!("{}{}", host.authority(), self.url.path())
+            }
             _ => self.server.authority(),
         }
     }
@@ -177,7 +179,7 @@ impl Prober {
         let Some(status) = self.send(target).await? else {
             return Ok(());
         };
-        let is_gateway = if target.role == ProbeRole::Fallback {
+        let is_gateway = if target.role == ProbeRole::ClientFallback {
             // No baseline is consulted: a fallback counts as up only if it responds as a registry.
             true
         } else if self.rejects_probe_itself(target, status) {
@@ -197,7 +199,7 @@ impl Prober {
     /// Front ends refuse a client certificate with 400, 403, or nginx's 495 and 496.
     fn rejects_probe_itself(&self, target: &ProbeTarget, status: StatusCode) -> bool {
         let (server, _) = self.request(target);
-        let has_certificate = self.upstream.certificate_for(&server).is_some();
+        let has_certificate = self.upstream.client_certificate_for(&server).is_some();
         matches!(status.as_u16(), 400 | 495 | 496)
             || (status == StatusCode::FORBIDDEN && has_certificate)
     }
@@ -308,7 +310,7 @@ impl Prober {
         request.headers_mut().insert(USER_AGENT, program);
         let server = target.server.url("/").unwrap_or_default();
         request.extensions_mut().insert(Auth {
-            certificate: self.upstream.certificate_for(&server),
+            certificate: self.upstream.client_certificate_for(&server),
             ..Auth::default()
         });
         (server, request)
@@ -320,17 +322,17 @@ impl Prober {
         let (server, mut request) = self.request(target);
         let sent_at = WallTime::now();
         let exchange = async {
-            let is_tag = target.role == ProbeRole::FallbackTag;
-            let is_fallback = is_tag || target.role == ProbeRole::Fallback;
+            let is_tag = target.role == ProbeRole::ClientFallbackTag;
+            let is_fallback = is_tag || target.role == ProbeRole::ClientFallback;
             let response = if is_tag {
                 *request.method_mut() = Method::HEAD;
                 let auth = request.extensions_mut().get_or_insert_default::<Auth>();
                 auth.credentials = Credentials::Delegated(Delegation::ANONYMOUS);
                 request.headers_mut().extend(
-                    HeaderValue::try_from(accept_any_manifest()).map(|types| (ACCEPT, types)),
+                    HeaderValue::try_from(manifest_accept_header()).map(|types| (ACCEPT, types)),
                 );
                 self.upstream
-                    .send(request.map(|_| ProxyBody::empty()))
+                    .send(request.map(|_| UpstreamRequestBody::empty()))
                     .await
             } else {
                 // Despite its name, this also sends the probes of registries and hubs.

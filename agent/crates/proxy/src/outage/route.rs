@@ -81,7 +81,7 @@ pub(crate) struct Suspicion {
     pub(crate) is_shown_to_operator: bool,
     /// Whether other members must confirm the outage before `when_registry_down: allow` or the node
     /// identity applies. Both serve clients that have no grant of their own.
-    pub(crate) asks_members: bool,
+    pub(crate) asks_members_to_probe: bool,
 }
 
 /// A route on which the request has been started.
@@ -153,7 +153,11 @@ impl Route {
 
     /// Gives an upstream that [may have recovered](Self::may_have_recovered) more time to respond.
     /// Returns whether the caller must send another attempt, because the last one has ended.
-    pub(super) fn revalidate(&mut self, upstreams: &impl UpstreamView, now: Instant) -> bool {
+    pub(super) fn reattempt_if_recovering(
+        &mut self,
+        upstreams: &impl UpstreamView,
+        now: Instant,
+    ) -> bool {
         if !self.may_have_recovered(upstreams, now) {
             return false;
         }
@@ -186,7 +190,7 @@ impl Route {
         let suspicion = |upstream: &ProbeTarget| Suspicion {
             upstream: upstream.clone(),
             is_shown_to_operator: false,
-            asks_members: false,
+            asks_members_to_probe: false,
         };
         suspects.map(suspicion).collect()
     }
@@ -218,7 +222,7 @@ impl Route {
                         upstream: upstream.clone(),
                         // The name of an untrusted upstream may be a typing mistake.
                         is_shown_to_operator: is_needed && (info.is_trusted || may_serve_stale),
-                        asks_members: widens_access,
+                        asks_members_to_probe: widens_access,
                     });
                 }
             }
@@ -228,7 +232,7 @@ impl Route {
         // response, or the client may be better off there than waiting for a cache that hangs.
         let hangs = self.verdict == Verdict::Down && !self.has_failed_attempt();
         let for_newer_tag = info.fallback_root_and_tag().filter(|_| may_serve_stale);
-        let for_hanging_cache = info.fallback.iter().filter(|_| hangs);
+        let for_hanging_cache = info.client_fallback_registry.iter().filter(|_| hangs);
         let started_at = self.attempts.started_at();
         for fallback in for_newer_tag.chain(for_hanging_cache) {
             let health = upstreams.status(fallback).health;
@@ -239,7 +243,8 @@ impl Route {
                     upstream: fallback.clone(),
                     // Many networks never let their nodes reach the registry behind a cache.
                     is_shown_to_operator: false,
-                    asks_members: widens_access && info.fallback.as_ref() == Some(fallback),
+                    asks_members_to_probe: widens_access
+                        && info.client_fallback_registry.as_ref() == Some(fallback),
                 });
             }
         }
@@ -277,7 +282,8 @@ impl Route {
         // for the registry's `/v2/` tells which, and the outage policy that applies depends on
         // that.
         let has_result = |root| is_down(root) || self.has_responded(root, upstreams);
-        info.fallback_root_and_tag().any(is_down) && info.fallback.iter().all(has_result)
+        info.fallback_root_and_tag().any(is_down)
+            && info.client_fallback_registry.iter().all(has_result)
     }
 
     /// Returns whether the client can resolve its tag by itself, at the registry behind a cache.
@@ -312,17 +318,18 @@ impl Route {
                 let info = &self.config.info;
                 let is_down_for_all_nodes = |upstream| {
                     let status = upstreams.status(upstream);
-                    self.is_down(&status, now) && !status.may_limit_this_node()
+                    self.is_down(&status, now) && !status.may_rate_limit_this_node()
                 };
                 let may_be_up = |fallback| {
                     let status = upstreams.status(fallback);
                     self.has_responded(fallback, upstreams)
-                        || (self.is_down(&status, now) && status.may_limit_this_node())
+                        || (self.is_down(&status, now) && status.may_rate_limit_this_node())
                 };
                 // For a tag or branch, a cache that is down does not count as an outage while the
                 // fallback may be up.
                 !info.needed_upstreams().any(is_down_for_all_nodes)
-                    || (info.mutable_ref.is_some() && info.fallback.iter().any(may_be_up))
+                    || (info.mutable_ref.is_some()
+                        && info.client_fallback_registry.iter().any(may_be_up))
             }
         }
     }
@@ -376,7 +383,7 @@ impl Route {
         if let Some(error) = upstreams.status(&info.upstream).dial_error() {
             return Some(error);
         }
-        let mut fallback = info.fallback.iter();
+        let mut fallback = info.client_fallback_registry.iter();
         let can_fall_back = fallback.any(|root| self.has_responded(root, upstreams));
         can_fall_back.then(|| Arc::new(UpstreamError::Stalled))
     }
@@ -392,7 +399,10 @@ impl Route {
     }
 
     /// Returns the route with its limit, if the upstream limits this client.
-    pub(super) fn limit(&self, now: Instant) -> Option<(&RouteInfo, ObservedRateLimit)> {
+    pub(super) fn observed_rate_limit(
+        &self,
+        now: Instant,
+    ) -> Option<(&RouteInfo, ObservedRateLimit)> {
         let is_limited = self.verdict == Verdict::Limiting;
         is_limited.then(|| (&self.config.info, self.attempts.observed_rate_limit(now)))
     }

@@ -20,7 +20,7 @@ pub(crate) struct UpstreamStatus {
     /// Whether other members probe it too, because its outage would let clients without a grant
     /// read its content. That is so under `when_registry_down: allow`, and with a node identity
     /// (the cloud role behind the node's credential providers).
-    pub(super) asks_members: bool,
+    pub(super) asks_members_to_probe: bool,
     /// Whether it responds to any of those members. `None` until they have replied.
     pub(super) is_up_for_members: Option<bool>,
     /// Whether any probe since the last response has failed in a way that a rate limiter could
@@ -57,7 +57,7 @@ impl UpstreamStatus {
     }
 
     /// Returns whether what looks like an outage may be a rate limit on this node's address.
-    pub(super) fn may_limit_this_node(&self) -> bool {
+    pub(super) fn may_rate_limit_this_node(&self) -> bool {
         let is_network_failure = self
             .error
             .as_ref()
@@ -67,12 +67,12 @@ impl UpstreamStatus {
         }
         // While the members' replies are outstanding, the safe assumption is a limit. If the
         // members are not asked, this node's own probes suffice to show an outage.
-        self.is_up_for_members.unwrap_or(self.asks_members)
+        self.is_up_for_members.unwrap_or(self.asks_members_to_probe)
     }
 
     /// Returns whether the members' replies may yet rule out such a limit.
     pub(super) fn awaits_members(&self) -> bool {
-        self.is_up_for_members.is_none() && self.may_limit_this_node()
+        self.is_up_for_members.is_none() && self.may_rate_limit_this_node()
     }
 
     /// Returns the error of the last probe, if that has got no connection.
@@ -102,11 +102,11 @@ mod tests {
             {
                 let state = UpstreamStatus {
                     error: error.clone(),
-                    asks_members: true,
+                    asks_members_to_probe: true,
                     is_up_for_members,
                     ..UpstreamStatus::default()
                 };
-                assert_eq!(state.may_limit_this_node(), may_limit);
+                assert_eq!(state.may_rate_limit_this_node(), may_limit);
             }
         }
     }

@@ -21,7 +21,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use self::attempt::{Attempt, PendingAttempt};
-use self::driver::{Driver, Resolution};
+use self::driver::{FailoverDriver, FailoverResult};
 use self::stale::StaleResponder;
 use super::adapters::Adapters;
 use crate::adapter::Description;
@@ -47,7 +47,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const LOGGED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// An outcome, and the request that has led to it.
-pub(super) type Answered = (Arc<ClientRequest>, Outcome);
+pub(super) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
 
 /// Takes requests through the steps "describe" and "open".
 pub(crate) struct OutcomeResolver {
@@ -75,13 +75,13 @@ impl OutcomeResolver {
         &self,
         own: &Arc<ClientRequest>,
         via: Option<Arc<ClientRequest>>,
-    ) -> Answered {
+    ) -> RequestAndOutcome {
         let upstream = &self.adapters.services.upstream;
         let requests = via.iter().chain([own]);
         // If the agent signs in for the client, it uses one token for all of the client's requests
         // for an image. These guards keep that token in use until the response has ended.
         let pull_guards: Vec<_> = requests
-            .filter_map(|request| upstream.join_image_pull(&request.upstream_request))
+            .filter_map(|request| upstream.retain_token_for_image_pull(&request.upstream_request))
             .collect();
 
         let (mut request, mut outcome) = self.run_failover(own, via).await;
@@ -125,11 +125,11 @@ impl OutcomeResolver {
         &self,
         own: &Arc<ClientRequest>,
         mut via: Option<Arc<ClientRequest>>,
-    ) -> Answered {
+    ) -> RequestAndOutcome {
         loop {
             let Attempt { request, result } = match self.driver(own, via.take()).run().await {
-                Resolution::Upstream(attempt) => attempt,
-                Resolution::Stale {
+                FailoverResult::Upstream(attempt) => attempt,
+                FailoverResult::Stale {
                     request,
                     outcome,
                     unfinished,
@@ -155,18 +155,18 @@ impl OutcomeResolver {
 
     fn driver<'a>(
         &'a self,
-        own: &'a Arc<ClientRequest>,
+        direct_route_request: &'a Arc<ClientRequest>,
         via: Option<Arc<ClientRequest>>,
-    ) -> Driver<'a> {
+    ) -> FailoverDriver<'a> {
         let stale = StaleResponder {
             adapters: &self.adapters,
             member_reports: &self.member_reports,
             recently_logged_stale: &self.recently_logged_stale,
         };
-        Driver {
+        FailoverDriver {
             adapters: &self.adapters,
             stale,
-            own,
+            direct_route_request,
             via,
         }
     }

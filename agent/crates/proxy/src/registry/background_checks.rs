@@ -1,7 +1,7 @@
 //! Gets grants for the blobs and manifests of an image that a client does not request, because its
 //! runtime already has them. In an outage, a new node with the same credentials needs those grants.
 
-use darter_common::image::accept_any_manifest;
+use darter_common::image::manifest_accept_header;
 use darter_common::registry::{Resource, sibling_url};
 use darter_swarm::tags::ResolvedTag;
 use futures_util::FutureExt as _;
@@ -20,7 +20,7 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
     if !repository.allows_stale()
-        || request.client_request.bypass.is_some()
+        || request.client_request.configured_bypass.is_some()
         || authorizer
             .blob_grants
             .manifest_grants_cover_blobs(&repository, &request.principal())
@@ -32,7 +32,12 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
         with_only_credentials(request.client_request.upstream_request.clone());
     let check = async move {
         let local_blob = match images {
-            Some(images) => images.confirmer().any_blob(manifest.into()).await,
+            Some(images) => {
+                images
+                    .confirmer()
+                    .any_blob_of_complete_image(manifest.into())
+                    .await
+            }
             None => None,
         };
         let digest = match local_blob {
@@ -83,7 +88,7 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         // needs that grant for each manifest, so another client's check is of no use to it. For any
         // other client, it is enough to know that the repository has the manifest.
         let is_confirmed = if identity.gets_lasting_grants() {
-            state.confirmed_platforms.contains(&key)
+            state.granted_platform_manifests.contains(&key)
         } else {
             authorizer.is_known_to_exist(repository, item)
         };
@@ -93,12 +98,12 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         let Some(mut upstream_request) = request.request_for(item) else {
             continue;
         };
-        let any_type = HeaderValue::try_from(accept_any_manifest());
+        let any_type = HeaderValue::try_from(manifest_accept_header());
         upstream_request
             .headers
             .extend(any_type.map(|types| (ACCEPT, types)));
         let authorizer = authorizer.clone();
-        let confirmed = state.confirmed_platforms.clone();
+        let confirmed = state.granted_platform_manifests.clone();
         state.access_checks.spawn(async move {
             let (repository, ..) = &key;
             authorizer.check(&upstream_request, repository, item).await;

@@ -109,7 +109,7 @@ impl Challenges {
     /// Learns a registry's token service from a challenge. If the client's headers may have chosen
     /// the challenge's realm, only the challenge to the agent's own probe of `root` counts. Returns
     /// `None` if nothing was learned.
-    pub(super) async fn find_token_service(
+    pub(super) async fn learn_token_service(
         &self,
         monitor: &UpstreamMonitor,
         root: Option<ProbeTarget>,

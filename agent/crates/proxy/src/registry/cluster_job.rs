@@ -39,8 +39,10 @@ impl ClusterJob {
     /// Returns whether this node must do the work, because no member has begun it within
     /// `interval`.
     pub(super) async fn try_claim(&self, interval: Duration) -> bool {
-        let TagQuery { tag, accepts, .. } = self.query;
-        if self.homes.ask(tag, accepts, interval).await.is_some() {
+        let TagQuery {
+            tag, accept_hash, ..
+        } = self.query;
+        if self.homes.ask(tag, accept_hash, interval).await.is_some() {
             return false;
         }
         let begun = Some((BEGUN, Instant::now()));

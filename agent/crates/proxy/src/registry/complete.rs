@@ -20,7 +20,7 @@ use crate::authorize::RepositoryItem;
 const JOB_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts to fetch the blobs of the manifest with this digest, unless another node does.
-pub(super) fn fetch_missing(
+pub(super) fn spawn_missing_blob_downloads(
     request: &RegistryRequest<'_>,
     digest: Digest,
     manifest: &ImageManifest,

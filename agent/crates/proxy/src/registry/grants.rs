@@ -47,14 +47,16 @@ impl GrantSharing {
         if needs_get {
             credential = blake3::derive_key("darter grant from a GET v1", &credential);
         }
-        // A home keeps one result for each pair of `tag` and `accepts`, which is the hash of the
-        // `Accept` headers. So here `tag` is an ID for all grants of the tag or digest, and
-        // `accepts` also includes the credentials.
+        // A home keeps one result for each pair of `tag` and `accept_hash`, which is the hash of
+        // the `Accept` headers. So here `tag` is an ID for all grants of the tag or digest, and
+        // `accept_hash` also includes the credentials.
         TagQuery {
             tag: query.tag.id_for_grants(),
-            accepts: query
-                .accepts
-                .with_credential(self.key.expose(), &query.tag, &credential),
+            accept_hash: query.accept_hash.with_credential(
+                self.key.expose(),
+                &query.tag,
+                &credential,
+            ),
             age_max: self.ttl,
         }
     }

@@ -53,7 +53,7 @@ pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) 
         && started.insert_if_absent((request.repository.clone(), manifest))
     {
         let work = check.run(PULL_CHECK_INTERVAL);
-        request.state.identity_checks.spawn(work);
+        request.state.identity_checks_after_pull.spawn(work);
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
                 check.run(RECHECK_INTERVAL).await;
             }
         };
-        request.state.identity_rechecks.spawn(work);
+        request.state.identity_checks_after_refusal.spawn(work);
     }
 }
 
@@ -99,7 +99,7 @@ pub(super) async fn renew_refused_password(
             true
         }
         RefusalCause::Unknown => true,
-        RefusalCause::Identity => false,
+        RefusalCause::IdentityRefused => false,
     }
 }
 
@@ -140,7 +140,7 @@ impl IdentityCheck {
         let client = request.principal().identity;
         let applies = !client.is_anonymous()
             && client != OutageIdentity::Node
-            && client_request.bypass.is_none()
+            && client_request.configured_bypass.is_none()
             && request
                 .outage_grants()
                 .records_grants(&request.repository, OutageIdentity::Node);
@@ -177,7 +177,9 @@ impl IdentityCheck {
             }
             sleep(delay).await;
             let facts = &self.authorizer.outage_grants.facts;
-            facts.fetch(&self.repository.scope(), self.subjects()).await;
+            facts
+                .fetch(&self.repository.fact_scope(), self.subjects())
+                .await;
             if has_result() || (self.job.try_claim(delay / 2).await && self.ask_and_record().await)
             {
                 return;
@@ -203,7 +205,10 @@ impl IdentityCheck {
     /// at `started_at`.
     fn has_result(&self, started_at: WallTime, interval: Duration) -> bool {
         self.subjects().iter().any(|subject| {
-            let fact = self.authorizer.outage_grants.get(&self.repository, subject);
+            let fact = self
+                .authorizer
+                .outage_grants
+                .local_fact(&self.repository, subject);
             match fact.value() {
                 // This grant for the repository may be the result for another manifest.
                 Some(_) if self.manifest.is_some() && subject.granted_image().is_none() => false,
@@ -244,7 +249,7 @@ impl IdentityCheck {
         let Some(blob) = self.wait_for_witness().await else {
             return CheckResult::Unknown;
         };
-        if !self.identity.sign_in(&mut request).await {
+        if !self.identity.try_attach_to(&mut request).await {
             return CheckResult::Unknown;
         }
         let result = self.ask(&request, blob).await;
@@ -253,7 +258,7 @@ impl IdentityCheck {
         }
         match self.identity.explain_refusal(&request).await {
             RefusalCause::OldPassword(renewed) => self.ask(&renewed, blob).await,
-            RefusalCause::Identity => CheckResult::Refused,
+            RefusalCause::IdentityRefused => CheckResult::Refused,
             RefusalCause::Unknown => CheckResult::Unknown,
         }
     }
@@ -262,7 +267,7 @@ impl IdentityCheck {
         let grants = &self.authorizer.outage_grants;
         for delay in WITNESS_DELAYS_MS.map(Duration::from_millis) {
             sleep(delay).await;
-            let known = grants.get(&self.repository, &Subject::Witness);
+            let known = grants.local_fact(&self.repository, &Subject::Witness);
             if let Some(blob) = known.value() {
                 return blob.digest();
             }

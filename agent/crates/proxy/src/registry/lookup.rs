@@ -21,7 +21,7 @@ use super::manifest::{self, ServedManifest};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::authorize::{AccessResult, RepositoryItem};
-use crate::forward::adapt_head_failure;
+use crate::forward::adapt_head_failure_to_method;
 use crate::outcome::Failure;
 
 /// A manifest, or `None` if the registry must be asked for it.
@@ -35,7 +35,7 @@ pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     if !request.path.is_manifest()
         || !request.has_no_query()
         || !client_request.is_read()
-        || client_request.bypass.is_some()
+        || client_request.configured_bypass.is_some()
     {
         return None;
     }
@@ -52,7 +52,9 @@ pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
 }
 
 /// Answers a GET or HEAD of a manifest, without a body or a query.
-pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest, Failure> {
+pub(super) async fn serve_manifest(
+    request: &RegistryRequest<'_>,
+) -> Result<ServedManifest, Failure> {
     let is_metered = || request.state.quotas.is_metered(&request.repository);
     let needs_get = request.client_request.is_get() && !is_metered();
     match find_in_order(request, needs_get).await {
@@ -97,7 +99,7 @@ async fn find_in_order(
     };
     // The host name of an untrusted registry may lead to another server on each node, so its grants
     // are not shared.
-    let is_shareable = client_request.is_trusted
+    let is_shareable = client_request.is_upstream_trusted
         && client_request.is_whole_and_unconditional()
         && !client_request.needs_revalidation();
     let sharing = request.state.grant_sharing.as_ref();
@@ -224,7 +226,7 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
             // The failure of the HEAD also answers the client's request. A challenge (401) needs no
             // body, and a failing registry is not asked twice.
             Err(failure) if would_fail_client_too(&failure) => {
-                JoinOutcome::Private(Some(adapt_head_failure(failure, client_method)))
+                JoinOutcome::Private(Some(adapt_head_failure_to_method(failure, client_method)))
             }
             _ => JoinOutcome::Private(None),
         };
@@ -232,7 +234,7 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
         query.report(&*tags.homes, None).await;
         outcome
     };
-    let key = (query.tag, query.accepts);
+    let key = (query.tag, query.accept_hash);
     let ((resolved_tag, requested_at), started_at) =
         match tags.in_flight.run_or_join(key, resolve).await {
             JoinOutcome::Shared(resolved) => resolved?,
@@ -352,5 +354,5 @@ async fn authorize(
 
 /// Returns whether the client's own request would fail like this one for the same manifest.
 fn would_fail_client_too(failure: &Failure) -> bool {
-    failure.is_outage() || failure.challenge().is_some()
+    failure.may_be_outage() || failure.challenge().is_some()
 }

@@ -27,7 +27,7 @@ use super::complete;
 use super::request::{RegistryRequest, tag_subjects};
 use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
-use crate::authorize::DIGEST;
+use crate::authorize::CONTENT_DIGEST_HEADER;
 use crate::authorize::headers::{described_manifest, known_manifest_type, named_digest};
 use crate::body;
 use crate::open::open_ranges;
@@ -68,7 +68,7 @@ pub(super) async fn from_registry(
         // clients that accept an index, and one for the others.
         let known = tag_subjects(tag).map(|subject| {
             request
-                .fact(&subject)
+                .local_fact(&subject)
                 .manifest()
                 .map(|manifest| manifest.digest)
         });
@@ -115,7 +115,7 @@ pub(super) async fn fetch(
     let quotas = &request.state.quotas;
     quotas.record(repository, method, &upstream_response.response);
     let (response, bytes) = forwarder
-        .buffer(upstream_response, MANIFEST_BYTES_MAX)
+        .buffer_or_stream(upstream_response, MANIFEST_BYTES_MAX)
         .await?;
     let is_ok = response.status() == StatusCode::OK;
     let headers = response.headers().clone();
@@ -135,8 +135,13 @@ pub(super) async fn fetch(
     let authorizer = &request.services.authorizer;
     let client = &client_request.upstream_request;
     if let Some((bytes, kind)) = found.as_ref().filter(|_| method == Method::GET) {
-        let manifest =
-            authorizer.record_manifest(repository, client, media_type(*kind), bytes, requested_at);
+        let manifest = authorizer.record_manifest_blob_grants(
+            repository,
+            client,
+            media_type(*kind),
+            bytes,
+            requested_at,
+        );
         prepare_layers(
             request,
             &manifest,
@@ -171,11 +176,11 @@ pub(super) async fn fetch(
 fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Option<ResolvedTag> {
     let (digest, length) = if method == Method::HEAD {
         (named_digest(headers)?, content_length(headers).ok()??)
-    } else if headers.contains_key(DIGEST) {
+    } else if headers.contains_key(CONTENT_DIGEST_HEADER) {
         let digest = named_digest(headers)?;
         let mut hasher = BlobHasher::new(&digest);
         hasher.update(bytes);
-        if !hasher.matches(&digest) {
+        if !hasher.matches_or_has_no_digest(&digest) {
             return None;
         }
         (digest, bytes.len() as u64)
@@ -196,7 +201,7 @@ fn prepare_layers(
 ) {
     let blobs = &request.services.blobs;
     if let Some(digest) = digest {
-        complete::fetch_missing(request, digest, manifest);
+        complete::spawn_missing_blob_downloads(request, digest, manifest);
     }
     let task = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
     blobs.clone().expect_layers(
@@ -229,7 +234,7 @@ pub(super) fn servable_manifest(
 pub(super) fn reply_to_head(resolved_tag: ResolvedTag, mut headers: HeaderMap) -> ServedManifest {
     headers.remove(ACCEPT_RANGES);
     if let Ok(digest) = HeaderValue::try_from(resolved_tag.digest.to_string()) {
-        headers.insert(DIGEST, digest);
+        headers.insert(CONTENT_DIGEST_HEADER, digest);
     }
     ServedManifest {
         reply: Reply::head(headers, resolved_tag.length),
@@ -244,7 +249,7 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Resol
         return false;
     };
     // One request may look for a stale response several times, but must wait only once.
-    let is_absent = &request.client_request.notes.is_manifest_absent;
+    let is_absent = &request.client_request.notes.cluster_lacks_manifest;
     if is_absent.load(Ordering::Relaxed) {
         return false;
     }

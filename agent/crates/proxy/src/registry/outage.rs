@@ -34,7 +34,7 @@ use crate::authorize::headers::{
     accepts, accepts_index_for, default_blob_headers, default_manifest_headers,
 };
 use crate::authorize::{Principal, RepositoryItem, StaleAccess, StaleTerms};
-use crate::client_request::CONDITIONS;
+use crate::client_request::CONDITIONAL_HEADERS;
 use crate::outage::{SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Reply};
 use crate::{documents, open};
@@ -85,7 +85,7 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
         || !request
             .client_request
             .notes
-            .has_failed
+            .has_seen_outage_error
             .load(Ordering::Relaxed)
     {
         return false;
@@ -137,7 +137,7 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
     if !client_request.notes.is_stale_denied.load(Ordering::Relaxed) {
         return None;
     }
-    Some(match request.repository.policy {
+    Some(match request.repository.when_registry_down {
         WhenRegistryDown::Deny => "the registry is down, and when_registry_down is deny",
         WhenRegistryDown::Allow => {
             "the registry fails this client but is not down, so when_registry_down counts as seen, \
@@ -166,7 +166,7 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
 /// the one that the requested tag last pointed to. A *block* is the refusal of one manifest to a
 /// client that may read its repository.
 async fn note_if_blocked(request: &RegistryRequest<'_>) {
-    let last_manifest = |subject: &Subject| match request.fact(subject).last_value {
+    let last_manifest = |subject: &Subject| match request.local_fact(subject).last_value {
         Some(FactValue::Manifest(manifest)) => Some(manifest.digest),
         _ => None,
     };
@@ -220,10 +220,10 @@ async fn stale_blob<'a>(
     digest: Digest,
 ) -> Option<StaleResponse<'a>> {
     let client_request = request.client_request;
-    // `bypass` names a setting that keeps the blob out of the swarm.
+    // `configured_bypass` names a setting that keeps the blob out of the swarm.
     if !client_request.is_get()
-        || client_request.bypass.is_some()
-        || client_request.has_any(&CONDITIONS)
+        || client_request.configured_bypass.is_some()
+        || client_request.has_any_header(&CONDITIONAL_HEADERS)
     {
         return None;
     }
@@ -249,7 +249,7 @@ async fn stale_blob<'a>(
         }
         match open::open(request.services, &content).await {
             // No node has delivered the blob, so `open` has asked the upstream in vain.
-            Err(Failure::Answered { .. } | Failure::NoUsableResponse(_)) => None,
+            Err(Failure::ErrorResponse { .. } | Failure::NoUsableResponse(_)) => None,
             outcome => Some(outcome),
         }
     }))
@@ -266,10 +266,12 @@ async fn proved_tasks(
     length: u64,
 ) -> Option<Vec<TaskId>> {
     let copies = request.state.images.as_ref()?.blob_copies();
-    if request.client_request.is_trusted || copies.is_complete(request.task(digest)?, length) {
+    if request.client_request.is_upstream_trusted
+        || copies.is_complete(request.task(digest)?, length)
+    {
         return None;
     }
-    let scope = request.repository.scope();
+    let scope = request.repository.fact_scope();
     let subject = Subject::possession(digest);
     let [proof] = request.fetch_facts(&scope, [subject]).await;
     proof.value()?;

@@ -44,7 +44,7 @@ impl PasswordTest {
     pub(super) fn at_realm(url: Uri, delegated: &UpstreamRequest) -> Option<Self> {
         Some(Self {
             url,
-            headers: delegated.undelegated()?.headers,
+            headers: delegated.as_sent_by_delegation_owner()?.headers,
             may_ignore_password: false,
         })
     }
@@ -52,7 +52,7 @@ impl PasswordTest {
 
 /// The reason to test a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TestReason {
+pub(super) enum PasswordTestReason {
     /// The password has got a 401, and counts as wrong unless it passes the test.
     Rejected,
     /// The password has got less access than expected, and counts as wrong only if it fails the
@@ -69,7 +69,7 @@ pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
     identity: OutageIdentity,
-    reason: TestReason,
+    reason: PasswordTestReason,
     test: Option<PasswordTest>,
 ) {
     let registry = repository.registry_root();
@@ -87,7 +87,7 @@ pub(super) async fn revoke_if_wrong(
     };
     let is_wrong = match result {
         Some(has_passed) => !has_passed,
-        None => reason == TestReason::Rejected,
+        None => reason == PasswordTestReason::Rejected,
     };
     if is_wrong {
         authorizer.revoke(&registry, &[identity]).await;
@@ -107,8 +107,8 @@ pub(super) async fn test_after_challenge(
         return;
     }
     // If the agent signs in for the client, the password is in the request's delegation.
-    // `undelegated` moves it back into `Authorization`.
-    let mut headers = match client.undelegated() {
+    // `as_sent_by_delegation_owner` moves it back into `Authorization`.
+    let mut headers = match client.as_sent_by_delegation_owner() {
         Some(undelegated) => undelegated.headers,
         None => client.headers.clone(),
     };
@@ -123,7 +123,7 @@ pub(super) async fn test_after_challenge(
         url: realm.unwrap_or_else(|| route_info.upstream.url.clone()),
         headers,
     };
-    let reason = TestReason::Rejected;
+    let reason = PasswordTestReason::Rejected;
     let repository = &route_info.repository;
     revoke_if_wrong(
         services,
@@ -149,7 +149,7 @@ pub(super) fn delegation_behind_token(
         request
             .services
             .realm_keys
-            .open_substitute(registry, &sealed)?,
+            .open_substitute_token(registry, &sealed)?,
     );
     Some((url, delegated))
 }
@@ -181,7 +181,7 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
         IdentityProof::Password | IdentityProof::Delegated { .. } => {
             request.client_request.upstream_request.clone()
         }
-        IdentityProof::IssuedToken { .. } => {
+        IdentityProof::TokenFetchedThroughAgent { .. } => {
             let (_, delegated) = delegation_behind_token(request)?;
             delegated
         }
@@ -239,7 +239,7 @@ async fn passes(
         *request.uri_mut() = test.url.clone();
         *request.headers_mut() = headers.clone();
         request.extensions_mut().insert(Auth {
-            certificate: upstream.certificate_for(&server),
+            certificate: upstream.client_certificate_for(&server),
             ..Auth::default()
         });
         match upstream.send_to_realm(&server, request).await {

@@ -89,8 +89,8 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
     let Some(images) = request.state.images.clone() else {
         return;
     };
-    // `bypass` is set if a setting keeps the request out of the swarm.
-    if client_request.bypass.is_some() || !request.repository.allows_stale() {
+    // `configured_bypass` is set if a setting keeps the request out of the swarm.
+    if client_request.configured_bypass.is_some() || !request.repository.allows_stale() {
         return;
     }
     let services = request.services;
@@ -101,8 +101,8 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
         blobs: services.blobs.clone(),
         homes: request.state.tags.homes.clone(),
         attempted: request.state.attempted_proofs.clone(),
-        scope: request.repository.scope(),
-        is_trusted: client_request.is_trusted,
+        scope: request.repository.fact_scope(),
+        is_trusted: client_request.is_upstream_trusted,
         repository: request.repository.clone(),
         client: with_only_credentials(client_request.upstream_request.clone()),
     };
@@ -210,7 +210,8 @@ impl Prover {
     /// Downloads a blob of a trusted registry, if this node has it only from an untrusted one.
     async fn download_if_skipped(&self, blob: ImageContent) {
         let copies = self.images.blob_copies();
-        if copies.has_any_piece(blob.task()) || !self.is_only_in_other_task(blob).await {
+        if copies.has_any_piece(blob.digest_only_task()) || !self.is_only_in_other_task(blob).await
+        {
             return;
         }
         let name = format!("(skipped) {}", blob.digest);
@@ -235,7 +236,10 @@ impl Prover {
             .blob_copies()
             .outside_repository(&self.scope, content)
             .await;
-        let mut local = others.iter().filter(|copy| copy.is_local).peekable();
+        let mut local = others
+            .iter()
+            .filter(|copy| copy.is_complete_locally)
+            .peekable();
         local.peek().is_some() && local.all(|copy| Some(copy.task) != self.task(content))
     }
 
@@ -243,7 +247,7 @@ impl Prover {
     /// SHA-512 digest.
     fn task(&self, content: ImageContent) -> Option<TaskId> {
         if self.is_trusted {
-            return Some(content.task());
+            return Some(content.digest_only_task());
         }
         repository_task(&self.scope, content.digest)
     }
@@ -285,7 +289,7 @@ impl Prover {
         }
         // A proof exists, but it should name this node's copy too.
         let readable = readable_tasks(&self.scope, blob.digest, &proof);
-        let mut local = others.iter().filter(|copy| copy.is_local);
+        let mut local = others.iter().filter(|copy| copy.is_complete_locally);
         !local.clone().any(|copy| readable.contains(&copy.task))
             && local.any(|copy| copy.is_from_same_registry)
     }
@@ -297,7 +301,7 @@ impl Prover {
             .blob_copies()
             .outside_repository(&self.scope, blob)
             .await;
-        let local = copies.iter().find(|copy| copy.is_local);
+        let local = copies.iter().find(|copy| copy.is_complete_locally);
         if self.proof(blob).value().is_some() {
             let same_registry_copy = local.filter(|copy| copy.is_from_same_registry);
             self.record_proof(blob, same_registry_copy.map(|copy| copy.task));
@@ -370,15 +374,15 @@ impl Prover {
         let reader = self.images.blob_copies();
         let mut searches = 0;
         for copy in copies {
-            searches += usize::from(!copy.is_local);
-            let is_available = if !copy.is_local && searches > REMOTE_COPIES_MAX {
+            searches += usize::from(!copy.is_complete_locally);
+            let is_available = if !copy.is_complete_locally && searches > REMOTE_COPIES_MAX {
                 false
             } else if copy.is_from_same_registry {
                 reader.fetch_and_verify(copy.task, blob.length).await
             } else {
                 // Reading one byte shows whether a peer has the copy.
                 let last_byte = blob.length - 1..blob.length;
-                copy.is_local
+                copy.is_complete_locally
                     || reader
                         .read(copy.task, blob.length, last_byte)
                         .await

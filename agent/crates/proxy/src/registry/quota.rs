@@ -107,7 +107,7 @@ mod tests {
         Repository {
             registry: format!("https://{host}").parse().unwrap(),
             name: name.to_owned(),
-            policy: WhenRegistryDown::Seen,
+            when_registry_down: WhenRegistryDown::Seen,
         }
     }
 

@@ -22,7 +22,8 @@ pub(super) fn fact_subject(request: &RegistryRequest<'_>, digest: Digest) -> Opt
     // `artifactType` may be a credential.
     let is_safe_query =
         query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
-    let allows_stale = client_request.bypass.is_none() && request.repository.allows_stale();
+    let allows_stale =
+        client_request.configured_bypass.is_none() && request.repository.allows_stale();
     (is_safe_query
         && allows_stale
         && client_request.is_get()

@@ -77,7 +77,8 @@ pub(crate) struct RegistryState {
     /// The manifests below an index for which `background_checks` has recently got a client's
     /// grant. An `OutageIdentity` is the identity under which a client's grants are recorded for
     /// outages. Unlike a token, it usually stays the same from one pull to the next.
-    pub(super) confirmed_platforms: Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
+    pub(super) granted_platform_manifests:
+        Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
     /// `None` unless the setting `manifest_ttl` lets nodes share their grants for manifests.
     pub(crate) grant_sharing: Option<GrantSharing>,
     pub(crate) challenges: Challenges,
@@ -87,12 +88,12 @@ pub(crate) struct RegistryState {
     /// (`complete`).
     pub(crate) missing_blob_downloads: BackgroundTasks,
     /// The tokio tasks of `identity_grants` that follow a pull.
-    pub(super) identity_checks: BackgroundTasks,
+    pub(super) identity_checks_after_pull: BackgroundTasks,
     /// The manifests for which such a task has just started.
     pub(super) started_identity_checks: Expiring<(Repository, Digest)>,
     /// The tokio tasks of `identity_grants` that follow a refusal. They may end grants, so they
     /// have their own limit, which the checks after pulls cannot use up.
-    pub(super) identity_rechecks: BackgroundTasks,
+    pub(super) identity_checks_after_refusal: BackgroundTasks,
     /// The tokio tasks of `possession`. Each asks a repository of an untrusted registry to prove
     /// that it has the layers that a client has skipped.
     pub(super) possession_checks: BackgroundTasks,
@@ -116,14 +117,14 @@ impl RegistryState {
         Self {
             tags: TagResolver::new(),
             access_checks: BackgroundTasks::new(CHECKS_MAX),
-            confirmed_platforms: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
+            granted_platform_manifests: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             grant_sharing,
             challenges: Challenges::default(),
             images: None,
             missing_blob_downloads: BackgroundTasks::new(COMPLETIONS_MAX),
-            identity_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
+            identity_checks_after_pull: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             started_identity_checks: Expiring::new(CONFIRMED_MAX, REFUSED_IDENTITY_CHECK_INTERVAL),
-            identity_rechecks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
+            identity_checks_after_refusal: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             possession_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             quotas: Quotas::new(),
@@ -134,7 +135,7 @@ impl RegistryState {
     }
 
     /// Invalidates the resolution of a tag or digest and its shared grants, for all credentials.
-    pub(crate) async fn invalidate(&self, repository: &Repository, name: &str) {
+    pub(crate) async fn invalidate_lookup_and_grants(&self, repository: &Repository, name: &str) {
         let tag = TagQuery::for_any_accept_header(repository, name).tag;
         // The tag's home caches the digest that the tag resolves to. That entry is invalidated
         // first, because this node's running lookups of the tag read it. Next, those lookups are
@@ -164,7 +165,7 @@ impl RegistryState {
             }
         };
         withdraw();
-        self.invalidate(repository, tag).await;
+        self.invalidate_lookup_and_grants(repository, tag).await;
         // A client with a shared grant may have recorded the old digest meanwhile.
         if self.grant_sharing.is_some() {
             withdraw();
@@ -212,8 +213,8 @@ impl<'a> RegistryRequest<'a> {
     /// Returns the same request with the repository at the registry's pull-through cache.
     pub(super) fn at_pull_through_cache(&self) -> Option<Self> {
         let (repository, _) = Repository::from_request(
-            self.client_request.pull_through_cache.as_ref()?,
-            self.repository.policy,
+            self.client_request.pull_through_cache_request.as_ref()?,
+            self.repository.when_registry_down,
         )?;
         Some(Self {
             repository,
@@ -223,7 +224,7 @@ impl<'a> RegistryRequest<'a> {
 
     /// Returns the same request under each name of its registry, that is, each scheme and host
     /// under which the registry is known.
-    pub(super) fn under_all_names(&self) -> Vec<Self> {
+    pub(super) fn at_each_registry_alias(&self) -> Vec<Self> {
         let aliases = self.repository.aliases(&self.services.upstream);
         Vec::from_iter(aliases.into_iter().map(|repository| Self {
             repository,
@@ -257,8 +258,8 @@ impl<'a> RegistryRequest<'a> {
     /// the contacted server is a trusted registry, no setting makes the request bypass the swarm,
     /// and the URL has no query.
     pub(super) fn trusted_image_name(&self) -> Option<ImageName> {
-        let is_trusted = self.client_request.is_trusted
-            && self.client_request.bypass.is_none()
+        let is_trusted = self.client_request.is_upstream_trusted
+            && self.client_request.configured_bypass.is_none()
             && self.has_no_query();
         if !is_trusted {
             return None;
@@ -274,10 +275,10 @@ impl<'a> RegistryRequest<'a> {
     /// digest. Any other repository has its own, so its clients cannot read what it would not
     /// serve, and other clients never receive its bytes.
     pub(super) fn task(&self, digest: Digest) -> Option<TaskId> {
-        if self.client_request.is_trusted {
+        if self.client_request.is_upstream_trusted {
             return Some(TaskId::blob(digest));
         }
-        repository_task(&self.repository.scope(), digest)
+        repository_task(&self.repository.fact_scope(), digest)
     }
 
     /// Returns the client's request for other content of the same repository.
@@ -345,7 +346,7 @@ impl<'a> RegistryRequest<'a> {
             digest: Some(digest),
             grant,
             // A digest names only one version, so a client that resumes cannot mix two versions.
-            guard: None,
+            version_guard: None,
         }
     }
 
@@ -354,8 +355,8 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Returns what this node knows about `subject` in the repository, without asking the cluster.
-    pub(super) fn fact(&self, subject: &Subject) -> Fact {
-        self.outage_grants().get(&self.repository, subject)
+    pub(super) fn local_fact(&self, subject: &Subject) -> Fact {
+        self.outage_grants().local_fact(&self.repository, subject)
     }
 
     /// Returns what the cluster knows about each of `subjects`.
@@ -374,9 +375,11 @@ impl<'a> RegistryRequest<'a> {
     pub(super) async fn fetch_tag_facts(&self, tag: &str) -> [Fact; 2] {
         let subjects = tag_subjects(tag);
         if self.repository.allows_stale() {
-            return self.fetch_facts(&self.repository.scope(), subjects).await;
+            return self
+                .fetch_facts(&self.repository.fact_scope(), subjects)
+                .await;
         }
-        subjects.map(|subject| self.fact(&subject))
+        subjects.map(|subject| self.local_fact(&subject))
     }
 
     pub(super) async fn forget_tag(&self, tag: &str) {

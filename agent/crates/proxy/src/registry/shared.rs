@@ -31,7 +31,7 @@ use crate::{body, range};
 /// Returns whether a client may write to the registry on the basis of a tag that it resolves. Given
 /// an outdated digest from a pull-through cache, such a client could delete or retag the wrong
 /// image.
-pub(crate) fn may_write(request: &UpstreamRequest, quirks: Quirks) -> bool {
+pub(crate) fn might_delete_or_retag(request: &UpstreamRequest, quirks: Quirks) -> bool {
     quirks.has(Quirk::MayDeleteOrRetag)
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
 }
@@ -58,7 +58,7 @@ pub(super) fn is_missing_at_registry(request: &RegistryRequest<'_>, failure: &Fa
     let Some(response) = failure.challenge() else {
         // In an outage, only a digest counts as missing. `outage::failover` decides when a tag may
         // be resolved without the registry.
-        return (failure.is_outage() && request.tag().is_none())
+        return (failure.may_be_outage() && request.tag().is_none())
             || failure
                 .upstream_refusal_status()
                 .is_some_and(|status| status == 403 || status == 404);
@@ -165,7 +165,7 @@ async fn serve(
     let reply = |bytes| {
         reply(
             request,
-            content.task(),
+            content.digest_only_task(),
             bytes,
             headers,
             range,

@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout};
 use super::challenges::is_before_sign_in;
 use super::request::RegistryRequest;
 use crate::adapter::Adapter as _;
-use crate::authorize::headers::API_VERSION;
+use crate::authorize::headers::API_VERSION_HEADER;
 use crate::outage::probe::ProbeTarget;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::realm::{REALM_PATH, RealmTarget};
@@ -73,7 +73,7 @@ pub(super) async fn point_challenge_at_agent(request: &RegistryRequest<'_>, fail
     if !is_challenge {
         return;
     }
-    let Failure::Answered { response, .. } = failure else {
+    let Failure::ErrorResponse { response, .. } = failure else {
         return;
     };
     let headers = response.headers_mut();
@@ -129,16 +129,17 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
 fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String> {
     let client_request = request.client_request;
     let keys = &request.services.realm_keys;
-    let path = keys.path(&RealmTarget {
+    let path = keys.signed_path(&RealmTarget {
         registry: client_request.contacted_server.clone(),
-        prefix: request.path.prefix.clone(),
-        // `links` maps the registry's URLs to the agent's, and is `None` if the client uses the
+        path_before_v2: request.path.prefix.clone(),
+        // `link_map` maps the registry's URLs to the agent's, and is `None` if the client uses the
         // registry's own. The suffix tells apart two registries behind one pull-through cache.
         base_path: client_request
-            .links
+            .link_map
             .as_ref()
             .map(|links| {
-                links.base_path.clone() + &client_request.upstream_request.repository_name_suffix()
+                links.upstream_base_path.clone()
+                    + &client_request.upstream_request.repository_name_suffix()
             })
             .unwrap_or_default(),
         repository_name: request.path.name.clone(),
@@ -177,7 +178,7 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
             Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, FAILED_TTL),
             Ok(Ok(response)) => {
                 challenges.record_tokens_through_agent(key, true, REACHABLE_TTL);
-                let root = request.repository.scope().server_scope();
+                let root = request.repository.fact_scope().server_scope();
                 let subject = Subject::RealmOrBaselineOrManifestGet(realm.to_string());
                 let facts = &request.outage_grants().facts;
                 facts.record(&root, subject, FactValue::Yes, WallTime::now());
@@ -222,7 +223,7 @@ fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
 async fn was_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
     let outage_grants = request.outage_grants();
     let registry = request.repository.registry_root();
-    let reached = outage_grants.fetch(
+    let reached = outage_grants.fetch_fact_from_members(
         &registry,
         Subject::RealmOrBaselineOrManifestGet(realm.to_string()),
     );
@@ -257,7 +258,7 @@ pub(super) async fn respond_in_outage(
         _ => challenges_for_repository(request, policy).await?,
     };
     let mut headers =
-        HeaderMap::from_iter([(API_VERSION, HeaderValue::from_static("registry/2.0"))]);
+        HeaderMap::from_iter([(API_VERSION_HEADER, HeaderValue::from_static("registry/2.0"))]);
     if challenges.is_empty() {
         return Some(Ok(Reply::in_memory(StatusCode::OK, headers, "{}")));
     }
@@ -267,7 +268,7 @@ pub(super) async fn respond_in_outage(
             .map(|challenge| (WWW_AUTHENTICATE, challenge)),
     );
     let status = StatusCode::UNAUTHORIZED;
-    Some(Err(Failure::Answered {
+    Some(Err(Failure::ErrorResponse {
         error_class: ErrorClass::Refused,
         status,
         response: Box::new(Reply::in_memory(status, headers, "{}").response),
@@ -281,10 +282,11 @@ fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
     let client_request = request.client_request;
     let shares_any = |images: &Arc<Images>| {
         let registry = client_request.named_server.authority().parse();
-        registry.is_ok_and(|registry| images.repositories().shares_any(&registry))
+        registry.is_ok_and(|registry| images.repositories().has_shared_repository(&registry))
     };
-    client_request.pull_through_cache.is_some()
-        || client_request.is_trusted && request.state.images.as_ref().is_some_and(shares_any)
+    client_request.pull_through_cache_request.is_some()
+        || client_request.is_upstream_trusted
+            && request.state.images.as_ref().is_some_and(shares_any)
 }
 
 /// Returns the challenges for the root (`/v2/`), if this node has seen the registry's, or the facts
@@ -300,7 +302,7 @@ async fn challenges_for_root(
     let challenges = match request.state.challenges.last(client_request, request.path) {
         Some(last) => last,
         None => {
-            let root = request.repository.scope().server_scope();
+            let root = request.repository.fact_scope().server_scope();
             let facts = request
                 .fetch_facts(&root, SCHEMES.map(Subject::SignIn))
                 .await;
@@ -357,10 +359,10 @@ async fn challenges_for_repository(
     let [bearer, basic] = schemes.map(Subject::SignIn);
     let subjects = [bearer, basic, Subject::Access(Grantee::NoCredentials)];
     let [.., public_access] = request
-        .fetch_facts(&request.repository.scope(), subjects)
+        .fetch_facts(&request.repository.fact_scope(), subjects)
         .await;
     let was_recently_used = |scheme: &SignInScheme| {
-        outage_grants.is_within_credentials_ttl(&request.fact(&Subject::SignIn(*scheme)))
+        outage_grants.is_within_credentials_ttl(&request.local_fact(&Subject::SignIn(*scheme)))
     };
     let mut schemes = schemes.into_iter().filter(was_recently_used).peekable();
     if schemes.peek().is_none() || public_access.value().is_some() {

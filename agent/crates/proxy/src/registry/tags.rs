@@ -64,7 +64,7 @@ pub(crate) struct TagQuery {
     pub(crate) tag: TagId,
     /// The hash of the client's `Accept` headers. A registry may resolve one tag to different
     /// manifests for different media types.
-    pub(crate) accepts: AcceptHash,
+    pub(crate) accept_hash: AcceptHash,
     /// The maximum age of a result from the tag's home. With zero, a client's lookup skips the
     /// home.
     pub(crate) age_max: Duration,
@@ -77,7 +77,7 @@ impl TagQuery {
         let tag = TagId::new(&repository.registry.to_string(), &repository.name, name);
         Self {
             tag,
-            accepts: AcceptHash::new([]),
+            accept_hash: AcceptHash::new([]),
             age_max: Duration::ZERO,
         }
     }
@@ -85,7 +85,7 @@ impl TagQuery {
     /// Tells the tag's home the result. After a failure (`None`), the home stops making other
     /// members wait for this agent's result.
     pub(crate) async fn report(&self, homes: &dyn TagHomes, resolved: Option<DatedTag>) {
-        let accepts = self.accepts;
+        let accepts = self.accept_hash;
         let update = match resolved {
             Some((meaning, requested_at)) => TagUpdate::Resolved {
                 accepts,
@@ -123,7 +123,7 @@ impl TagResolver {
         client_request
             .is_whole_and_unconditional()
             .then(|| TagQuery {
-                accepts: AcceptHash::new(values),
+                accept_hash: AcceptHash::new(values),
                 age_max: self.ttls.for_registry(
                     &client_request.named_server,
                     &client_request.contacted_server,
@@ -137,7 +137,7 @@ impl TagResolver {
     pub(crate) async fn query_home(&self, query: &TagQuery) -> Option<DatedTag> {
         // Read the clock first, so that the result's age is never underestimated.
         let asked_at = Instant::now();
-        let lookup = self.homes.ask(query.tag, query.accepts, query.age_max);
+        let lookup = self.homes.ask(query.tag, query.accept_hash, query.age_max);
         let (resolved, age) = lookup.await?;
         Some((resolved, asked_at.checked_sub(age)?))
     }

@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::password::{self, PasswordTest, TestReason};
+use super::password::{self, PasswordTest, PasswordTestReason};
 use super::request::RegistryState;
 use crate::adapter::{Adapter, Description, Services};
 use crate::authorize::{IssuedToken, OutageIdentity, Repository};
@@ -113,7 +113,7 @@ impl Adapter for TokenRequest<'_> {
         let repository = self.repository(self.target.repository_name.clone());
         let identity = OutageIdentity::for_token_request(&self.client_request.upstream_request);
         Some(RouteInfo {
-            is_trusted: self.client_request.is_trusted,
+            is_trusted: self.client_request.is_upstream_trusted,
             silence_timeout: SHORT_SILENCE_TIMEOUT,
             ..RouteInfo::new(self.token_service()?, repository, identity)
         })
@@ -222,7 +222,7 @@ impl TokenRequest<'_> {
             );
         }
         let (response, body) = forwarder
-            .buffer(
+            .buffer_or_stream(
                 UpstreamResponse::new(response?, url),
                 token::RESPONSE_BYTES_MAX,
             )
@@ -293,8 +293,8 @@ impl TokenRequest<'_> {
         // If the test has no result, a `Rejected` password counts as wrong, and a `Restricted` one
         // does not.
         let reason = match status {
-            StatusCode::FORBIDDEN => TestReason::Restricted,
-            _ => TestReason::Rejected,
+            StatusCode::FORBIDDEN => PasswordTestReason::Restricted,
+            _ => PasswordTestReason::Rejected,
         };
         let probe_target = self.token_service().filter(|_| !form.has_refresh_token);
         let test = probe_target.map(|probe_target| PasswordTest {
@@ -329,7 +329,7 @@ impl TokenRequest<'_> {
             name,
             // Under `when_registry_down: deny`, no challenge names the agent's realm, so no request
             // gets here. `Seen` stands for both other policies.
-            policy: WhenRegistryDown::Seen,
+            when_registry_down: WhenRegistryDown::Seen,
         }
     }
 
@@ -357,7 +357,7 @@ impl TokenRequest<'_> {
     async fn may_get_stale_image(&self, form: &TokenForm) -> bool {
         if let Some(images) = &self.state.images
             && let Ok(registry) = self.target.registry.authority().parse()
-            && images.repositories().shares_any(&registry)
+            && images.repositories().has_shared_repository(&registry)
         {
             return true;
         }
@@ -393,15 +393,15 @@ impl TokenRequest<'_> {
     /// repository's name, so the name from the challenged request is added.
     fn repositories(&self, form: &TokenForm) -> Vec<String> {
         let RealmTarget {
-            prefix,
+            path_before_v2: prefix,
             base_path,
             repository_name: name,
             ..
         } = self.target;
-        // `prefix` is the path before the registry's `/v2/`. `base_path` is the registry's path to
-        // which the client's `/v2` is mapped, and is empty if the client uses the registry's URLs.
-        // Its suffix, `?ns=...`, keeps apart the repositories of two registries that one
-        // pull-through cache serves under the same URL. The suffix is usually empty.
+        // `path_before_v2` is the path before the registry's `/v2/`. `base_path` is the registry's
+        // path to which the client's `/v2` is mapped, and is empty if the client uses the
+        // registry's URLs. Its suffix, `?ns=...`, keeps apart the repositories of two registries
+        // that one pull-through cache serves under the same URL. The suffix is usually empty.
         let (base_path, suffix) =
             base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
         let is_abbreviation = |scoped: &String| name.ends_with(&format!("/{scoped}"));

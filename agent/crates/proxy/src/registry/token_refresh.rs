@@ -22,7 +22,7 @@ use crate::per_registry::PerRegistry;
 /// Returns the credentials with which the agent can refresh the client's token, if that token is
 /// valid and was fetched through the agent.
 pub(super) fn delegation(request: &RegistryRequest<'_>) -> Option<Delegation> {
-    let IdentityProof::IssuedToken {
+    let IdentityProof::TokenFetchedThroughAgent {
         is_valid_for_repository: true,
         ..
     } = request.principal().proof
@@ -92,7 +92,7 @@ async fn revoke(
     let failure = Failure::refused_by_upstream(refusal);
     // The refusal may come from a gateway whose registry is down, and then revokes nothing.
     let failure = reclassify_refusal_as_outage(&services.monitor, route_info, failure).await;
-    if failure.is_outage() {
+    if failure.may_be_outage() {
         return;
     }
     let authorizer = &services.authorizer;

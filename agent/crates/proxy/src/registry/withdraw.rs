@@ -20,7 +20,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::image::accept_any_manifest;
+use darter_common::image::manifest_accept_header;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Fact, Grantee, Subject};
@@ -33,7 +33,7 @@ use http::response::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
-use super::password::{self, PasswordTest, TestReason};
+use super::password::{self, PasswordTest, PasswordTestReason};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
@@ -111,7 +111,7 @@ impl Denial {
             412 if client_request.is_whole_and_unconditional() => Some(Self::Blocked),
             401 => Some(Self::Refused(match failure.challenge() {
                 Some(challenge) => principal.identities_refused_by(challenge.headers()),
-                None => principal.identity.equivalents(),
+                None => principal.identity.identities_refused_together(),
             })),
             _ => None,
         }
@@ -119,7 +119,7 @@ impl Denial {
 }
 
 /// Finds out whether a denial is about the client or the item, and forgets the grant or the item.
-pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
+pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, denial: Denial) {
     let principal = request.principal();
     if let Denial::Refused(identities) = &denial {
         return revoke(request, identities).await;
@@ -152,7 +152,7 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
         // enough in both cases, except under `when_registry_down: allow`, which serves clients
         // without a grant.
         (Denial::Missing, Some(false)) => {
-            request.repository.policy == WhenRegistryDown::Allow && had_access().await
+            request.repository.when_registry_down == WhenRegistryDown::Allow && had_access().await
         }
         _ => false,
     };
@@ -163,13 +163,13 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
         None => denial == Denial::BlockedOrRefused,
     };
     // The refusal of an expired token, or of one for another repository, ends no grant.
-    if is_client_refused && principal.speaks_for_identity() {
-        revoke(request, &principal.identity.equivalents()).await;
+    if is_client_refused && principal.refusal_applies_to_identity() {
+        revoke(request, &principal.identity.identities_refused_together()).await;
     }
     if !is_about_item {
         return;
     }
-    let aliases = request.under_all_names();
+    let aliases = request.at_each_registry_alias();
     match (retest(request, refused_digest).await, request.tag()) {
         (result @ (Retest::Denied | Retest::Inconclusive), _) => {
             // A block is recorded only if the retest was denied too. Forgetting needs less
@@ -223,7 +223,7 @@ async fn forget(
 
 /// Forgets the tags and items that a push or a deletion has changed, under all names of the
 /// registry and at its pull-through cache.
-pub(super) async fn after_write(request: &RegistryRequest<'_>) {
+pub(super) async fn forget_pushed_or_deleted(request: &RegistryRequest<'_>) {
     let client_request = request.client_request;
     // A push by digest names its tags in the query.
     let query = form_urlencoded::parse(client_request.url().query().unwrap_or_default().as_bytes());
@@ -234,7 +234,7 @@ pub(super) async fn after_write(request: &RegistryRequest<'_>) {
         .item_by_digest()
         .filter(|_| client_request.method == Method::DELETE);
     for alias in request
-        .under_all_names()
+        .at_each_registry_alias()
         .iter()
         .chain(&request.at_pull_through_cache())
     {
@@ -249,18 +249,21 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
     request
         .services
         .authorizer
-        .forget(&request.repository, item);
+        .forget_item_and_grants(&request.repository, item);
     if item.is_manifest {
         let name = item.digest.to_string();
         // This drops the cached resolution of the digest, and the grants that nodes share for it.
-        request.state.invalidate(&request.repository, &name).await;
+        request
+            .state
+            .invalidate_lookup_and_grants(&request.repository, &name)
+            .await;
     }
 }
 
 /// Ends the grants of these identities in the request's repository.
 async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
     let was_public = request
-        .fact(&Subject::Access(Grantee::NoCredentials))
+        .local_fact(&Subject::Access(Grantee::NoCredentials))
         .value()
         .is_some();
     let authorizer = &request.services.authorizer;
@@ -282,7 +285,7 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
 
 /// Ends the client's grants in all repositories of the registry, if a 401 with these headers turns
 /// out to be a rejection of its password.
-pub(super) async fn check_for_rejected_password(
+pub(super) async fn revoke_if_password_rejected(
     request: &RegistryRequest<'_>,
     challenge: &HeaderMap,
 ) {
@@ -295,13 +298,22 @@ pub(super) async fn check_for_rejected_password(
     // Harbor's token service responds to a wrong password with an anonymous token, which the
     // registry then refuses. A right password may lack access too, so under `Restricted` the
     // password counts as wrong only if it fails the test.
-    if matches!(principal.proof, IdentityProof::IssuedToken { .. }) {
+    if matches!(
+        principal.proof,
+        IdentityProof::TokenFetchedThroughAgent { .. }
+    ) {
         let test = password::delegation_behind_token(request)
             .and_then(|(url, credentials)| PasswordTest::at_realm(url, &credentials));
         let repository = &request.repository;
         let identity = principal.identity;
-        password::revoke_if_wrong(services, repository, identity, TestReason::Restricted, test)
-            .await;
+        password::revoke_if_wrong(
+            services,
+            repository,
+            identity,
+            PasswordTestReason::Restricted,
+            test,
+        )
+        .await;
     } else if matches!(
         principal.proof,
         IdentityProof::Password | IdentityProof::Delegated { .. }
@@ -347,7 +359,7 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
 }
 
 /// Finds out whether the denial is due to something unusual in the client's request, by sending an
-/// ordinary one with the same credentials. `refused_digest` is as for [`forget`].
+/// ordinary one with the same credentials. `refused_digest` is as for [`forget_item_and_grants`].
 ///
 /// CNCF Distribution, for example, sends 404 if `Accept` lacks the type of an OCI manifest:
 /// <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
@@ -358,7 +370,11 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
         (Some(tag), _) => request.fetch_tag_facts(tag).await.into(),
         (_, Some(item)) => {
             let grants = request.outage_grants();
-            vec![grants.fetch(&request.repository, item.subject()).await]
+            vec![
+                grants
+                    .fetch_fact_from_members(&request.repository, item.fact_subject())
+                    .await,
+            ]
         }
         _ => Vec::new(),
     };
@@ -400,7 +416,7 @@ pub(super) fn with_only_credentials(mut upstream_request: UpstreamRequest) -> Up
     retain_only_credentials(headers);
     headers.insert(USER_AGENT, HeaderValue::from_static("darter"));
     headers.extend(
-        HeaderValue::try_from(accept_any_manifest() + ", */*").map(|types| (ACCEPT, types)),
+        HeaderValue::try_from(manifest_accept_header() + ", */*").map(|types| (ACCEPT, types)),
     );
     upstream_request
 }

@@ -38,7 +38,7 @@ impl DownloadMetrics {
         let mut reply = match outcome {
             Ok(reply) => reply,
             Err(failure) => {
-                if matches!(failure, Failure::Answered { .. }) {
+                if matches!(failure, Failure::ErrorResponse { .. }) {
                     self.failure = Some(FileFailure::Source);
                 }
                 return Err(failure);

@@ -14,7 +14,9 @@ use darter_common::expiring::Expiring;
 use darter_common::headers::{fit_in_cache_entry, list_elements};
 use darter_swarm::hash::add_field;
 use darter_tracker::TaskId;
-use darter_upstream::{UpstreamRequest, content_length, content_range, is_encoded, retain_headers};
+use darter_upstream::{
+    UpstreamRequest, content_length, content_range, has_content_encoding, retain_headers,
+};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, SET_COOKIE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri};
 
@@ -81,7 +83,7 @@ impl ObjectVersion {
             headers.contains_key("x-amz-server-side-encryption-customer-algorithm");
         if !is_strong_tag
             || has_client_key
-            || is_encoded(&headers)
+            || has_content_encoding(&headers)
             || CacheControl::from_headers(&headers).no_store
         {
             return None;

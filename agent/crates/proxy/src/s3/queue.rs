@@ -45,7 +45,7 @@ impl RangeQueues {
     }
 
     /// Waits for a slot, which is held until the result is dropped or [`SLOT_TTL`] has passed.
-    pub(super) async fn enter(&self, signer: &str) -> AbortOnDropHandle<()> {
+    pub(super) async fn wait_for_slot(&self, signer: &str) -> AbortOnDropHandle<()> {
         let empty = || Arc::new(Semaphore::new(SIGNER_SLOTS));
         let queue = self.signers.get_or_insert(signer.to_owned(), empty);
         let signer_slot = queue.clone().acquire_owned().await;
@@ -75,12 +75,12 @@ mod tests {
     async fn a_slot_is_free_when_its_range_ends_or_stalls() {
         let queue = RangeQueues::new();
         let start = Instant::now();
-        let mut slots = join_all((0..SIGNER_SLOTS).map(|_| queue.enter("a"))).await;
+        let mut slots = join_all((0..SIGNER_SLOTS).map(|_| queue.wait_for_slot("a"))).await;
         slots.pop();
-        slots.push(queue.enter("a").await);
-        slots.push(queue.enter("another signer").await);
+        slots.push(queue.wait_for_slot("a").await);
+        slots.push(queue.wait_for_slot("another signer").await);
         assert_eq!(start.elapsed(), Duration::ZERO);
-        slots.push(queue.enter("a").await);
+        slots.push(queue.wait_for_slot("a").await);
         assert_eq!(start.elapsed(), SLOT_TTL);
     }
 
@@ -90,10 +90,11 @@ mod tests {
         let start = Instant::now();
         let signers = Vec::from_iter((0..2 * NODE_SLOTS).map(|it| (it / 2).to_string()));
         // A task that yields for fairness would advance the paused clock.
-        let _slots = unconstrained(join_all(signers.iter().map(|it| queue.enter(it)))).await;
-        let _first = queue.enter("one more").await;
+        let _slots =
+            unconstrained(join_all(signers.iter().map(|it| queue.wait_for_slot(it)))).await;
+        let _first = queue.wait_for_slot("one more").await;
         assert_eq!(start.elapsed(), Duration::ZERO);
-        drop(queue.enter("one more").await);
+        drop(queue.wait_for_slot("one more").await);
         assert_eq!(start.elapsed(), SLOT_TTL);
     }
 }

@@ -51,7 +51,7 @@ async fn start() -> (ScriptedServer, RunningProxy) {
     setup.settings.endpoints = vec![(crate::hub::paths::ENDPOINT, hub)];
     let node = ca.certificate(&["node"]);
     let policy = ConnectionPolicy {
-        authorities: ca.pair.chain.clone(),
+        ca_certificates: ca.pair.chain.clone(),
         client_certificate: ClientCertificate::new(&node.chain, &node.key),
         ..ConnectionPolicy::default()
     };
@@ -64,7 +64,7 @@ fn with_certificate(proxy: &RunningProxy, url: &str) -> UpstreamRequest {
     let mut request = UpstreamRequest::new(url.parse().unwrap(), HeaderMap::new());
     let upstream = &proxy.proxy.pipeline.services().upstream;
     request.auth.certificate =
-        upstream.certificate_for(&"https://registry.example".parse().unwrap());
+        upstream.client_certificate_for(&"https://registry.example".parse().unwrap());
     request
 }
 
@@ -73,7 +73,7 @@ async fn only_clients_on_the_node_have_the_certificates_rights() {
     let (server, proxy) = start().await;
     let pods = proxy.for_pods().await;
     let client = with_certificate(&proxy, "https://registry.example");
-    let marked = client.stored_headers();
+    let marked = client.headers_to_hash_or_seal();
     let (name, value) = marked.iter().next().unwrap();
     let mark = [(name.as_str(), value.to_str().unwrap())];
     proxy.grant_to("https://registry.example:443", "library/busybox", &client);

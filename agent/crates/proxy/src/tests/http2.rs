@@ -24,7 +24,7 @@ use crate::hijack::HijackSettings;
 fn hijacking(registry: &RecordingRegistry, ca: &TestCa) -> ProxySetup {
     let mut setup = ProxySetup::of(registry);
     setup.settings.hijack = Some(HijackSettings {
-        pair: ca.pair.clone(),
+        certificate_pair: ca.pair.clone(),
         hosts: vec!["a.example".parse().unwrap()],
     });
     setup

@@ -2,7 +2,7 @@
 
 use darter_config::WhenRegistryDown;
 use darter_testing::{ScriptedReply, SeenRequest, reply};
-use darter_upstream::resolve;
+use darter_upstream::resolve_location;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, LOCATION, USER_AGENT};
 use rand::rngs::StdRng;
@@ -156,7 +156,7 @@ async fn follow(
         let Some(location) = location.and_then(|location| location.to_str().ok()) else {
             return requests;
         };
-        let url = resolve(&format!("{agent}{path}").parse().unwrap(), location)
+        let url = resolve_location(&format!("{agent}{path}").parse().unwrap(), location)
             .unwrap()
             .to_string();
         match url.strip_prefix(agent) {

@@ -258,7 +258,7 @@ async fn a_direct_mirror_bypasses_the_swarm() {
     let registry = RecordingRegistry::start(None, hello).await;
     let mut setup = ProxySetup::of(&registry);
     setup.settings.mirror = MirrorSettings {
-        direct: true,
+        bypasses_swarm: true,
         ..setup.settings.mirror
     };
     let proxy = setup.start().await;

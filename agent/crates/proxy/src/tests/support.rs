@@ -76,14 +76,14 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         mirror: MirrorSettings {
             remote: Some(registry),
             is_remote_explicit: true,
-            direct: false,
+            bypasses_swarm: false,
             via: Vec::new(),
             accepted_host_names: HostNames::default(),
         },
         endpoints: Vec::new(),
         s3: Default::default(),
         sealed_url_key: rand::random(),
-        drain: Duration::from_secs(10),
+        drain_timeout: Duration::from_secs(10),
         rules: Vec::new(),
         hijack: None,
         trusted_registries: Vec::new(),
@@ -92,12 +92,12 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         credentials_ttl: Some(CREDENTIALS_TTL),
         credential_providers: None,
         sizes: Sizes {
-            credentials_hash_kib: 8,
+            credentials_hash_memory_kib: 8,
             ..Sizes::DEFAULT
         },
         secrets: vec![Redacted::new(b"secret".into())],
         grant_sharing: None,
-        admin: None,
+        admin_address: None,
     }
 }
 
@@ -578,7 +578,7 @@ impl RunningProxy {
         let repository = Repository {
             registry: registry.parse().unwrap(),
             name: repository.to_owned(),
-            policy: self.policy,
+            when_registry_down: self.policy,
         };
         let authorizer = &self.proxy.pipeline.services().authorizer;
         let principal = authorizer.principal(&repository, client);
@@ -587,7 +587,7 @@ impl RunningProxy {
             &principal,
             tokio::time::Instant::now(),
         );
-        authorizer.record_manifest(
+        authorizer.record_manifest_blob_grants(
             &repository,
             client,
             IMAGE,

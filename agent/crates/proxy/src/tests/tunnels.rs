@@ -43,7 +43,7 @@ pub(super) async fn connect_tls(
 
 fn hijack(pair: &CertificatePair, hosts: &[&str]) -> Option<HijackSettings> {
     Some(HijackSettings {
-        pair: pair.clone(),
+        certificate_pair: pair.clone(),
         hosts: hosts.iter().map(|host| host.parse().unwrap()).collect(),
     })
 }
@@ -231,7 +231,7 @@ async fn a_hijacked_host_is_served_with_the_operators_certificate() {
         &["registry.example"],
     );
     let policy = ConnectionPolicy {
-        authorities: real.pair.chain.clone(),
+        ca_certificates: real.pair.chain.clone(),
         ..ConnectionPolicy::default()
     };
     setup.policies = vec![("registry.example", policy)];

@@ -64,7 +64,11 @@ impl RuntimeApi {
     pub(super) fn find(setup: &RuntimeSetup<'_>) -> Self {
         // `setup.root` is the directory at which this process sees the host's `/`. `is_host` says
         // that this directory is `/` itself.
-        let locate = |path: &str| setup.root.locate(&setup.root.resolved(Path::new(path)));
+        let locate = |path: &str| {
+            setup
+                .root
+                .locate(&setup.root.resolve_symlinks(Path::new(path)))
+        };
         let runtime = setup.runtime();
         let path = match runtime {
             Runtime::Containerd => Some(containerd::socket(setup)),

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use darter_common::lock::lock;
 use darter_common::metrics::RuntimeRequest;
-use darter_common::runtime::{Runtime, TEST_DIGEST, TEST_REPOSITORY};
+use darter_common::runtime::{CONNECTION_TEST_DIGEST, CONNECTION_TEST_REPOSITORY, Runtime};
 use darter_config::HostPort;
 use darter_tools::admin_client::AdminArgs;
 use darter_tools::client::RegistryClient;
@@ -78,7 +78,7 @@ impl Observer {
                 }
             }
         }
-        let agent = (listeners.len() < ports.len()).then(|| probe::admin(setup));
+        let agent = (listeners.len() < ports.len()).then(|| probe::admin_port_client(setup));
         let mirrors = mirrors.iter().filter(|_| agent.is_some());
         let mirrors = mirrors.filter_map(|mirror| probe::mirror_client(setup, mirror.address).ok());
         let observer = Self {
@@ -114,7 +114,7 @@ impl Observer {
     /// this function requests the test image, which makes the agent forget that refusal. `seen` is
     /// the result of [`Self::requested_registries`].
     pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
-        let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
+        let path = format!("/v2/{CONNECTION_TEST_REPOSITORY}/manifests/{CONNECTION_TEST_DIGEST}");
         let mut clients = self.mirrors;
         for host in &setup.registries {
             if setup.uses_agent_as_proxy() && seen.contains(&host.image_name_host()) {

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::settings::{CONFIG, ContainerdSettings};
+use super::settings::{ContainerdSettings, MAIN_CONFIG_FILE};
 use crate::args::ContainerdFlavour;
 use crate::desired::DesiredFile;
 use crate::setup::{RuntimePlan, RuntimeSetup};
@@ -63,7 +63,7 @@ pub(super) fn plan(
     }
     let data_folder = match kind {
         ContainerdFlavour::System => {
-            let settings = ContainerdSettings::read(root, &[CONFIG.into()])?;
+            let settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()])?;
             settings
                 .data_dir()
                 .unwrap_or(kind.layout().data_dir)
@@ -97,6 +97,6 @@ pub(super) fn plan(
                 .to_owned(),
         );
     }
-    plan.files.push(DesiredFile::exclusive(drop_in, text));
+    plan.files.push(DesiredFile::wholly_owned(drop_in, text));
     Ok(())
 }

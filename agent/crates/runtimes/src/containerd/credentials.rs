@@ -95,7 +95,7 @@ impl NodeCredentials {
 
     /// Returns the sealed `Authorization` header for a registry's images, if the node has
     /// credentials for them. Fails if there is no cluster secret to seal the credentials with.
-    pub(super) fn sealed(
+    pub(super) fn sealed_authorization(
         &self,
         registry: &HostPort,
         config: &Config,
@@ -140,7 +140,7 @@ fn basic_header(credentials: &Item) -> Option<HeaderValue> {
 
 /// Sets or removes the sealed credentials in the agent's entry, unless the operator has put an
 /// `Authorization` header there. Returns whether the entry now holds the credentials.
-pub(super) fn set(entry: &mut Table, credentials: Option<&str>) -> bool {
+pub(super) fn set_in_agent_entry(entry: &mut Table, credentials: Option<&str>) -> bool {
     if credentials.is_some() && !entry.contains_key("header") {
         entry.insert("header", value(InlineTable::new()));
     }

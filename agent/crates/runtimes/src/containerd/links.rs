@@ -22,7 +22,7 @@ pub(super) fn check_no_shared_settings(
     let mut others = Vec::new();
     for folder in folders {
         for entry in root.entries(folder)? {
-            let file = root.resolved(&entry.join(HOSTS_FILE));
+            let file = root.resolve_symlinks(&entry.join(HOSTS_FILE));
             let target = file.parent().unwrap_or(&file).to_owned();
             if registry_of_folder(&entry).is_some_and(|named| same_registry(&named, host)) {
                 of_host.push(target)

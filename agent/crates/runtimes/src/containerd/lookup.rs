@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 
 use super::credentials::NodeCredentials;
-use super::settings::{CONFIG, ContainerdSettings};
+use super::settings::{ContainerdSettings, MAIN_CONFIG_FILE};
 use crate::hosts::HostsConfig;
 use crate::problem::Problem;
 use crate::root::FsRoot;
@@ -30,7 +30,7 @@ pub(super) struct HostsLookup {
     pub(super) notes: Vec<String>,
     /// The names of the registries that the operator must configure by hand, separated by commas,
     /// and the instructions for that.
-    pub(super) refused: Option<(String, anyhow::Error)>,
+    pub(super) unconfigurable_registries: Option<(String, anyhow::Error)>,
 }
 
 impl HostsLookup {
@@ -43,9 +43,11 @@ impl HostsLookup {
 
     /// Returns the directories of `config_path`.
     pub(super) fn from_settings(settings: &ContainerdSettings) -> anyhow::Result<Self> {
-        let (file, paths) = settings.config_path().unwrap_or((Path::new(CONFIG), ""));
+        let (file, paths) = settings
+            .config_path()
+            .unwrap_or((Path::new(MAIN_CONFIG_FILE), ""));
         Ok(Self {
-            folders: folders(file, paths)?,
+            folders: split_config_path(file, paths)?,
             ..Self::default()
         })
     }
@@ -59,7 +61,7 @@ impl HostsLookup {
 
 /// Splits `paths`, the value of `config_path` in `file`, into its directories. Relative ones are
 /// left out, and one with `..` is an error.
-pub(super) fn folders(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn split_config_path(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
     let folders: Vec<_> = paths
         .split(':')
         .filter(|path| path.starts_with('/'))

@@ -34,7 +34,7 @@ const SYSTEMS: [ManagedSystem; 2] = [
     ManagedSystem {
         name: "Bottlerocket",
         marker: "/var/lib/bottlerocket",
-        config: super::settings::CONFIG,
+        config: super::settings::MAIN_CONFIG_FILE,
         // This is containerd's `certs.d`, which holds the `hosts.toml` files too.
         hosts: super::settings::CERTS_DIR,
         remedy: "add this to the node's user data:\n[[settings.container-registry.mirrors]]\n\
@@ -43,7 +43,8 @@ const SYSTEMS: [ManagedSystem; 2] = [
 ];
 
 /// Returns a plan without files, if the node runs such a system. The causes in the plan are shown
-/// only for a registry that then fails the test pull, and `default_cause` only if no other applies.
+/// only for a registry that then fails the test pull, and `default_test_failure_cause` only if no
+/// other applies.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let root = &setup.root;
     let url = setup.agent_url();
@@ -55,7 +56,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
         next_steps: Some(format!(
             "{name} generates containerd's files, so none was written"
         )),
-        default_cause: Some(Problem::new(
+        default_test_failure_cause: Some(Problem::new(
             format!("{name} generates containerd's files, and they do not put the agent first"),
             remedy.clone(),
         )),
@@ -101,7 +102,7 @@ fn explain(
                 ),
             );
             if setup.is_selected_registry(&host) {
-                plan.likely_causes
+                plan.likely_test_failure_causes
                     .push(LikelyCause::for_registries(&[host], problem));
             } else if setup.includes_unnamed_registries {
                 plan.notes
@@ -112,7 +113,8 @@ fn explain(
     if !is_agent_named {
         let cause = format!("{name} generates containerd's files, and none names the agent");
         let problem = Problem::new(cause, remedy.to_owned());
-        plan.likely_causes.push(LikelyCause::for_all(problem));
+        plan.likely_test_failure_causes
+            .push(LikelyCause::for_all(problem));
     }
     Ok(())
 }

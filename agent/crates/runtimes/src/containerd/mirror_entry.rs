@@ -17,7 +17,7 @@ use crate::upstream::agent_entry;
 use crate::{rancher, upstream};
 
 /// Adds the files of one registry to `plan`.
-pub(super) fn add(
+pub(super) fn plan_registry_files(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
     host: &HostPort,
@@ -49,7 +49,7 @@ pub(super) fn add(
     let folder = hosts.folder.clone();
     with_agent(setup, lookup, hosts, host, plan)?;
     plan.notes.extend(shadowed);
-    link_below_list_path(setup, lookup, &folder, Some(host), plan)
+    link_below_unsplit_config_path(setup, lookup, &folder, Some(host), plan)
 }
 
 /// Adds a registry's `hosts.toml` to `plan`, with the agent as the first host. If the file lists
@@ -73,19 +73,20 @@ fn with_agent(
     // This is the registry or mirror from which containerd would pull without the agent.
     let upstream = upstream::find(setup, &path, &document, host)?;
     let agent = agent_entry(&upstream, setup.tls_cert());
-    let mut agent = insert(&path, &mut document, &url, agent)?;
+    let mut agent = insert_agent_entry_first(&path, &mut document, &url, agent)?;
     if let Some(agent) = &mut agent {
         // If the file never lets containerd resolve a tag at the registry itself, a header in the
         // entry tells the agent that containerd has no such fallback.
-        fallback::set_no_fallback_directive(agent, upstream.excludes_registry);
+        fallback::set_no_fallback_directive(agent, upstream.forbids_registry_fallback);
     }
-    let credential = lookup.credentials.sealed(host, &setup.config);
+    let credential = lookup.credentials.sealed_authorization(host, &setup.config);
     let credential = credential.unwrap_or_else(|problem| {
         plan.add_problem(problem);
         None
     });
-    // `credentials::set` returns whether the entry now holds the credentials.
-    let is_secret = agent.is_some_and(|agent| credentials::set(agent, credential.as_deref()));
+    // `credentials::set_in_agent_entry` returns whether the entry now holds the credentials.
+    let is_secret =
+        agent.is_some_and(|agent| credentials::set_in_agent_entry(agent, credential.as_deref()));
     if is_secret {
         plan.notes.push(format!(
             "{} holds this node's sealed login for images of {host}, so only its owner can read \
@@ -110,7 +111,7 @@ fn with_agent(
 /// The entry is a link to `target`, the registry's directory in `config_path`. If the operator has
 /// a directory in the entry's place, the agent is added to that one. Without `host`, the entry is
 /// `_default`, and an operator's directory stays unchanged.
-pub(super) fn link_below_list_path(
+pub(super) fn link_below_unsplit_config_path(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
     target: &Path,
@@ -158,7 +159,7 @@ pub(super) fn link_below_list_path(
 
 /// Inserts the entry `agent` for `url` before all other hosts, unless `url` is already listed.
 /// Returns the entry in the document, or `None` if the existing one is not a standard TOML table.
-pub(super) fn insert<'a>(
+pub(super) fn insert_agent_entry_first<'a>(
     path: &Path,
     document: &'a mut DocumentMut,
     url: &str,

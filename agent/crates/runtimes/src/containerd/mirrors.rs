@@ -18,12 +18,12 @@ use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 const WILDCARD: &str = "*";
 
 /// Checks that `registry.mirrors` names the agent first for each registry. The returned lookup has
-/// no directories, so no file is written. Its field `refused` has the registries that lack an
-/// entry, and the lines that the operator must append for them.
+/// no directories, so no file is written. Its field `unconfigurable_registries` has the registries
+/// that lack an entry, and the lines that the operator must append for them.
 ///
 /// Returns `None` if there is no such table, or if appending entries would not be enough. The
 /// caller then treats the configuration as one for `hosts.toml`.
-pub(super) fn lookup(
+pub(super) fn hosts_lookup_if_table_suffices(
     setup: &RuntimeSetup<'_>,
     settings: &ContainerdSettings,
 ) -> anyhow::Result<Option<HostsLookup>> {
@@ -95,7 +95,7 @@ pub(super) fn lookup(
         .join(", ")
         .replace(WILDCARD, UNNAMED_REGISTRIES_LABEL);
     Ok(Some(HostsLookup {
-        refused: Some((names, problem.into())),
+        unconfigurable_registries: Some((names, problem.into())),
         ..HostsLookup::default()
     }))
 }

@@ -9,17 +9,17 @@ use toml_edit::{Document, Item, TableLike};
 use crate::args::ContainerdFlavour;
 use crate::hosts::HOSTS_FILE;
 use crate::problem::Problem;
-use crate::read::toml;
+use crate::read::parse_toml;
 use crate::root::FsRoot;
 
 /// The main configuration file of the host's own containerd.
-pub(super) const CONFIG: &str = "/etc/containerd/config.toml";
+pub(super) const MAIN_CONFIG_FILE: &str = "/etc/containerd/config.toml";
 
 /// The registry directory that containerd's documentation uses.
 pub(super) const CERTS_DIR: &str = "/etc/containerd/certs.d";
 
 /// The command that restarts the host's own containerd.
-pub(super) const RESTART_COMMAND: &str = ContainerdFlavour::System.layout().restart;
+pub(super) const RESTART_COMMAND: &str = ContainerdFlavour::System.layout().restart_command;
 
 /// The plugin that holds the registry settings in a file of format version 1.
 const PLUGIN_V1: &str = "cri";
@@ -69,7 +69,7 @@ impl ContainerdSettings {
             };
             // This parse only serves to fail with an error that names the file. The next one keeps
             // the positions of values.
-            toml(&path, Some(&text))?;
+            parse_toml(&path, Some(&text))?;
             let document = Document::parse(text.clone())?;
             for import in document
                 .get("imports")
@@ -80,7 +80,7 @@ impl ContainerdSettings {
                 let import = path
                     .with_file_name("")
                     .join(import.as_str().unwrap_or_default());
-                pending.extend(root.matching(&without_parent_components(&import))?);
+                pending.extend(root.files_matching_glob(&without_parent_components(&import))?);
             }
             read.push(ConfigFile {
                 path,
@@ -299,7 +299,7 @@ impl ContainerdSettings {
                     "write these lines into {}:\n{lines}",
                     default_file.display()
                 ),
-                text: lines,
+                edited_file_text: lines,
             };
         };
         // Which edit works depends on how the file spells its tables. So each one is tried, and the
@@ -310,7 +310,7 @@ impl ContainerdSettings {
             Some(file.append_table(folder)),
         ];
         let is_effective = |change: &ConfigChange| {
-            let Ok(document) = Document::parse(change.text.clone()) else {
+            let Ok(document) = Document::parse(change.edited_file_text.clone()) else {
                 return false;
             };
             let edited = ConfigFile {
@@ -334,7 +334,7 @@ impl ContainerdSettings {
                     "set config_path = \"{folder}\" for registry of the CRI plugin in {}",
                     file.path.display()
                 ),
-                text: file.text.clone(),
+                edited_file_text: file.text.clone(),
             })
     }
 
@@ -366,7 +366,7 @@ pub(super) struct ConfigChange {
     pub(super) instructions: String,
     /// The whole file after the edit. It is the unchanged file if no exact edit was found, and the
     /// instructions only name the setting.
-    pub(super) text: String,
+    pub(super) edited_file_text: String,
 }
 
 impl ConfigFile {
@@ -420,8 +420,8 @@ impl ConfigFile {
     fn replace_value(&self, folder: &str) -> Option<ConfigChange> {
         let existing = self.registry()?.get("config_path")?.span()?;
         let line = self.line_number(existing.start);
-        let mut text = self.text.clone();
-        text.replace_range(existing, &format!("\"{folder}\""));
+        let mut edited_file_text = self.text.clone();
+        edited_file_text.replace_range(existing, &format!("\"{folder}\""));
         let instructions = format!(
             "write config_path = \"{folder}\" in line {line} of {}",
             self.path.display()
@@ -429,7 +429,7 @@ impl ConfigFile {
         Some(ConfigChange {
             file: self.path.clone(),
             instructions,
-            text,
+            edited_file_text,
         })
     }
 
@@ -453,7 +453,7 @@ impl ConfigFile {
         Some(ConfigChange {
             file: self.path.clone(),
             instructions,
-            text: lines.join("\n") + "\n",
+            edited_file_text: lines.join("\n") + "\n",
         })
     }
 
@@ -468,7 +468,7 @@ impl ConfigFile {
         ConfigChange {
             file: self.path.clone(),
             instructions,
-            text: format!("{}\n{lines}", self.text),
+            edited_file_text: format!("{}\n{lines}", self.text),
         }
     }
 }

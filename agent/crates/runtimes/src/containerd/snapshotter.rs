@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::settings::{ContainerdSettings, RESTART_COMMAND};
 use crate::problem::Problem;
-use crate::read::toml;
+use crate::read::parse_toml;
 use crate::root::FsRoot;
 use crate::setup::RuntimePlan;
 
@@ -15,7 +15,11 @@ const LAZY_SNAPSHOTTERS: [&str; 5] = ["soci", "stargz", "nydus", "gcfs", "overla
 const SOCI_CONFIG: &str = "/etc/soci-snapshotter-grpc/config.toml";
 
 /// Adds a note for a lazy snapshotter, and a problem for one that fetches every layer.
-pub(super) fn check(root: &FsRoot, settings: &ContainerdSettings, plan: &mut RuntimePlan) {
+pub(super) fn add_findings_to_plan(
+    root: &FsRoot,
+    settings: &ContainerdSettings,
+    plan: &mut RuntimePlan,
+) {
     let Some((file, name)) = settings
         .snapshotter()
         .filter(|(_, name)| LAZY_SNAPSHOTTERS.contains(name))
@@ -46,7 +50,7 @@ pub(super) fn check(root: &FsRoot, settings: &ContainerdSettings, plan: &mut Run
 /// <https://github.com/awslabs/soci-snapshotter/blob/0d23a1eac51b8196929b5936246c7e27d89a6fa1/docs/parallel-mode.md>
 fn soci_fetches_all(root: &FsRoot) -> Option<bool> {
     let path = Path::new(SOCI_CONFIG);
-    let config = toml(path, root.read(path).ok()?.as_deref()).ok()?;
+    let config = parse_toml(path, root.read(path).ok()?.as_deref()).ok()?;
     let mode = config.get("pull_modes")?.get("parallel_pull_unpack")?;
     mode.get("enable")?.as_bool()
 }

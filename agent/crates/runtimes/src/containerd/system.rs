@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::lookup::{HostsLookup, folders};
+use super::lookup::{HostsLookup, split_config_path};
 use super::mirrors;
-use super::settings::{CERTS_DIR, CONFIG, ContainerdSettings, RESTART_COMMAND};
+use super::settings::{CERTS_DIR, ContainerdSettings, MAIN_CONFIG_FILE, RESTART_COMMAND};
 use crate::hosts::HOSTS_FILE;
 use crate::problem::Problem;
 use crate::root::FsRoot;
@@ -34,22 +34,23 @@ const MERGES_SINCE: ContainerdVersion = (2, 0, 0);
 
 /// Returns the directories that containerd reads, with any steps that the operator must take first,
 /// and its settings.
-pub(super) fn lookup(
+pub(super) fn hosts_lookup_and_settings(
     setup: &RuntimeSetup<'_>,
 ) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     let root = &setup.root;
     let installed = || parse_version(&run_containerd(root, &["--version"])?);
     let version = setup.containerd_version.or_else(installed);
-    let mut settings = ContainerdSettings::read(root, &[CONFIG.into()])?;
+    let mut settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()])?;
     if version.is_some_and(|version| version < MERGES_SINCE) {
         settings = settings.with_containerd_1_merging();
     }
     if let Some(dump) = run_containerd(root, &["config", "dump"]) {
-        settings = settings.with_dump(Path::new(CONFIG), dump);
+        settings = settings.with_dump(Path::new(MAIN_CONFIG_FILE), dump);
     }
-    // A configuration with the table `registry.mirrors` stops containerd from reading
-    // `hosts.toml`. `mirrors::lookup` returns `Some` if that table can name the agent instead.
-    let lookup = match mirrors::lookup(setup, &settings)? {
+    // A configuration with the table `registry.mirrors` stops containerd from reading `hosts.toml`.
+    // `mirrors::hosts_lookup_if_table_suffices` returns `Some` if that table can name the agent
+    // instead.
+    let lookup = match mirrors::hosts_lookup_if_table_suffices(setup, &settings)? {
         Some(lookup) => lookup,
         None => lookup_for_version(version, &settings)?,
     };
@@ -68,7 +69,7 @@ fn lookup_for_version(
         several.then(|| PathBuf::from(paths))
     };
     if let Some((file, paths)) = settings.config_path() {
-        let folders = folders(file, paths)?;
+        let folders = split_config_path(file, paths)?;
         return Ok(HostsLookup {
             folders,
             unsplit_config_path: list_as_path(paths),
@@ -76,7 +77,7 @@ fn lookup_for_version(
         });
     }
     let mut lookup = HostsLookup {
-        folders: folders(Path::new(CONFIG), DEFAULT_CONFIG_PATH)?,
+        folders: split_config_path(Path::new(MAIN_CONFIG_FILE), DEFAULT_CONFIG_PATH)?,
         ..HostsLookup::default()
     };
     if let Some(file) = settings.cri_disabled_in() {
@@ -109,7 +110,7 @@ fn lookup_for_version(
                 "if containerd is older than version {release}, it does not read these files yet"
             ),
         };
-        let change = settings.change_for_config_path(Path::new(CONFIG), CERTS_DIR);
+        let change = settings.change_for_config_path(Path::new(MAIN_CONFIG_FILE), CERTS_DIR);
         let edit = change.instructions;
         let file = change.file.display();
         let then = if edit.ends_with('\n') {

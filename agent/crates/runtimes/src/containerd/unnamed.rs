@@ -13,7 +13,9 @@ use darter_config::HostPort;
 use toml_edit::DocumentMut;
 
 use super::lookup::HostsLookup;
-use super::mirror_entry::{add, insert, link_below_list_path};
+use super::mirror_entry::{
+    insert_agent_entry_first, link_below_unsplit_config_path, plan_registry_files,
+};
 use crate::desired::DesiredFile;
 use crate::hosts::{
     DEFAULT_FOLDER, HOSTS_FILE, HostsConfig, api_base_url, hosts_in_order, registry_of_folder,
@@ -76,7 +78,9 @@ pub(super) fn plan(
         }
         let added = match reason_to_skip(setup, &host, &hosts) {
             Some(reason_to_skip) => Err(anyhow::anyhow!("{reason_to_skip}. {HOW_TO_SHARE}")),
-            None => plan.all_or_nothing(setup, |plan| add(setup, lookup, &host, plan)),
+            None => plan.all_or_nothing(setup, |plan| {
+                plan_registry_files(setup, lookup, &host, plan)
+            }),
         };
         let Err(error) = added else { continue };
         // An error that is a `Problem` says that the agent would bypass the registry's mirror.
@@ -99,12 +103,12 @@ pub(super) fn plan(
         &upstream::for_default_folder(&hosts.document),
         setup.tls_cert(),
     );
-    insert(&path, &mut hosts.document, &url, agent)?;
+    insert_agent_entry_first(&path, &mut hosts.document, &url, agent)?;
     let text = hosts.document.to_string();
     plan.files.push(DesiredFile::merged(path, text, hosts.mode));
     // Some versions of containerd take the whole list in `config_path` for one path, so `_default`
     // gets a link below that path too.
-    link_below_list_path(setup, lookup, &hosts.folder, None, plan)
+    link_below_unsplit_config_path(setup, lookup, &hosts.folder, None, plan)
 }
 
 /// Returns the settings of `_default`.
@@ -157,7 +161,7 @@ fn default_problem(hosts: &HostsConfig, agent_url: &str) -> Option<Problem> {
         format!(
             "{} uses {} for all registries, and the agent would bypass it",
             file.display(),
-            upstream::shown_host(url)
+            upstream::redacted_host_url(url)
         ),
         format!(
             "name each registry in the agent's configuration:\nregistries:\n  \"docker.io\": \

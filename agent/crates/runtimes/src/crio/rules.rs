@@ -30,10 +30,10 @@ pub(super) fn find<'a>(
         .iter()
         .flat_map(|(file, document)| tables(document, "registry").map(move |entry| (file, entry)));
     let matching = entries.filter_map(|(file, entry)| {
-        let prefix = name(entry)?;
+        let prefix = prefix_or_location(entry)?;
         let rest = strip_rule_prefix(&prefix, registry)?;
-        let location =
-            text(entry, "location").map_or_else(|| registry.to_owned(), |location| location + rest);
+        let location = non_empty_string(entry, "location")
+            .map_or_else(|| registry.to_owned(), |location| location + rest);
         Some(RegistryRule {
             file,
             prefix,
@@ -61,7 +61,8 @@ fn strip_rule_prefix<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
 impl RegistryRule<'_> {
     /// Returns the hosts in the order in which they are tried.
     pub(super) fn hosts_in_order(&self) -> Vec<String> {
-        let mirrors = tables(self.entry, "mirror").filter_map(|mirror| text(mirror, "location"));
+        let mirrors =
+            tables(self.entry, "mirror").filter_map(|mirror| non_empty_string(mirror, "location"));
         mirrors.chain([self.location.clone()]).collect()
     }
 
@@ -107,12 +108,12 @@ fn render_settings(table: &Table, without: &[&str]) -> String {
 }
 
 /// Returns the name that an entry is matched by.
-pub(super) fn name(entry: &Table) -> Option<String> {
-    text(entry, "prefix").or_else(|| text(entry, "location"))
+pub(super) fn prefix_or_location(entry: &Table) -> Option<String> {
+    non_empty_string(entry, "prefix").or_else(|| non_empty_string(entry, "location"))
 }
 
 /// Returns a string setting, or `None` if it is empty.
-pub(super) fn text(table: &Table, key: &str) -> Option<String> {
+pub(super) fn non_empty_string(table: &Table, key: &str) -> Option<String> {
     table
         .get(key)?
         .as_str()

@@ -12,15 +12,15 @@ use serde_json::{Map, Value, json};
 use super::CrioMirror;
 use crate::desired::DesiredFile;
 use crate::names::registry_name;
-use crate::read::yaml;
+use crate::read::parse_yaml;
 use crate::root::FsRoot;
 
 const FOLDER: &str = "/etc/containers/registries.d";
 /// The file that `darter node configure` writes.
 const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 
-/// Returns the file with the scopes of `mirrors`, if there are any, or if the file already
-/// exists. `darter node configure` owns all of it (`DesiredFile::exclusive`).
+/// Returns the file with the scopes of `mirrors`, if there are any, or if the file already exists.
+/// `darter node configure` owns all of it (`DesiredFile::wholly_owned`).
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
     let mut existing = Map::new();
     let mut agent_scopes = Map::new();
@@ -30,7 +30,9 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         } else {
             root.read(&file)?
         };
-        if let Some(Value::Object(found)) = yaml(&file, &text.unwrap_or_default())?.get("docker") {
+        if let Some(Value::Object(found)) =
+            parse_yaml(&file, &text.unwrap_or_default())?.get("docker")
+        {
             existing.extend(found.clone());
         }
     }
@@ -60,7 +62,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
     agent_scopes.retain(|scope, _| !existing.contains_key(scope));
     let is_needed = !agent_scopes.is_empty() || root.locate(Path::new(AGENT_FILE)).exists();
     Ok(is_needed.then(|| {
-        DesiredFile::exclusive(
+        DesiredFile::wholly_owned(
             AGENT_FILE,
             format!("{:#}\n", json!({"docker": agent_scopes})),
         )

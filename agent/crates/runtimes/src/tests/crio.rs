@@ -403,7 +403,7 @@ fn the_check_of_certificates_knows_every_copy_of_the_ca() {
             "registries: {{'a.example:5000': {{}}}}\n{}",
             node.hijack("a.example")
         );
-        let known = ca_copies(&Config::parse("f", &yaml, std::iter::empty()).unwrap());
+        let known = possible_ca_copy_paths(&Config::parse("f", &yaml, std::iter::empty()).unwrap());
         let mut files = node.plan(runtime, &yaml, &[]).unwrap().files;
         files.retain(|file| file.path.ends_with("darter.crt"));
         assert_eq!(files.len(), 3);

@@ -225,8 +225,8 @@ fn a_new_certificate_demands_no_restart() {
         let lines = report_lines(&stage.root, RuntimeKind::Docker, &done, None);
         lines.concat()
     };
-    assert!(told("created").contains(restart::ACTION_PREFIX));
-    assert!(!told("unchanged").contains(restart::ACTION_PREFIX));
+    assert!(told("created").contains(restart::NEXT_STEP_PREFIX));
+    assert!(!told("unchanged").contains(restart::NEXT_STEP_PREFIX));
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn registries_without_tls_go_through_the_agent_as_well() {
         r#"{"proxies": {"http-proxy": "http://proxy.corp:3128"}}"#,
     );
     let plan = stage.plan(RuntimeKind::Docker, CONFIG, &[]).unwrap();
-    let cause = &plan.likely_causes[0].problem.cause;
+    let cause = &plan.likely_test_failure_causes[0].problem.cause;
     let expected = "through http://proxy.corp:3128, since /etc/docker/daemon.json";
     assert!(cause.contains(expected), "{cause}");
 }
@@ -355,7 +355,7 @@ fn a_no_proxy_that_covers_a_registry_is_its_likely_cause() {
         let yaml = stage.hijack("registry.example.org");
         stage.write(file, text);
         let plan = stage.plan(RuntimeKind::Docker, &yaml, &[]).unwrap();
-        let cause = &plan.likely_causes[0].problem.cause;
+        let cause = &plan.likely_test_failure_causes[0].problem.cause;
         assert!(
             cause.contains(&format!("{file} has .example.org,")),
             "{cause}"

@@ -26,9 +26,9 @@ impl RuntimeDirectory {
 
     /// Opens a cache with space for two pieces of its own.
     fn open(&self, dir: &Path) -> Arc<Store> {
-        let runtime_blobs = Some(self.0.path().to_owned());
+        let runtime_blob_dir = Some(self.0.path().to_owned());
         let settings = StoreSettings {
-            runtime_blobs,
+            runtime_blob_dir,
             max_size: DiskSpace::Bytes(2 * PIECE),
             idle_timeout: Duration::ZERO,
             ..settings(dir)

@@ -117,7 +117,7 @@ proptest! {
                         contents[at].write(&blob, 0).await;
                     }
                     StoreOperation::Use(at) => drop(store.find(&contents[at].task)),
-                    StoreOperation::Remove(at) => drop(store.remove(&contents[at].task)),
+                    StoreOperation::Remove(at) => drop(store.remove_unless_in_use(&contents[at].task)),
                     StoreOperation::Discard(at) => store.discard(&contents[at].task),
                     StoreOperation::Lose(at) => {
                         for area in [CacheArea::Partial, CacheArea::Blobs] {

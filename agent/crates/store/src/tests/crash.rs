@@ -307,7 +307,7 @@ async fn reader_never_returns_corrupt_bytes() {
     let mut reader = blob.reader(0..u64::MAX);
     let (bytes, error) = drain(&mut reader).await;
     assert!(matches!(error, Some(StoreError::PieceLost)), "{error:?}");
-    assert!(error.is_some_and(|error| error.is_disk()));
+    assert!(error.is_some_and(|error| error.is_disk_at_fault()));
     assert!(bytes == content.bytes[..1024 * 1024]);
     assert_eq!(reader.offset(), 1024 * 1024);
     // A reader that waits for a lost piece also gets an error, because the pull does not know of

@@ -89,7 +89,7 @@ async fn caching_resumes_when_the_disk_returns() {
         "{fault}"
     );
     let refused = store.create(&after.task, after.geometry).unwrap_err();
-    assert!(refused.is_disk(), "{refused}");
+    assert!(refused.is_disk_at_fault(), "{refused}");
     store.sweep().await;
     assert_eq!(store.health().fault, Some(fault));
 

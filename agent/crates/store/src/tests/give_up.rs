@@ -44,7 +44,7 @@ impl SlowPull {
     fn begin(content: TestContent, verify_before_stream: bool) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let settings = StoreSettings {
-            write_buffer: MIB,
+            write_buffer_bytes: MIB,
             verify_before_stream,
             write_delay: Duration::from_secs(30),
             ..settings(&dir.path().join("cache"))
@@ -123,11 +123,11 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
 
     assert!(blob.stored_pieces().is_empty() && blob.read_piece(PieceIndex(0)).await.is_err());
     let late = blob.reader(5..9).next().await;
-    assert!(matches!(late, Err(StoreError::Transient)));
+    assert!(matches!(late, Err(StoreError::BlobIsTransient)));
     let claim = store
         .open_sparse_with_timeout(content.task, content.geometry, 1)
         .await;
-    assert!(matches!(claim, Err(StoreError::Transient)));
+    assert!(matches!(claim, Err(StoreError::BlobIsTransient)));
     let wait = || store.wait_while_transient(&content.task);
     assert!(timeout(1000 * TICK, wait()).await.is_err());
     let mut removed = store.subscribe_to_removals();
@@ -160,7 +160,7 @@ async fn a_wrong_one_has_no_end_and_keeps_all_its_proofs() {
     pull.overflow().await.unwrap();
     let end = pull.pass(BUFFERED + 1..PIECES).await;
     assert!(matches!(end, Err(StoreError::Poisoned)));
-    assert_eq!(pull.blob.statements().len(), PIECES as usize);
+    assert_eq!(pull.blob.signed_piece_statements().len(), PIECES as usize);
 }
 
 #[tokio::test(start_paused = true)]
@@ -179,7 +179,7 @@ async fn a_copy_that_is_wanted_or_holds_up_nobody_is_not_given_up() {
     let wishes: [fn(&Store, TaskId); 3] = [
         |store, _| store.require_every_blob_cached(),
         |store, task| store.require_cached(&task),
-        |store, task| store.pin_kept_images([task].into()),
+        |store, task| store.replace_kept_image_pins([task].into()),
     ];
     for wish in wishes {
         let mut pull = SlowPull::new(layer(1)).await;
@@ -220,7 +220,7 @@ async fn each_reader_of_a_truncated_blob_ends_where_it_can_continue_the_digest()
         assert!(read == start && end.offset == MIB);
         let mut hasher = end.hasher.unwrap();
         hasher.update(rest);
-        assert!(hasher.matches(pull.content.task.digest()));
+        assert!(hasher.matches_or_has_no_digest(pull.content.task.digest()));
     }
     let mut removed = pull.store.subscribe_to_removals();
     drop(pull.blob);
@@ -281,7 +281,7 @@ async fn peers_fill_the_gaps_of_a_blob_before_it_is_truncated_while_the_source_w
         assert!(!blob.is_stream_only() && store.buffered_bytes() > buffered);
     };
     let truncate = async {
-        blob.wait_for_gap_filling().await;
+        blob.delay_upstream_writes_briefly().await;
         assert!(blob.truncate());
     };
     tokio::join!(biased; truncate, from_source, from_peer);

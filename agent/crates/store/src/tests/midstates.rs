@@ -1,6 +1,6 @@
 //! Midstates on their way from a holder to the next, and through restarts.
 
-use darter_sha256::{Sha256, SliceStartStates, is_fast};
+use darter_sha256::{Sha256, SliceStartStates, is_fast_on_this_cpu};
 use darter_tracker::NodeId;
 
 use super::*;
@@ -19,7 +19,11 @@ fn starts(content: &TestContent) -> Vec<SliceStartStates> {
 async fn known(blob: &Arc<Blob>) -> Vec<SliceStartStates> {
     let mut known = Vec::new();
     for piece in (0..blob.geometry().pieces()).map(PieceIndex) {
-        known.extend(blob.midstates(piece).await.map(|it| it.starts()));
+        known.extend(
+            blob.midstates(piece)
+                .await
+                .map(|it| it.slice_start_states()),
+        );
     }
     known
 }
@@ -47,13 +51,13 @@ async fn receive_vouched(blob: &Arc<Blob>, right: &TestContent, sent: &TestConte
 
 #[tokio::test]
 async fn a_holder_keeps_them_and_does_without_damaged_ones() {
-    if !is_fast() {
+    if !is_fast_on_this_cpu() {
         return;
     }
     let (dir, store) = cache();
     let content = TestContent::new(3 * PIECE + 5, 1);
     let blob = content.begin(&store);
-    let client = blob.keep_open().await;
+    let client = blob.keep_files_open().await;
     content.write_all(&blob).await;
     published(&blob).await;
     drop((client, blob, store));
@@ -69,7 +73,7 @@ async fn a_holder_keeps_them_and_does_without_damaged_ones() {
 
 #[tokio::test]
 async fn a_receiver_passes_them_on_at_once_and_reads_no_piece_again() {
-    if !is_fast() {
+    if !is_fast_on_this_cpu() {
         return;
     }
     let (_dir, store) = cache();
@@ -89,7 +93,7 @@ async fn a_receiver_passes_them_on_at_once_and_reads_no_piece_again() {
 
 #[tokio::test]
 async fn only_the_bytes_decide_whatever_a_peer_tells() {
-    if !is_fast() {
+    if !is_fast_on_this_cpu() {
         return;
     }
     let right = TestContent::new(3 * PIECE, 1);
@@ -107,7 +111,7 @@ async fn only_the_bytes_decide_whatever_a_peer_tells() {
         ] {
             let (_dir, store) = cache();
             let blob = right.begin(&store);
-            let _open = blob.keep_open().await;
+            let _open = blob.keep_files_open().await;
             for piece in [2, 1, 0] {
                 receive(&blob, sent, piece, &told[piece as usize]).await;
             }
@@ -120,7 +124,7 @@ async fn only_the_bytes_decide_whatever_a_peer_tells() {
 
 #[tokio::test]
 async fn bytes_that_the_disk_has_changed_get_none() {
-    if !is_fast() {
+    if !is_fast_on_this_cpu() {
         return;
     }
     let (_dir, store) = cache();
@@ -143,7 +147,7 @@ async fn a_forged_piece_poisons_its_blob_whenever_it_is_found() {
         let (_dir, store) = cache();
         let blob = right.begin(&store);
         let first = PieceIndex(0);
-        let _open = blob.keep_open().await;
+        let _open = blob.keep_files_open().await;
         receive_vouched(&blob, &right, &wrong).await;
         if is_passed_on {
             let (proof, bytes) = blob.read_piece(first).await.unwrap();
@@ -156,7 +160,7 @@ async fn a_forged_piece_poisons_its_blob_whenever_it_is_found() {
             right.write_all(&blob).await;
         }
         outcome(&blob, BlobStatus::Poisoned).await;
-        let statement = blob.statements().remove(0);
+        let statement = blob.signed_piece_statements().remove(0);
         assert_eq!(statement.guarantor, Some(GUARANTOR));
         assert!(statement.midstates.unwrap().matches(&wrong.piece(0)));
     }

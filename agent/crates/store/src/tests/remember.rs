@@ -7,7 +7,7 @@ const MEMORY_LIMIT: u64 = 4 * PIECE;
 
 fn open_with_memory(dir: &Path) -> Arc<Store> {
     let settings = StoreSettings {
-        memory_bytes: MEMORY_LIMIT,
+        piece_cache_bytes: MEMORY_LIMIT,
         ..settings(dir)
     };
     Store::open(settings, Arc::new(Metrics::default())).unwrap()
@@ -125,7 +125,7 @@ async fn rejected_piece_is_not_cached() {
     let content = TestContent::new(3 * PIECE, 8);
     let blob = content.begin(&store);
     let refused = write(&blob, 1, content.proof(1), content.piece(2)).await;
-    assert!(matches!(refused, Err(StoreError::Mismatch { .. })));
+    assert!(matches!(refused, Err(StoreError::ProofMismatch { .. })));
     assert!(cached_pieces(&blob).is_empty());
 }
 
@@ -133,7 +133,7 @@ async fn rejected_piece_is_not_cached() {
 async fn small_pieces_do_not_fill_the_memory_cache() {
     let dir = tempfile::tempdir().unwrap();
     let settings = StoreSettings {
-        memory_bytes: 100 * PIECE,
+        piece_cache_bytes: 100 * PIECE,
         ..settings(dir.path())
     };
     let store = Store::open(settings, Arc::new(Metrics::default())).unwrap();

@@ -118,7 +118,7 @@ async fn full_disk_rejects_new_blobs() {
     let content = TestContent::new(PIECE, 1);
     let full = store.create(&content.task, content.geometry);
     assert!(matches!(full, Err(StoreError::Full { .. })), "{full:?}");
-    assert!(full.is_err_and(|error| error.is_disk()));
+    assert!(full.is_err_and(|error| error.is_disk_at_fault()));
     let (none, _) = bounded(&dir.path().join("none"), 0);
     assert!(matches!(
         none.create(&content.task, content.geometry),
@@ -199,7 +199,7 @@ async fn a_claim_evicts_nothing_until_its_length_is_confirmed() {
     assert!(store.peek(&large.task).is_none() && store.peek(&a.task).is_some());
 
     let claimed = store.open_for_write(&large.task, large.geometry).unwrap();
-    claimed.reserve().await.unwrap();
+    claimed.reserve_space().await.unwrap();
     assert_eq!(store.health().used_bytes, 5 * PIECE);
     assert!(store.peek(&a.task).is_none());
 }
@@ -221,7 +221,7 @@ async fn a_partly_read_blob_takes_only_the_space_of_its_pieces() {
 
     // A whole download reserves everything, until it is given up.
     blob.mark_wanted(None);
-    blob.reserve().await.unwrap();
+    blob.reserve_space().await.unwrap();
     assert_eq!(present(&store, &[&warm, &lazy]), [false, true]);
     drop(blob);
     wait_for_jobs(&store.context).await;

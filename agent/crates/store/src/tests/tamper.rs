@@ -236,7 +236,9 @@ async fn write_failures_are_blamed_on_the_disk() {
             is_full,
             "{error:?}"
         );
-        assert!(error.is_disk() && (is_full || matches!(error, StoreError::Unwritable { .. })));
+        assert!(
+            error.is_disk_at_fault() && (is_full || matches!(error, StoreError::Unwritable { .. }))
+        );
         assert!(blob.stored_pieces().is_empty());
         drop(files);
     }

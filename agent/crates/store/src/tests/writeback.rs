@@ -34,8 +34,8 @@ impl NodeDisk {
 
     fn open(&self) -> Arc<Store> {
         let settings = StoreSettings {
-            runtime_blobs: Some(self.dir.path().join("runtime")),
-            write_buffer: self.buffer_bytes,
+            runtime_blob_dir: Some(self.dir.path().join("runtime")),
+            write_buffer_bytes: self.buffer_bytes,
             write_delay: DELAY,
             idle_timeout: IDLE,
             ..settings(&self.dir.path().join("cache"))
@@ -256,7 +256,7 @@ async fn a_kept_layer_is_durable_at_once_and_stays() {
     disk.commit(&contents[0]);
     sleep(MOMENT).await;
     pull(&store, &contents[1]).await;
-    store.pin_kept_images(contents.iter().map(|it| it.task).collect());
+    store.replace_kept_image_pins(contents.iter().map(|it| it.task).collect());
     disk.commit(&contents[1]);
     for content in &contents {
         store.persist(&content.task).await.unwrap();
@@ -513,7 +513,7 @@ async fn a_disk_that_hangs_fails_the_cache_until_it_returns() {
         .disk_latency
         .unless_hanging(sleep(DELAY))
         .await;
-    assert!(claim().await.unwrap_err().is_disk());
+    assert!(claim().await.unwrap_err().is_disk_at_fault());
     assert!(
         store
             .health()

@@ -22,7 +22,7 @@ mod agent;
 mod config;
 
 pub use address::{Addresses, Subnet};
-pub use agent::{AgentProcess, AgentTraffic, isolated_command};
+pub use agent::{AgentProcess, AgentTraffic, command_without_user_env};
 use config::AgentConfig;
 pub use config::disable_public_defaults;
 
@@ -167,8 +167,9 @@ impl LocalCluster {
         let count = self.agents.len() as u64;
         for agent in &mut self.agents {
             loop {
-                agent.ensure_running()?;
-                let result = tokio::time::timeout_at(deadline, agent.ensure_joined(count)).await;
+                agent.fail_if_exited()?;
+                let result =
+                    tokio::time::timeout_at(deadline, agent.fail_unless_joined(count)).await;
                 let Err(missing) = result.unwrap_or_else(|_| bail!("it does not answer")) else {
                     break;
                 };

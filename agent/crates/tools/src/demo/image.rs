@@ -37,7 +37,7 @@ enum BlobContent {
     /// Stored in memory, as an image's configuration is.
     InMemory(Bytes),
     /// Generated on each read, as a layer is.
-    Stream(Box<blake3::OutputReader>),
+    Generated(Box<blake3::OutputReader>),
 }
 
 /// One blob of a registry.
@@ -68,7 +68,7 @@ impl DemoBlob {
         hasher
             .update(&seed.to_le_bytes())
             .update(&length.to_le_bytes());
-        let content = BlobContent::Stream(Box::new(hasher.finalize_xof()));
+        let content = BlobContent::Generated(Box::new(hasher.finalize_xof()));
         Self {
             digest: Arc::default(),
             media_type: LAYER_TYPE,
@@ -109,7 +109,7 @@ impl DemoBlob {
         match &self.content {
             // Both ends are within the stored bytes, whose length is a usize.
             BlobContent::InMemory(bytes) => bytes.slice(start as usize..end as usize),
-            BlobContent::Stream(stream) => {
+            BlobContent::Generated(stream) => {
                 let mut stream = stream.clone();
                 let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(usize::MAX)];
                 stream.set_position(start);

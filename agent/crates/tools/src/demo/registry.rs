@@ -172,14 +172,14 @@ impl DemoRegistry {
     pub fn throttle(&self, pause: Duration) {
         *lock(&self.shared.throttle) = Throttle {
             pause: Some(pause),
-            requests: Vec::new(),
+            throttled_request_times: Vec::new(),
         };
     }
 
     /// Returns the times of the blob requests during the pause, including the first.
     #[must_use]
     pub fn throttled_requests(&self) -> Vec<Instant> {
-        lock(&self.shared.throttle).requests.clone()
+        lock(&self.shared.throttle).throttled_request_times.clone()
     }
 
     /// Stops listening and closes all connections.
@@ -212,19 +212,19 @@ struct Throttle {
     /// The length of the pause, which begins at the first request. `None` means no rate limit.
     pause: Option<Duration>,
     /// The times of the requests during the pause.
-    requests: Vec<Instant>,
+    throttled_request_times: Vec<Instant>,
 }
 
 impl Throttle {
     /// Records a request and returns the remaining pause, if any.
     fn throttle_request(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
-        let until = *self.requests.first().unwrap_or(&now) + pause;
+        let until = *self.throttled_request_times.first().unwrap_or(&now) + pause;
         let remaining = until
             .checked_duration_since(now)
             .filter(|remaining| !remaining.is_zero());
-        if remaining.is_some() && self.requests.len() < THROTTLED_REQUESTS_MAX {
-            self.requests.push(now);
+        if remaining.is_some() && self.throttled_request_times.len() < THROTTLED_REQUESTS_MAX {
+            self.throttled_request_times.push(now);
         }
         remaining
     }

@@ -258,7 +258,7 @@ impl From<&TransferError> for DfgetError {
         // tried.
         let reason = match failure {
             TransferError::Output(OutputError::NoSpace { .. }) => 4 + FALLBACK_FORBIDDEN,
-            TransferError::Output(OutputError::Wrong(_)) => 2,
+            TransferError::Output(OutputError::WrongHashOrLength(_)) => 2,
             TransferError::Output(_) => 6,
             TransferError::Upstream { bypass, .. } => reason_code(Some(*bypass)),
             TransferError::FallbackForbidden { bypass, .. } => {
@@ -331,9 +331,9 @@ impl Dfget {
             let sign = invocation_id();
             let log = DfgetLog::open(&home, &sign, self.verbose, self.console);
             for warning in &config_warnings {
-                log.line(Level::Warn, warning);
+                log.write_line(Level::Warn, warning);
             }
-            log.line(
+            log.write_line(
                 Level::Info,
                 &format!(
                     "target file path:{} callsystem:{}",
@@ -344,7 +344,7 @@ impl Dfget {
 
             let started = Instant::now();
             let meter = TransferMeter::default();
-            let time = log::timestamp_prefix(log::TIMESTAMP_CHARS_WITHOUT_MILLIS);
+            let time = log::truncated_utc_now(log::TIMESTAMP_CHARS_WITHOUT_MILLIS);
             print_line(format_args!("--{time}--  {}", redact(&source.url)));
             print_line(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
             print_line(format_args!("workspace:{}", home.display()));
@@ -363,7 +363,7 @@ impl Dfget {
                 }) => {
                     let number = code as u32;
                     let length = meter
-                        .total()
+                        .file_length()
                         .map_or_else(|| "-1".to_owned(), |length| length.to_string());
                     let line = format!(
                         "download FAIL({number}) cost:{seconds:.3}s length:{length} \
@@ -372,7 +372,7 @@ impl Dfget {
                     (line, code.exit())
                 }
             };
-            log.line(Level::Info, &line);
+            log.write_line(Level::Info, &line);
             print_line(format_args!("{line}"));
             code
         })
@@ -388,7 +388,7 @@ impl Dfget {
     ) -> Result<(u64, u32), DfgetError> {
         for line in direct_connection_warnings(&self.options) {
             terminal::print_error(line);
-            log.line(Level::Warn, line);
+            log.write_line(Level::Warn, line);
         }
         let caller = if self.callsystem.is_empty() {
             String::new()
@@ -401,7 +401,7 @@ impl Dfget {
             message: format!("{error:#}"),
         };
         // A model's URL may change here, to point at the hub that the agent is configured to use.
-        let source = source.resolve(&self.options.agent).await;
+        let source = source.with_agent_hub_as_default(&self.options.agent).await;
         let source = &source.map_err(setup_error)?;
         let mut context = GetContext::new(source, &self.options, &caller).map_err(setup_error)?;
         if self.pattern == Pattern::Source {
@@ -420,9 +420,9 @@ impl Dfget {
             .unwrap_or_default()
             .to_string_lossy();
         let on_event = |event: &TransferEvent<'_>| {
-            log.line(Level::Debug, &event.log_text());
+            log.write_line(Level::Debug, &event.log_text());
             match event {
-                TransferEvent::Agent(address) => {
+                TransferEvent::UsingAgent(address) => {
                     print_line(format_args!(
                         "client:{} connected to node:{address}",
                         self.ip()
@@ -436,11 +436,11 @@ impl Dfget {
                     "failed to download by dragonfly: {cause}, and start try to download from \
                      source"
                 )),
-                TransferEvent::Upstream => print_line(format_args!(
+                TransferEvent::UsingUpstream => print_line(format_args!(
                     "start download {name} from the source station"
                 )),
                 TransferEvent::AgentAbandoned(_, cause) | TransferEvent::Retrying(cause) => {
-                    log.line(Level::Warn, &cause.to_string())
+                    log.write_line(Level::Warn, &cause.to_string())
                 }
                 TransferEvent::Restarted | TransferEvent::Resumed(_) => {}
             }

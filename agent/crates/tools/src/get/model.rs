@@ -16,7 +16,7 @@ use darter_common::model::{FilePatterns, Model};
 use darter_common::readable::error_chain;
 use darter_common::url::redact;
 use darter_tracker::Digest;
-use darter_upstream::rate_limit_reset;
+use darter_upstream::time_until_rate_limit_reset;
 use http::header::AUTHORIZATION;
 use http::{Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
@@ -104,7 +104,7 @@ pub(super) async fn run(
             .await?;
         // The advice says that the patterns select no weights, or that the revision has its weights
         // in several file formats.
-        if let Some(advice) = repository.format_advice(&revision) {
+        if let Some(advice) = repository.weight_format_advice(&revision) {
             progress.println(&format!("{model}: {advice}. See --include and --exclude."));
         }
         let mut download = FolderDownload {
@@ -130,10 +130,10 @@ impl FolderDownload<'_> {
     ) -> anyhow::Result<()> {
         let mut overall = MultiFileProgress {
             earlier_files_bytes: 0,
-            total_bytes: revision.bytes(),
+            total_bytes: revision.total_known_bytes(),
         };
         for file in revision.files() {
-            self.progress.meter().next_file(overall);
+            self.progress.meter().begin_next_file(overall);
             self.file(context, file).await?;
             overall.earlier_files_bytes = overall
                 .earlier_files_bytes
@@ -198,7 +198,7 @@ impl FolderDownload<'_> {
         let mut waits = RateLimitWaits::default();
         loop {
             let result = fetch_and_describe(context, url, &target, self.progress).await;
-            match waits.pause_after(&result) {
+            match waits.next_retry_pause(&result) {
                 Some(pause) => wait_for_reset(self.progress, pause).await,
                 None => return result,
             }
@@ -213,7 +213,7 @@ impl HubApi for ApiClient<'_> {
         let mut waits = RateLimitWaits::default();
         loop {
             let result = self.get_once(url).await;
-            match waits.pause_after(&result) {
+            match waits.next_retry_pause(&result) {
                 Some(pause) => wait_for_reset(self.progress, pause).await,
                 None => return Ok(result?),
             }
@@ -248,7 +248,7 @@ impl ApiClient<'_> {
                     hub::error_explanation(response.headers()),
                 ),
                 is_outage: is_outage(response.status()),
-                reset: rate_limit_reset(&response),
+                reset: time_until_rate_limit_reset(&response),
             });
         }
         let (head, body) = response.into_parts();

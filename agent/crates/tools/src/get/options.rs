@@ -288,7 +288,10 @@ impl SourceUrl {
 
     /// Returns this URL, unless it is a model and the user has named no hub in `HF_ENDPOINT`. The
     /// model is then fetched from the hub that the agent is configured to use.
-    pub(super) async fn resolve(&self, agent: &AgentChoice) -> anyhow::Result<Self> {
+    pub(super) async fn with_agent_hub_as_default(
+        &self,
+        agent: &AgentChoice,
+    ) -> anyhow::Result<Self> {
         let (Some((_, model)), AgentChoice::At(agent)) = (&self.model, agent) else {
             return Ok(self.clone());
         };
@@ -314,7 +317,7 @@ impl SourceUrl {
     /// machine. That agent would find a different hub at the same address.
     pub(super) fn is_local_hub_with_remote_agent(&self, agent: &str) -> bool {
         self.model.is_some()
-            && hub::is_loopback(&hub::address(&self.url))
+            && hub::is_loopback(&hub::host_and_port(&self.url))
             && !hub::is_loopback(agent)
     }
 }

@@ -51,7 +51,7 @@ pub(crate) enum OutputError {
     },
     /// The complete file does not have the expected hash or length. It is deleted.
     #[error(transparent)]
-    Wrong(#[from] ChecksumMismatch),
+    WrongHashOrLength(#[from] ChecksumMismatch),
 }
 
 impl OutputError {
@@ -87,7 +87,7 @@ impl OutputPath {
                 format!("{text:?} has no file name")
             }
             _ => {
-                std::fs::create_dir_all(folder(path))
+                std::fs::create_dir_all(parent_directory(path))
                     .map_err(|source| OutputError::write(path, source))?;
                 return Ok(Self(path.to_owned()));
             }
@@ -101,7 +101,7 @@ impl OutputPath {
 }
 
 /// Returns the directory of a file.
-fn folder(path: &Path) -> &Path {
+fn parent_directory(path: &Path) -> &Path {
     path.parent()
         .filter(|folder| !folder.as_os_str().is_empty())
         .unwrap_or(Path::new("."))
@@ -240,7 +240,7 @@ fn write(
         match command {
             WriteCommand::Begin(version, length) => {
                 verifier.restart();
-                partial.begin(version.as_ref(), length)?;
+                partial.truncate_and_begin(version.as_ref(), length)?;
             }
             WriteCommand::Resume(position) => {
                 partial.resume(position)?;
@@ -254,7 +254,7 @@ fn write(
                 verifier.update(&bytes);
                 partial.write(&bytes)?;
             }
-            WriteCommand::Publish => return partial.publish(&verifier),
+            WriteCommand::Publish => return partial.verify_and_publish(&verifier),
         }
     }
     Ok(())

@@ -83,7 +83,7 @@ impl TransferMeter {
     }
 
     /// Turns to the next of several files whose progress is shown together.
-    pub(super) fn next_file(&self, overall: MultiFileProgress) {
+    pub(super) fn begin_next_file(&self, overall: MultiFileProgress) {
         self.done.store(0, Relaxed);
         *lock(&self.received) = None;
         *lock(&self.overall) = Some(overall);
@@ -110,7 +110,7 @@ impl TransferMeter {
     }
 
     /// Returns the file's length, if known.
-    pub(super) fn total(&self) -> Option<u64> {
+    pub(super) fn file_length(&self) -> Option<u64> {
         Some(self.total.load(Relaxed)).filter(|total| *total > 0)
     }
 
@@ -346,7 +346,7 @@ mod tests {
     fn the_files_of_one_download_share_one_bar() {
         let meter = TransferMeter::default();
         for (before, shown) in [(0, 30), (100, 130)] {
-            meter.next_file(MultiFileProgress {
+            meter.begin_next_file(MultiFileProgress {
                 earlier_files_bytes: before,
                 total_bytes: 200,
             });

@@ -6,7 +6,7 @@ use darter_common::headers::FILE_REQUEST_HEADER;
 use darter_common::proxy_status;
 use darter_common::readable::error_chain;
 use darter_upstream::dial::DialError;
-use darter_upstream::{UpstreamError, rate_limit_reset};
+use darter_upstream::{UpstreamError, time_until_rate_limit_reset};
 use http::header::{HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Collected, Empty, Limited};
@@ -95,7 +95,7 @@ impl FetchRoute<'_> {
     ) -> AttemptError {
         let status = response.status();
         let explanation = hub::error_explanation(response.headers());
-        let reset = rate_limit_reset(&response);
+        let reset = time_until_rate_limit_reset(&response);
         let by_source = matches!(self, Self::Upstream(_)) || is_relayed_refusal(response).await;
         AttemptError::Status {
             who: if by_source {

@@ -263,7 +263,10 @@ async fn a_wrong_digest_is_a_failure_and_leaves_no_file() {
     ] {
         let ran = fetch(&origin.url("/f"), &path, &wrong).await;
         assert!(
-            matches!(ran.got, Err(TransferError::Output(OutputError::Wrong(_)))),
+            matches!(
+                ran.got,
+                Err(TransferError::Output(OutputError::WrongHashOrLength(_)))
+            ),
             "{wrong}"
         );
         assert_eq!(

@@ -59,11 +59,11 @@ pub(super) enum BypassReason {
 #[derive(Debug)]
 pub(super) enum TransferEvent<'a> {
     /// The file comes through the agent at this address.
-    Agent(&'a str),
+    UsingAgent(&'a str),
     /// The transfer gave up on the agent.
     AgentAbandoned(BypassReason, &'a AttemptError),
     /// The transfer is using the upstream.
-    Upstream,
+    UsingUpstream,
     /// The partial file has a different or unknown version, so the download starts over.
     Restarted,
     /// The download resumes after this many bytes.
@@ -76,9 +76,9 @@ impl TransferEvent<'_> {
     /// Returns the event as `dfget --verbose` writes it to the log.
     pub(super) fn log_text(&self) -> String {
         match self {
-            Self::Agent(address) => format!("Agent({address:?})"),
+            Self::UsingAgent(address) => format!("Agent({address:?})"),
             Self::AgentAbandoned(bypass, cause) => format!("Left({bypass:?}, {cause:?})"),
-            Self::Upstream => "Source".to_owned(),
+            Self::UsingUpstream => "Source".to_owned(),
             Self::Restarted => "Anew".to_owned(),
             Self::Resumed(bytes) => format!("GoneOn({bytes})"),
             Self::Retrying(cause) => format!("Again({cause:?})"),
@@ -144,7 +144,7 @@ impl Transfer<'_> {
                             bypass: None,
                         });
                     }
-                    Err(OutputError::Wrong(wrong)) if !self.options.notbs => {
+                    Err(OutputError::WrongHashOrLength(wrong)) if !self.options.notbs => {
                         // The agent's copy may be stale, or the expected hash may be wrong.
                         let cause = AttemptError::Output(wrong.into());
                         (self.on_event)(&TransferEvent::AgentAbandoned(
@@ -178,7 +178,7 @@ impl Transfer<'_> {
         if self.options.notbs && bypass != BypassReason::Endpoint {
             return Err(TransferError::FallbackForbidden { bypass, why });
         }
-        (self.on_event)(&TransferEvent::Upstream);
+        (self.on_event)(&TransferEvent::UsingUpstream);
         match self.fetch_from_upstream(&mut sink, bypass).await {
             Ok(()) => Ok(FetchedFile {
                 bytes: sink.publish().await?,
@@ -206,7 +206,7 @@ impl Transfer<'_> {
             AttemptError::Status { .. } => (BypassReason::Refused, cause),
             cause => (BypassReason::Unreached, cause),
         })?;
-        (self.on_event)(&TransferEvent::Agent(address));
+        (self.on_event)(&TransferEvent::UsingAgent(address));
         let poller = ProgressPoller::from_headers(address, response.headers());
         let meter = self.meter;
         let read = tokio::select! {

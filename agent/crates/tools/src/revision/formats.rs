@@ -49,7 +49,7 @@ const USUAL_QUANTISATION: &str = "Q4_K_M";
 
 /// What the user's patterns have left out of a revision.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Skipped {
+pub(super) enum SkippedByPatterns {
     Nothing,
     SomeFiles,
     AllWeights,
@@ -78,13 +78,13 @@ impl Revision {
     /// Returns advice if the user's patterns leave out all weights, or if they leave out nothing
     /// and the revision has several formats. A user whose patterns leave out only some files gets
     /// no advice, because that user may want several formats.
-    pub(super) fn format_advice(&self) -> Option<FormatAdvice> {
+    pub(super) fn weight_format_advice(&self) -> Option<FormatAdvice> {
         let is_large = |file: &&RevisionFile| file.size >= Some(WEIGHTS_BYTES_MIN);
         let large = Vec::from_iter(self.files.iter().filter(is_large));
         match self.skipped {
-            Skipped::Nothing => copies(&large).or_else(|| quantisations(&large)),
-            Skipped::SomeFiles => None,
-            Skipped::AllWeights => Some(FormatAdvice::NoWeights),
+            SkippedByPatterns::Nothing => copies(&large).or_else(|| quantisations(&large)),
+            SkippedByPatterns::SomeFiles => None,
+            SkippedByPatterns::AllWeights => Some(FormatAdvice::NoWeights),
         }
     }
 }

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use darter_common::model::{FilePatterns, Model};
 use darter_common::server::Server;
 use darter_common::url::redact;
-use darter_upstream::resolve;
+use darter_upstream::resolve_location;
 use http::header::LINK;
 use http::{HeaderMap, StatusCode, Uri};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::formats::{Skipped, is_weights};
+use super::formats::{SkippedByPatterns, is_weights};
 use super::{FILES_MAX, FormatAdvice, Revision, RevisionError, RevisionFile};
 
 /// The longest response of the API. A description with 100,000 files takes 10 MiB.
@@ -142,11 +142,11 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         let had_weights = has_weights(&entries);
         entries.retain(|entry| patterns.selects(&entry.path));
         let skipped = if entries.len() == listed {
-            Skipped::Nothing
+            SkippedByPatterns::Nothing
         } else if had_weights && !has_weights(&entries) {
-            Skipped::AllWeights
+            SkippedByPatterns::AllWeights
         } else {
-            Skipped::SomeFiles
+            SkippedByPatterns::SomeFiles
         };
         if entries.is_empty() {
             let model = model.to_string();
@@ -169,11 +169,11 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// Returns advice if the user's patterns leave out all weights, or if they leave out nothing
     /// and the revision has the weights in several formats.
     #[must_use]
-    pub fn format_advice(&self, revision: &Revision) -> Option<FormatAdvice> {
+    pub fn weight_format_advice(&self, revision: &Revision) -> Option<FormatAdvice> {
         // The files of a dataset have the same extensions, but are no weights.
         self.model
             .is_model_repository()
-            .then(|| revision.format_advice())?
+            .then(|| revision.weight_format_advice())?
     }
 
     /// Lists the folder or file that the model names. The rest of the repository is not listed,
@@ -304,7 +304,7 @@ pub fn next_page(url: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Revision
         Uri::from_parts(parts).ok()
     };
     let is_on_server = |next: &Uri| Server::from_url(next) == Server::from_url(url);
-    let on_server = resolve(url, link).ok().filter(is_on_server);
+    let on_server = resolve_location(url, link).ok().filter(is_on_server);
     match on_server.or_else(|| link.split_once('?').and_then(with_query)) {
         Some(next) if next != *url => Ok(Some(next)),
         _ => Err(RevisionError::Malformed { url: redact(url) }),

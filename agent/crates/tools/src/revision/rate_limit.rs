@@ -28,7 +28,10 @@ pub struct RateLimitWaits(u32);
 
 impl RateLimitWaits {
     /// Returns the pause before the request is repeated, or `None` if its result is final.
-    pub fn pause_after<T>(&mut self, result: &Result<T, impl RateLimited>) -> Option<Duration> {
+    pub fn next_retry_pause<T>(
+        &mut self,
+        result: &Result<T, impl RateLimited>,
+    ) -> Option<Duration> {
         let pause = result.as_ref().err()?.pause()?;
         self.0 += 1;
         (self.0 <= WAITS_MAX).then_some(pause)

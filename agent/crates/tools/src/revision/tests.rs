@@ -221,7 +221,7 @@ async fn only_copies_of_the_weights_are_suggested_for_exclusion() {
         ("m-F16.gguf m-Q4_K_M.gguf", "include m-Q4_K_M.gguf"),
     ] {
         let revision = MemoryHub::new(files.split(' ')).revision("m", &[]).await;
-        let advice = match revision.unwrap().format_advice() {
+        let advice = match revision.unwrap().weight_format_advice() {
             Some(FormatAdvice::Exclude { patterns, .. }) => patterns.join(" "),
             Some(FormatAdvice::Include { example }) => format!("include {example}"),
             Some(FormatAdvice::NoWeights) | None => String::new(),
@@ -233,7 +233,12 @@ async fn only_copies_of_the_weights_are_suggested_for_exclusion() {
 #[tokio::test]
 async fn patterns_that_leave_out_nothing_or_all_weights_get_advice() {
     let hub = MemoryHub::new(["a.json", "a.safetensors", "original/a.pth"]);
-    let advice = async |exclude| hub.revision("m", exclude).await.unwrap().format_advice();
+    let advice = async |exclude| {
+        hub.revision("m", exclude)
+            .await
+            .unwrap()
+            .weight_format_advice()
+    };
     let ineffective = advice(&["original"]).await;
     assert!(matches!(ineffective, Some(FormatAdvice::Exclude { .. })));
     assert_eq!(advice(&["original/"]).await, None);

@@ -214,7 +214,7 @@ impl Conn {
     /// Ends the sending direction. `complete` says whether the caller has passed all its data. If
     /// it has not, or a chunk is half sent, the stream cannot end cleanly and the connection is
     /// closed.
-    pub(super) fn end(&mut self, complete: bool) {
+    pub(super) fn end_sending(&mut self, complete: bool) {
         if self.unwritten > 0 || (!self.ended && !complete) {
             self.ended = true;
             self.abort(NetError::AbortedByPeer);
@@ -306,7 +306,7 @@ impl Conn {
             if self.ended_by_peer {
                 return Poll::Ready(Ok(false));
             }
-            ready!(self.poll_chunk(cx))?;
+            ready!(self.poll_chunk_header(cx))?;
         }
         self.check_failure()?;
         let read = tokio_util::io::poll_read_buf(
@@ -330,7 +330,7 @@ impl Conn {
     /// arrives, or the peer has acknowledged this side's `End`.
     pub(super) fn poll_control(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         while self.unread == 0 && !(self.ended && self.acknowledged) {
-            ready!(self.poll_chunk(cx))?;
+            ready!(self.poll_chunk_header(cx))?;
         }
         Poll::Ready(Ok(()))
     }
@@ -342,13 +342,16 @@ impl Conn {
             return Poll::Ready(Err(error));
         }
         while !self.acknowledged && !self.stopped_by_peer && self.unread == 0 {
-            ready!(self.poll_chunk(cx))?;
+            ready!(self.poll_chunk_header(cx))?;
         }
         Poll::Ready(Ok(()))
     }
 
     /// Reads the header of the next chunk.
-    pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<ChunkKind, NetError>> {
+    pub(super) fn poll_chunk_header(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<ChunkKind, NetError>> {
         self.check_failure()?;
         while self.header_filled < CHUNK_HEADER_BYTES {
             let mut header = ReadBuf::new(&mut self.header[self.header_filled..]);
@@ -463,7 +466,7 @@ impl Conn {
     /// Ready when the peer begins a stream.
     pub(super) fn poll_next_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         while self.unread == 0 && !self.ended_by_peer {
-            ready!(self.poll_chunk(cx))?;
+            ready!(self.poll_chunk_header(cx))?;
         }
         Poll::Ready(Ok(()))
     }
@@ -471,7 +474,7 @@ impl Conn {
     /// Completes the stream on both sides and discards its remaining data, so that the next stream
     /// can begin.
     pub(super) fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
-        self.end(true);
+        self.end_sending(true);
         let mut discarded = BytesMut::new();
         loop {
             // Poll both directions, because reading may queue control chunks.
@@ -490,7 +493,7 @@ impl Conn {
                     return Poll::Ready(Err(NetError::AbortedByPeer));
                 }
             } else {
-                ready!(self.poll_chunk(cx))?;
+                ready!(self.poll_chunk_header(cx))?;
             }
         }
         self.ended_by_peer = false;

@@ -138,7 +138,7 @@ impl TcpSendHalf {
     /// Ends the direction. If a `write` has left bytes unsent, closes the connection instead.
     pub(crate) fn finish(&mut self) {
         let complete = !self.unsent;
-        self.shared.with(|conn| conn.end(complete));
+        self.shared.with(|conn| conn.end_sending(complete));
     }
 
     /// Waits until the peer has received all data, has asked this side to stop sending, or has sent

@@ -24,7 +24,7 @@ use super::conn::{ChunkKind, Conn, tls_error};
 use super::half::open_halves;
 use super::socket::accept;
 use super::tasks::{self, Accepted};
-use super::tunnel::Tunnels;
+use super::tunnel::DatagramTunnels;
 use super::wire::{BufferedTcp, READ_AHEAD_BYTES_MAX, READ_AHEAD_BYTES_MIN};
 use crate::error::{ErrorChain, NetError};
 use crate::frame::{IncomingStream, PeerStream};
@@ -96,11 +96,11 @@ pub(crate) enum TcpOpenError {
     /// There is no response in time, or the address is unreachable.
     Silent,
     /// The dial takes longer than a stream waits, and is still in progress.
-    Slow,
+    StillDialling,
     /// One side has reached a limit on connections, dials or waiting callers.
     Full,
     /// One side rejected the other's identity.
-    Refused(NetError),
+    IdentityRejected(NetError),
     /// The connection failed before authentication.
     Broken,
     /// A dial failed or a stream stalled recently, so no new attempt was made.
@@ -125,7 +125,7 @@ pub(crate) struct TcpPool {
     listen: SocketAddr,
     /// Takes the accepted connections that are *tunnels*: they carry QUIC's datagrams where the
     /// network drops UDP.
-    tunnels: Arc<Tunnels>,
+    tunnels: Arc<DatagramTunnels>,
     acceptor: TlsAcceptor,
     tls: Arc<TlsConfigs>,
     timing: Timing,
@@ -154,7 +154,7 @@ pub(crate) struct TcpPool {
 impl TcpPool {
     /// Creates an empty pool that sends incoming streams to `streams`.
     pub(crate) fn new(
-        (listener, listen, tunnels): (TcpListener, SocketAddr, Arc<Tunnels>),
+        (listener, listen, tunnels): (TcpListener, SocketAddr, Arc<DatagramTunnels>),
         (server, tls): (rustls::ServerConfig, Arc<TlsConfigs>),
         (timing, first_byte_timeout): (Timing, Duration),
         metrics: Arc<Metrics>,
@@ -257,7 +257,7 @@ impl TcpPool {
             other.id == peer.id && now.duration_since(*since) >= TCP_DIAL_WAIT
         };
         if self.dials.keys().any(is_slow) && !self.live_connections.is_reachable_over_tcp(peer.id) {
-            let _ = reply.send(Err(TcpOpenError::Slow));
+            let _ = reply.send(Err(TcpOpenError::StillDialling));
             return;
         }
         let dial_count = self.dial_count(peer.id);
@@ -319,7 +319,7 @@ impl TcpPool {
             self.probe_port(peer);
         }
         debug!(peer = %peer.id, ?failure, "no TCP connection");
-        if let TcpOpenError::Refused(error) = &failure {
+        if let TcpOpenError::IdentityRejected(error) = &failure {
             self.refusals.record(peer.addr.ip(), &ErrorChain(error));
         }
         // TCP is not tried with the peer for a while, unless the peer was only busy or another dial

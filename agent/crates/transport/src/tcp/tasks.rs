@@ -69,13 +69,13 @@ pub(super) async fn dial(
         if tls.peer_identity(tls_state.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
             // The TLS verifier has already checked the peer's identity. It is checked again here,
             // because the pool relies on it.
-            return Err(TcpOpenError::Refused(NetError::Protocol));
+            return Err(TcpOpenError::IdentityRejected(NetError::Protocol));
         }
         let mut conn = Conn::new(stream.into(), read_count);
         // In TLS 1.3, this side's handshake completes before the peer has checked the certificate.
         // The peer's first chunk shows whether it has accepted this agent. It replies `Full` at its
         // limit on connections.
-        match poll_fn(|cx| conn.poll_chunk(cx)).await {
+        match poll_fn(|cx| conn.poll_chunk_header(cx)).await {
             Ok(_) => Ok(conn),
             Err(NetError::LimitReached) => Err(TcpOpenError::Full),
             Err(error) => Err(to_open_error(error)),
@@ -86,9 +86,9 @@ pub(super) async fn dial(
         .unwrap_or(Err(TcpOpenError::Silent));
     match (outcome, refusal_slot.get()) {
         // TLS reports only an alert, so the verifier's own reason takes precedence.
-        (Err(_), Some(refusal)) => Err(TcpOpenError::Refused(NetError::PeerCertificateRefused(
-            *refusal,
-        ))),
+        (Err(_), Some(refusal)) => Err(TcpOpenError::IdentityRejected(
+            NetError::PeerCertificateRefused(*refusal),
+        )),
         (outcome, _) => outcome,
     }
 }
@@ -96,7 +96,7 @@ pub(super) async fn dial(
 fn to_open_error(error: NetError) -> TcpOpenError {
     match error {
         NetError::RefusedByPeer | NetError::PeerCertificateRefused(_) => {
-            TcpOpenError::Refused(error)
+            TcpOpenError::IdentityRejected(error)
         }
         NetError::Silent => TcpOpenError::Silent,
         _ => TcpOpenError::Broken,

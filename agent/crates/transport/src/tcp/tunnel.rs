@@ -42,14 +42,14 @@ const RECEIVE_QUEUE: usize = 256;
 const READ_AHEAD_BYTES: usize = 4096;
 /// Tunnels use QUIC's timeouts. A tunnel must open within the time for a handshake, and ends once
 /// nothing has arrived for as long as a QUIC connection may be silent.
-const TIMING: Timing = Timing::AGENT;
+const TIMING: Timing = Timing::DEFAULT;
 
 /// A datagram, and the remote end of the tunnel that carried it.
 pub type TunnelDatagram = (SocketAddr, Vec<u8>);
 
 /// The tunnels of one port, by their remote ends. Dropping it closes them.
 #[derive(Debug)]
-pub struct Tunnels {
+pub struct DatagramTunnels {
     local: SocketAddr,
     open: Mutex<BTreeMap<SocketAddr, Tunnel>>,
     received: mpsc::Sender<TunnelDatagram>,
@@ -64,7 +64,7 @@ struct Tunnel {
     _task: AbortOnDropHandle<()>,
 }
 
-impl Tunnels {
+impl DatagramTunnels {
     /// Returns an empty set of tunnels for the UDP socket at `local`, and the channel on which
     /// their datagrams will arrive.
     #[must_use]
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     /// Connects to `tunnels`, and returns the stream if the greeting is echoed.
-    async fn greet(tunnels: &Tunnels, greeting: u8) -> Option<TcpStream> {
+    async fn greet(tunnels: &DatagramTunnels, greeting: u8) -> Option<TcpStream> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await;
         let mut near = near.unwrap();
@@ -238,7 +238,7 @@ mod tests {
 
     #[tokio::test]
     async fn datagrams_pass_both_ways_up_to_their_limit() {
-        let (tunnels, mut received) = Tunnels::new(([127, 0, 0, 1], 0).into());
+        let (tunnels, mut received) = DatagramTunnels::new(([127, 0, 0, 1], 0).into());
         assert!(greet(&tunnels, b'G').await.is_none());
         let mut near = greet(&tunnels, GREETING).await.unwrap();
         let remote = near.local_addr().unwrap();
@@ -258,7 +258,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_host_gets_a_limited_number_of_tunnels() {
-        let (tunnels, _received) = Tunnels::new(([127, 0, 0, 1], 0).into());
+        let (tunnels, _received) = DatagramTunnels::new(([127, 0, 0, 1], 0).into());
         let mut open = Vec::new();
         for _ in 0..=TUNNELS_PER_ADDRESS_MAX {
             open.extend(greet(&tunnels, GREETING).await);

@@ -64,7 +64,7 @@ impl Egress {
         let Some(proxy) = self.proxies.select(is_raw, host, port) else {
             return Ok(UpstreamStream::Plain(self.dialer.dial(host, port).await?));
         };
-        self.dialer.check_unresolved(host, port)?;
+        self.dialer.check_host_without_resolving(host, port)?;
         let (proxy_has_tls, proxy_host, proxy_port) = split_url(proxy.uri());
         let failed = |reason| DialError::Proxy {
             host: host.to_owned(),

@@ -32,7 +32,7 @@ const UNKNOWN_NAME: [&str; 2] = ["Name or service not known", "Name does not res
 pub(super) struct Resolved {
     pub(super) addresses: Vec<SocketAddr>,
     /// Whether the cluster's DNS gave them.
-    pub(super) is_service: bool,
+    pub(super) is_from_cluster_dns: bool,
 }
 
 /// Resolves the names of upstreams. The default knows only the node's resolver.
@@ -69,7 +69,7 @@ impl Resolver {
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(Resolved {
                 addresses: vec![SocketAddr::new(address, port)],
-                is_service: false,
+                is_from_cluster_dns: false,
             });
         }
         let failed = |reason| DialError::ServiceUnresolved {
@@ -138,7 +138,7 @@ async fn resolve_on_node(host: &str, port: u16) -> Result<Resolved, DialError> {
     })?;
     Ok(Resolved {
         addresses,
-        is_service: false,
+        is_from_cluster_dns: false,
     })
 }
 
@@ -150,6 +150,6 @@ async fn resolve_in_cluster(
     let found = cluster.addresses(name).await?.into_iter();
     Ok(Resolved {
         addresses: found.map(|ip| SocketAddr::new(ip, port)).collect(),
-        is_service: true,
+        is_from_cluster_dns: true,
     })
 }

@@ -29,7 +29,7 @@ const READ_AHEAD_BYTES: usize = 64 * 1024;
 /// A failure to set up TLS. The configuration has already parsed each certificate, so the cause is
 /// in the library.
 #[derive(Debug, thiserror::Error)]
-pub enum SetupError {
+pub enum TlsSetupError {
     /// The crypto provider supports none of the default TLS versions.
     #[error("TLS cannot be set up")]
     Provider(#[from] rustls::Error),
@@ -55,13 +55,13 @@ impl RegistryTls {
     /// Loads the system roots, which may be empty, and adds the CAs of individual registries.
     pub fn new<'a>(
         authorities: impl IntoIterator<Item = (HostPattern, &'a [CertificateDer<'static>])>,
-    ) -> Result<Self, SetupError> {
+    ) -> Result<Self, TlsSetupError> {
         let system: Arc<[_]> = rustls_native_certs::load_native_certs().certs.into();
         let default_config = trusting([system.clone(), Arc::default()])?;
         let private = authorities
             .into_iter()
             .map(|(name, cas)| Ok((name, trusting([system.clone(), cas.into()])?)));
-        let mut private: Vec<_> = private.collect::<Result<_, SetupError>>()?;
+        let mut private: Vec<_> = private.collect::<Result<_, TlsSetupError>>()?;
         // A pattern with a port is more specific, so it comes first.
         private.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
         Ok(Self {
@@ -72,7 +72,7 @@ impl RegistryTls {
 
     /// Trusts the system roots and `cas` for every registry. This is for commands that run outside
     /// the agent.
-    pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Self, SetupError> {
+    pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Self, TlsSetupError> {
         let system = rustls_native_certs::load_native_certs().certs;
         Ok(Self {
             default_config: trusting([system.into(), cas.into()])?,
@@ -82,7 +82,7 @@ impl RegistryTls {
 
     /// Uses a custom verifier. This is for commands that run outside the agent, such as `darter get
     /// --insecure`.
-    pub fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<Self, SetupError> {
+    pub fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<Self, TlsSetupError> {
         Ok(Self {
             default_config: config(verifier)?,
             private: Vec::new(),
@@ -199,7 +199,9 @@ pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> 
 /// Builds a configuration that trusts these certificates, either as roots or as the very
 /// certificate that a server presents. The two lists are the system's certificates and the
 /// configured ones.
-fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientConfig>, SetupError> {
+fn trusting(
+    trusted: [Arc<[CertificateDer<'static>]>; 2],
+) -> Result<Arc<ClientConfig>, TlsSetupError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(
         trusted
@@ -223,7 +225,7 @@ fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientCo
     }))
 }
 
-fn config(verifier: Arc<dyn ServerCertVerifier>) -> Result<Arc<ClientConfig>, SetupError> {
+fn config(verifier: Arc<dyn ServerCertVerifier>) -> Result<Arc<ClientConfig>, TlsSetupError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()

@@ -25,7 +25,7 @@ pub enum TunnelError {
     #[error(
         "it requires valid credentials; put them in its URL, as in http://USER:PASSWORD@HOST:PORT"
     )]
-    Credentials,
+    CredentialsRejected,
     /// The proxy refused or failed to connect to the target.
     #[error("it answered {0}")]
     ErrorStatus(StatusCode),
@@ -73,7 +73,7 @@ pub(super) async fn request_tunnel(
         .ok_or(TunnelError::Malformed)?
     {
         status if status.is_success() => Ok(()),
-        StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(TunnelError::Credentials),
+        StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(TunnelError::CredentialsRejected),
         status => Err(TunnelError::ErrorStatus(status)),
     }
 }

@@ -7,7 +7,7 @@
 use http::{HeaderMap, Uri};
 use serde::{Deserialize, Serialize};
 
-use super::{FilePart, Namespace, UpstreamRequest, Verbatim};
+use super::{FilePart, PullThroughNamespace, UpstreamRequest, VerbatimHeaders};
 use crate::auth::{Auth, Credentials};
 use crate::version::FileVersion;
 use crate::{serialized, stored_form};
@@ -29,12 +29,12 @@ pub(super) struct RequestJson {
     /// of withheld credentials. A delegation applies regardless.
     may_log_in: Option<MayLogIn>,
     /// The headers that must reach the upstream unchanged, because a signature covers them.
-    verbatim: Option<Verbatim>,
+    verbatim: Option<VerbatimHeaders>,
     /// The delegation for a token refresh in its `stored_form`, or no header.
     #[serde(rename = "renewal", with = "serialized::headers")]
     token_refresh: HeaderMap,
     /// The registry behind a pull-through cache, as the `ns` parameter names it.
-    namespace: Option<Namespace>,
+    namespace: Option<PullThroughNamespace>,
     #[serde(rename = "has_link")]
     redirects_to_storage: bool,
 }
@@ -58,11 +58,11 @@ impl From<UpstreamRequest> for RequestJson {
             (_, false) => None,
         };
         let mut token_refresh = HeaderMap::new();
-        if let Some(delegation) = auth.refresh_delegation() {
+        if let Some(delegation) = auth.delegation_for_token_refresh() {
             stored_form::embed_delegation(&mut token_refresh, delegation);
         }
         Self {
-            headers: request.stored_headers().into_owned(),
+            headers: request.headers_to_hash_or_seal().into_owned(),
             url: request.url,
             version: request.version,
             destination: request.destination,
@@ -88,7 +88,7 @@ impl From<RequestJson> for UpstreamRequest {
         {
             Credentials::Delegated(delegation)
         } else if let Some(delegation) = stored_form::take_delegation(&mut json.token_refresh) {
-            Credentials::Refreshable(delegation)
+            Credentials::ForwardedWithTokenRefresh(delegation)
         } else if is_anonymous {
             Credentials::Anonymous
         } else {

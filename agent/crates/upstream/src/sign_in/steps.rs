@@ -166,7 +166,7 @@ pub(super) fn next_step(signer: CredentialKind, step: Step, outcome: Outcome) ->
         (Step::Send(sent), Status(status)) => after_response(signer, sent, status),
         (Step::Send(_), NotSent | Failed) => Next::Return,
 
-        (Step::RetryWithoutToken, Status(status)) if !is_unavailable(status) => {
+        (Step::RetryWithoutToken, Status(status)) if !is_rate_limit_or_server_error(status) => {
             after_response(signer, SentAuthorization::Nothing, status)
         }
         // A failure of the retry must not hide the refusal. The failure would look like an outage,
@@ -217,7 +217,7 @@ fn after_response(signer: CredentialKind, sent: SentAuthorization, status: Statu
         }
         _ => false,
     };
-    if has_unused_password && !is_unavailable(status) {
+    if has_unused_password && !is_rate_limit_or_server_error(status) {
         Next::Take(Step::FetchRootChallenge)
     } else {
         Next::Return
@@ -225,6 +225,6 @@ fn after_response(signer: CredentialKind, sent: SentAuthorization, status: Statu
 }
 
 /// Returns whether a status is a rate limit or a server error, which says nothing of credentials.
-pub(super) fn is_unavailable(status: StatusCode) -> bool {
+pub(super) fn is_rate_limit_or_server_error(status: StatusCode) -> bool {
     matches!(status.as_u16(), 429 | 500..)
 }

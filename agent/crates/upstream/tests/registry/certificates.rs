@@ -40,7 +40,7 @@ impl TestAuthority {
 
 fn trusting(certificate: &CertificateDer<'static>) -> ConnectionPolicy {
     ConnectionPolicy {
-        authorities: vec![certificate.clone()],
+        ca_certificates: vec![certificate.clone()],
         ..ConnectionPolicy::default()
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, origin, reply, said, upstream};
 use darter_upstream::{
-    Auth, Credentials, Delegation, Owner, ProxyBody, Upstream, UpstreamError, UpstreamRequest,
+    Auth, Credentials, Delegation, Owner, Upstream, UpstreamError, UpstreamRequest,
+    UpstreamRequestBody,
 };
 use futures_util::future::join_all;
 use http::{Method, Request, Response};
@@ -103,7 +104,7 @@ impl GuardedCache {
 
     async fn read(&self, repository: &str) -> Result<Response<Incoming>, UpstreamError> {
         let request = self.request(repository).extension(WITH_FILE);
-        let request = request.body(ProxyBody::empty()).unwrap();
+        let request = request.body(UpstreamRequestBody::empty()).unwrap();
         self.upstream.send(request).await
     }
 
@@ -139,7 +140,7 @@ async fn a_login_is_used_for_marked_reads_only() {
     ] {
         let response = cache
             .upstream
-            .send(request.body(ProxyBody::empty()).unwrap());
+            .send(request.body(UpstreamRequestBody::empty()).unwrap());
         assert_eq!(response.await.unwrap().status(), status);
     }
 }
@@ -195,7 +196,7 @@ async fn a_client_gets_the_session_only_of_its_own_credentials() {
                 ..Auth::default()
             };
             let request = cache.request(repository).extension(auth);
-            let request = request.body(ProxyBody::empty()).unwrap();
+            let request = request.body(UpstreamRequestBody::empty()).unwrap();
             cache.upstream.send(request).await.unwrap()
         };
         let granted = read("a").await;
@@ -243,7 +244,7 @@ async fn a_new_pull_signs_in_anew_and_only_a_refusal_ends_its_repositorys_token(
         let read_layer = async |name: &str| {
             let request = Request::get(cache.server.url(&format!("/v2/hub/{name}/blobs/1")));
             let request = request.extension(WITH_FILE);
-            let request = request.body(ProxyBody::empty()).unwrap();
+            let request = request.body(UpstreamRequestBody::empty()).unwrap();
             Some(cache.upstream.send(request).await.ok()?.status().as_u16())
         };
         assert_eq!(read_layer("a").await, Some(with_token));
@@ -338,7 +339,7 @@ async fn the_nodes_login_takes_a_public_manifest_without_signing_in() {
         credentials: Credentials::Delegated(delegation),
         ..Auth::default()
     });
-    let request = request.body(ProxyBody::empty()).unwrap();
+    let request = request.body(UpstreamRequestBody::empty()).unwrap();
     assert_eq!(upstream().0.send(request).await.unwrap().status(), 200);
     assert_eq!(server.seen().len(), 1);
 }

@@ -257,7 +257,7 @@ async fn requests_and_responses_are_forwarded() {
     })
     .await;
     let (upstream, _) = upstream();
-    let mut request = Request::new(ProxyBody::empty());
+    let mut request = Request::new(UpstreamRequestBody::empty());
     *request.uri_mut() = registry.url("/v2/?a=b%2Fc").parse().unwrap();
     *request.headers_mut() = origin("http://x/", SECRETS).headers;
     request
@@ -294,7 +294,9 @@ async fn requests_and_responses_are_forwarded() {
         (None, None)
     );
 
-    let mut request = Request::new(ProxyBody::new(Full::new(Bytes::from_static(BLOB))));
+    let mut request = Request::new(UpstreamRequestBody::new(Full::new(Bytes::from_static(
+        BLOB,
+    ))));
     *request.method_mut() = Method::PUT;
     *request.uri_mut() = registry.url("/v2/a/blobs/uploads/1").parse().unwrap();
     let answer = upstream.send(request).await.unwrap();
@@ -325,7 +327,7 @@ async fn a_body_that_expects_consent_is_not_read_for_a_source_that_refuses_it() 
         stream
     };
     let (upstream, _) = upstream();
-    let sent = upstream.send(request.body(ProxyBody::new(body)).unwrap());
+    let sent = upstream.send(request.body(UpstreamRequestBody::new(body)).unwrap());
     let (response, _open) = tokio::join!(sent, refuse);
     assert_eq!(response.unwrap().status(), StatusCode::FORBIDDEN);
     assert!(!is_read.load(Ordering::SeqCst));
@@ -358,7 +360,7 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
     let (upstream, _) = upstream();
     let from = origin(&registry.url("/v2/a/blobs/b"), &[]);
     let pass = |path: &str| {
-        let mut request = Request::new(ProxyBody::empty());
+        let mut request = Request::new(UpstreamRequestBody::empty());
         *request.uri_mut() = registry.url(path).parse().unwrap();
         upstream.send(request)
     };
@@ -662,7 +664,7 @@ async fn a_checksum_is_verified_with_and_without_a_length() {
             let store = ScriptedServer::start(move |_| ScriptedReply::Say(response.clone())).await;
             let request = origin(&store.url("/f"), &[]);
             let (upstream, _) = upstream();
-            match read_all(upstream.fetch_all(&request).await.unwrap()).await {
+            match read_all(upstream.fetch_unknown_length(&request).await.unwrap()).await {
                 Ok(bytes) if is_right => assert_eq!(bytes, b"abc"),
                 Err(UpstreamError::WrongChecksum) if !is_right => {}
                 result => panic!("{framing}, {crc32}: {result:?}"),

@@ -157,7 +157,10 @@ async fn blind_tunnels_use_the_proxy_and_lose_no_data() {
 /// Opens a tunnel to a server that sends first, and echoes its greeting.
 async fn greet(upstream: &Upstream, far: &tokio::net::TcpListener) {
     let near = async {
-        let mut near = upstream.dial("any.example.org", 5001).await.unwrap();
+        let mut near = upstream
+            .dial_for_tunnel("any.example.org", 5001)
+            .await
+            .unwrap();
         let mut received = [0; 5];
         near.read_exact(&mut received).await.unwrap();
         near.write_all(&received).await.unwrap();
@@ -202,7 +205,12 @@ async fn the_dial_filter_also_applies_through_a_proxy() {
         }
         let host = host.trim_matches(['[', ']']);
         assert!(
-            upstream.dial(host, port).await.unwrap_err().status() == 403,
+            upstream
+                .dial_for_tunnel(host, port)
+                .await
+                .unwrap_err()
+                .status()
+                == 403,
             "{host}"
         );
     }

@@ -42,7 +42,7 @@ fn with_certificate(mut request: UpstreamRequest) -> UpstreamRequest {
         ..ConnectionPolicy::default()
     };
     let (upstream, _) = upstream_with(&[("r.example", policy)]);
-    request.auth.certificate = upstream.certificate_for(&request.url);
+    request.auth.certificate = upstream.client_certificate_for(&request.url);
     request
 }
 
@@ -187,7 +187,7 @@ fn a_hot_restart_carries_each_kind_of_credentials() {
 fn a_hot_restart_carries_the_credentials_for_a_token_refresh() {
     let mut request = forwarded(&[TOKEN]);
     let delegation = Delegation::new(Owner::ClientWithHeaders, Some(PASSWORD.1.parse().unwrap()));
-    request.auth.credentials = Credentials::Refreshable(delegation);
+    request.auth.credentials = Credentials::ForwardedWithTokenRefresh(delegation);
     let renewal = headers_json(&[("authorization", "AllDelegated;Basic YTpi")]);
     assert_json(
         &request,
@@ -214,8 +214,8 @@ fn a_hot_restart_carries_the_description_of_a_file() {
     let request = UpstreamRequest {
         version: Some(FileVersion::Tag("v".parse().unwrap())),
         part: Some(FilePart { start: 1, of: 2 }),
-        verbatim: Some(Verbatim::ExceptRange),
-        namespace: Some(Namespace {
+        verbatim: Some(VerbatimHeaders::ExceptRange),
+        namespace: Some(PullThroughNamespace {
             name: "docker.io".to_owned(),
             is_ambiguous: true,
         }),
@@ -251,7 +251,7 @@ fn a_client_cannot_imitate_a_delegation_or_a_certificate() {
 fn sealed_credentials_restore_a_delegation_but_no_certificate() {
     let sealed = delegated(Owner::ClientWithHeaders, &[PASSWORD, API_KEY]);
     let stored = with_certificate(sealed.clone())
-        .stored_headers()
+        .headers_to_hash_or_seal()
         .into_owned();
     let mut request = forwarded(&[TOKEN, COOKIE]);
     request.restore_credentials(stored);
@@ -263,7 +263,11 @@ fn sealed_credentials_restore_a_delegation_but_no_certificate() {
 #[test]
 fn neither_a_delegation_nor_a_certificate_prints() {
     let request = with_certificate(delegated(Owner::Node, &[PASSWORD]));
-    let text = format!("{request:?} {:?} {:?}", request.auth, request.undelegated());
+    let text = format!(
+        "{request:?} {:?} {:?}",
+        request.auth,
+        request.as_sent_by_delegation_owner()
+    );
     assert!(
         !text.contains("YTpi") && !text.contains(CERTIFICATE_ID),
         "{text}"

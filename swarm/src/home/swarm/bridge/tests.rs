@@ -86,10 +86,10 @@ fn report(
 
 /// Sends `from`'s update to `to` and delivers the response.
 fn exchange([from, to]: [&mut Home; 2], now: Instant) {
-    for (whom, update) in from.poll_updates(now, |_| vec![to.me()]) {
+    for (whom, update) in from.poll_updates_for_other_homes(now, |_| vec![to.me()]) {
         assert_eq!(whom, to.me());
         if let Some(answer) = to.exchange_updates(from.me(), update, now) {
-            from.handle_update(whom, answer, now);
+            from.handle_update_reply(whom, answer, now);
         }
     }
 }
@@ -184,7 +184,7 @@ fn fabricated_homes_cannot_block_leases() {
         .zip(made_up)
         .map(|(number, node)| {
             let now = start + times::GONE / 2 * number;
-            home.handle_update(node, nothing(), now);
+            home.handle_update_reply(node, nothing(), now);
             pull(&mut home, 1, now).is_some()
         })
         .collect();
@@ -197,7 +197,7 @@ fn a_claim_delays_a_lease_once_and_only_while_its_home_is_active() {
     let start = Instant::now();
     let liar = liar.me();
     let tell = |home: &mut Home, now: Instant| {
-        home.handle_update(liar, update(Bitmap::full(256), Vec::new(), Vec::new()), now);
+        home.handle_update_reply(liar, update(Bitmap::full(256), Vec::new(), Vec::new()), now);
     };
     register(&mut home, 1, start);
     tell(&mut home, start);
@@ -231,12 +231,12 @@ fn announcements_start_at_once_and_back_off() {
     let start = Instant::now();
     let rank = |_: &TaskId| (1..=20).map(|byte| node(100 + byte)).collect();
     assert!(
-        home.poll_updates(start, rank).is_empty(),
+        home.poll_updates_for_other_homes(start, rank).is_empty(),
         "nobody comes to it"
     );
     register(&mut home, 1, start);
     assert_eq!(
-        home.poll_updates(start, rank).len(),
+        home.poll_updates_for_other_homes(start, rank).len(),
         Tuning::DEFAULT.homes_told
     );
     let mut told = 0;
@@ -244,14 +244,14 @@ fn announcements_start_at_once_and_back_off() {
         let now = start + Duration::from_millis(10) * step;
         // Keep the task active.
         pull(&mut home, 1, now);
-        told += home.poll_updates(now, rank).len();
+        told += home.poll_updates_for_other_homes(now, rank).len();
     }
     assert!(
         (5 * Tuning::DEFAULT.homes_told..=9 * Tuning::DEFAULT.homes_told).contains(&told),
         "{told} in four seconds"
     );
     let quiet = start + Duration::from_secs(4) + times::TIMEOUT;
-    assert!(home.poll_updates(quiet, rank).is_empty());
+    assert!(home.poll_updates_for_other_homes(quiet, rank).is_empty());
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn members_of_other_homes_are_introduced_and_displace_none() {
         let names = (0..200)
             .map(|number| NodeId::from_bytes([number; 16]))
             .filter(|name| name.as_bytes()[0] > 60);
-        home.handle_update(
+        home.handle_update_reply(
             rival,
             update(Bitmap::new(256), Vec::new(), names.collect()),
             now,
@@ -327,7 +327,11 @@ fn a_home_without_the_task_or_its_layout_returns_no_news() {
             )
             .is_some()
     );
-    assert!(first.poll_updates(now, |_| vec![second.me()]).is_empty());
+    assert!(
+        first
+            .poll_updates_for_other_homes(now, |_| vec![second.me()])
+            .is_empty()
+    );
 }
 
 #[test]

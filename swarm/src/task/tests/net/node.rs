@@ -50,7 +50,7 @@ impl Net {
             }
             NetEvent::UpstreamWhole(run) => {
                 self.tell(node, |task| {
-                    task.handle_upstream_failed(run, ErrorClass::WholeOnly, now)
+                    task.handle_upstream_failed(run, ErrorClass::IgnoresRanges, now)
                 });
             }
             NetEvent::UpstreamWorks(run)
@@ -72,8 +72,8 @@ impl Net {
                 self.with(node, |core, view| {
                     if bad == Some(Misbehaviour::Lies) {
                         let wrong = Some(ErrorKind::Mismatch);
-                        core.handle_piece_failed(from, &id, pieces.first, wrong, view, now);
-                    } else if core.awaits_piece(from, &id, pieces.first) {
+                        core.handle_batch_failed(from, &id, pieces.first, wrong, view, now);
+                    } else if core.awaits_batch_starting_at(from, &id, pieces.first) {
                         core.handle_pieces(from, &id, pieces, now);
                     }
                 });
@@ -139,7 +139,7 @@ impl Net {
             this.done_at.get_or_insert(now - self.start);
             this.stored = task.have().clone();
             self.with(node, |core, view| {
-                core.end_pull(&id, PullEnding::Whole, view, now)
+                core.end_pull(&id, PullEnding::Complete, view, now)
             });
         } else {
             self.tell(node, |task| {
@@ -176,7 +176,7 @@ impl Net {
                     }
                 }
             }
-            NodeOutput::Upstream(_, action) => self.ask_registry(node, action),
+            NodeOutput::UpstreamAction(_, action) => self.ask_registry(node, action),
             NodeOutput::Serve {
                 ticket, to, pieces, ..
             } => {
@@ -237,13 +237,13 @@ impl Net {
         let now = self.now;
         let answered = self.wire * 2;
         match action {
-            Action::Fetch { run, pieces }
+            Action::StartRun { run, pieces }
                 if self.whole_only && pieces.count < self.geometry.pieces() =>
             {
                 self.failed_range_requests += 1;
                 self.push(answered, node, NetEvent::UpstreamWhole(run));
             }
-            Action::Fetch { run, .. }
+            Action::StartRun { run, .. }
                 if self.registry_refuses.contains(&node)
                     || self.refuses_from.is_some_and(|end| now >= end) =>
             {
@@ -251,11 +251,11 @@ impl Net {
                     task.handle_upstream_failed(run, ErrorClass::Refused, now)
                 });
             }
-            Action::Fetch { run, .. } if self.is_pausing() => {
+            Action::StartRun { run, .. } if self.is_pausing() => {
                 let left = self.pause_until.map_or(Duration::ZERO, |until| until - now);
                 self.push(answered, node, NetEvent::UpstreamBusy(run, left));
             }
-            Action::Fetch { run, pieces } => {
+            Action::StartRun { run, pieces } => {
                 self.requests += 1;
                 let begins = *self.preparing_until.get_or_insert(now + self.prepare_time);
                 if now < begins {

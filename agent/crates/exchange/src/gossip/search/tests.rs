@@ -38,14 +38,14 @@ fn geometry() -> Geometry {
 async fn store(dir: &Path, key: &NodeKey, holds: bool) -> Arc<Store> {
     let settings = StoreSettings {
         dir: dir.join(key.id().to_string()),
-        runtime_blobs: None,
+        runtime_blob_dir: None,
         max_size: DiskSpace::Bytes(1),
         min_free: DiskSpace::Bytes(0),
         relay_allowance_bytes: 0,
         idle_timeout: Duration::MAX,
         verify_before_stream: false,
-        memory_bytes: 0,
-        write_buffer: 0,
+        piece_cache_bytes: 0,
+        write_buffer_bytes: 0,
         buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };
@@ -114,7 +114,7 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
         let view = AgentView {
             me: key.id(),
             store,
-            peers: Some((gossip, transport.clone())),
+            gossip_and_transport: Some((gossip, transport.clone())),
         };
         let search = HolderSearch::new(Arc::new(view));
         searches.push(search.clone());

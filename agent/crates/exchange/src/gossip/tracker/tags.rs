@@ -51,7 +51,7 @@ impl TagHomes for GossipTracker {
         accepts: AcceptHash,
         max_age: Duration,
     ) -> Option<(ResolvedTag, Duration)> {
-        let home = self.home(&tag.task())?;
+        let home = self.home(&tag.home_key())?;
         let lookup = async {
             loop {
                 let question = Call::AskTag {
@@ -80,7 +80,7 @@ impl TagHomes for GossipTracker {
     }
 
     async fn tell(&self, tag: TagId, update: TagUpdate) -> bool {
-        let homes = self.homes(&tag.task()).into_iter().take(NOTIFIED_HOMES);
+        let homes = self.homes(&tag.home_key()).into_iter().take(NOTIFIED_HOMES);
         let replies =
             join_all(homes.map(|home| self.call_with_timeout(home, Call::TellTag { tag, update })));
         replies.await.first().is_some_and(Option::is_some)

@@ -35,14 +35,14 @@ impl PartsRig {
         let directory = tempfile::tempdir().unwrap();
         let settings = StoreSettings {
             dir: directory.path().join("cache"),
-            runtime_blobs: None,
+            runtime_blob_dir: None,
             max_size: DiskSpace::Bytes(1 << 20),
             min_free: DiskSpace::Bytes(0),
             relay_allowance_bytes: 0,
             idle_timeout: Duration::MAX,
             verify_before_stream: false,
-            memory_bytes: 0,
-            write_buffer: 0,
+            piece_cache_bytes: 0,
+            write_buffer_bytes: 0,
             buffered_blob_bytes_min: 1 << 20,
             // The files stay in `partial`, and open.
             write_delay: Duration::from_secs(3600),
@@ -79,17 +79,17 @@ impl PartsRig {
         write(blob, text).await;
     }
 
-    fn copy(&self, part: usize) -> Option<PartCopy> {
-        Some(PartCopy::new(self.parts[part].clone()))
+    fn copy(&self, part: usize) -> Option<CachedPart> {
+        Some(CachedPart::new(self.parts[part].clone()))
     }
 
-    fn begin(&self) -> FileDigest {
+    fn begin(&self) -> FileDigestVerifier {
         let expected = darter_testing::digest("sha256", &[RIGHT, END].map(piece).concat());
-        FileDigest::new(expected.parse().unwrap(), self.copy(0))
+        FileDigestVerifier::new(expected.parse().unwrap(), self.copy(0))
     }
 
     /// Sends a client these bytes. Returns the verdict and the number of hashed parts.
-    async fn send(&self, mut digest: FileDigest, sent: [&'static str; 2]) -> (bool, usize) {
+    async fn send(&self, mut digest: FileDigestVerifier, sent: [&'static str; 2]) -> (bool, usize) {
         let mut hashed = 0;
         for (part, text) in sent.into_iter().enumerate() {
             for chunk in [piece(text).slice(..5), piece(text).slice(5..)] {
@@ -125,7 +125,7 @@ async fn write(blob: &Arc<Blob>, text: &'static str) {
 
 /// Runs a test whose blocking jobs run one after the other, if this processor gets midstates.
 fn in_order(test: impl Future<Output = ()>) {
-    if !darter_sha256::is_fast() {
+    if !darter_sha256::is_fast_on_this_cpu() {
         return;
     }
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -201,7 +201,7 @@ fn bytes_from_elsewhere_do_not_vouch_for_the_copy() {
         rig.parts[0] = rig.fetch(0, FORGED).await;
         let mut relayed = rig.begin();
         relayed.update(piece(RIGHT)).await.unwrap();
-        relayed.detach_copy();
+        relayed.stop_relying_on_cached_part();
         relayed.end_part().await.unwrap();
         tokio::task::spawn_blocking(|| ()).await.unwrap();
         assert_eq!(rig.read([FORGED, END]).await, (false, 2));
@@ -214,7 +214,7 @@ async fn every_byte_counts_whatever_the_chunks() {
     let expected = darter_testing::digest("sha256", &bytes).parse().unwrap();
     for chunk_bytes in [1000, JOB_BYTES, bytes.len()] {
         for (length, is_whole) in [(bytes.len(), true), (bytes.len() - 1, false)] {
-            let mut digest = FileDigest::new(expected, None);
+            let mut digest = FileDigestVerifier::new(expected, None);
             for chunk in bytes[..length].chunks(chunk_bytes) {
                 digest.update(Bytes::copy_from_slice(chunk)).await.unwrap();
             }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use darter_common::metrics::FallbackReason;
 use darter_store::verify::run_hashing;
-use darter_store::{Blob, Statement};
+use darter_store::{Blob, SignedPieceStatement};
 use darter_swarm::batch;
-use darter_swarm::identity::verify_piece;
+use darter_swarm::identity::verify_proof_signature;
 use darter_tracker::{ClientErrorRequest, ErrorKind, NodeId, PieceIndex, Tracker as _};
 use tracing::Instrument as _;
 
@@ -27,7 +27,9 @@ pub(in crate::pull) fn discard_poisoned(pulls: &Pulls, blob: &Blob) {
         .record_fallback(FallbackReason::Poisoned);
     // The *statements* are what members have signed about each piece. They are kept until the
     // right copy can be compared with them.
-    pulls.integrity.avoid_peers(task, || blob.statements());
+    pulls
+        .integrity
+        .avoid_peers(task, || blob.signed_piece_statements());
     pulls.context.store.discard(&task);
 }
 
@@ -43,8 +45,12 @@ pub(in crate::pull) fn record_verified(pulls: &Arc<Pulls>, blob: &Arc<Blob>) {
 
 /// Compares the `statements` about the wrong copy with the `verified` copy. Reports the members
 /// that have signed something wrong.
-async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec<Statement>) {
-    let _open_files = verified.keep_open().await;
+async fn report_culprits(
+    pulls: Arc<Pulls>,
+    verified: Arc<Blob>,
+    statements: Vec<SignedPieceStatement>,
+) {
+    let _open_files = verified.keep_files_open().await;
     let mut culprits = BTreeMap::new();
     for statement in statements {
         let piece = statement.piece;
@@ -78,12 +84,22 @@ async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec
 /// Compares what members have signed about a piece with the `verified` copy. Returns the member
 /// that has signed something wrong. That is either the *fetcher*, which got the piece from the
 /// upstream and signed its hash in the proof, or the *guarantor*, which has vouched for that proof.
-async fn find_culprit(pulls: &Pulls, verified: &Arc<Blob>, statement: Statement) -> Option<NodeId> {
-    let Statement { piece, proof, .. } = statement;
+async fn find_culprit(
+    pulls: &Pulls,
+    verified: &Arc<Blob>,
+    statement: SignedPieceStatement,
+) -> Option<NodeId> {
+    let SignedPieceStatement { piece, proof, .. } = statement;
     let (right_proof, bytes) = verified.read_piece(piece).await.ok()?;
     if proof.digest != right_proof.digest {
         let keys = &pulls.context.keys;
-        return match verify_piece(keys, verified.task(), verified.geometry(), piece, &proof) {
+        return match verify_proof_signature(
+            keys,
+            verified.task(),
+            verified.geometry(),
+            piece,
+            &proof,
+        ) {
             Ok(()) => Some(proof.signer.node()),
             // The fetcher has not signed this, so the guarantor has vouched for a forged proof.
             Err(_) => statement.guarantor,

@@ -82,7 +82,7 @@ impl WrongCopy {
     /// piece is wrong. Blocking.
     pub(in crate::pull) fn of_blob(copy: &Blob) -> Self {
         // A statement has the proof of one stored piece.
-        let statements = copy.statements().into_iter();
+        let statements = copy.signed_piece_statements().into_iter();
         Self {
             task: *copy.task(),
             pieces: statements

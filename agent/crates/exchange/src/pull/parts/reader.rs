@@ -23,9 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{part_end, part_id, part_start, parts_of};
 use crate::pull::account::Download;
 use crate::pull::error::PullError;
-use crate::pull::file_digest::{FileDigest, PartCopy};
+use crate::pull::file_digest::{CachedPart, FileDigestVerifier};
 use crate::pull::integrity::distrust;
-use crate::pull::open::Truncation;
+use crate::pull::open::TruncationWatch;
 use crate::pull::plan::Form;
 use crate::pull::pulls::Pulls;
 use crate::pull::range_reader::{Consumer, RangeReader};
@@ -69,7 +69,7 @@ pub(in crate::pull) struct PartsReader {
     space_timeout: Duration,
     /// Verifies the whole file, if it has a digest and the client reads all of it. It is taken once
     /// the last byte has been read.
-    digest: Option<FileDigest>,
+    digest: Option<FileDigestVerifier>,
     /// The offset and the time at which the client began to read, for the summary in the log.
     start_offset: u64,
     started_at: Instant,
@@ -92,14 +92,14 @@ impl PartsReader {
     }
 
     /// Opens the rest of the request's range, after the cache has truncated the blob (see
-    /// [`Truncation`]). The hashing and the byte counts continue from where the blob's download has
-    /// stopped.
-    pub(in crate::pull) async fn open_rest(
+    /// [`TruncationWatch`]). The hashing and the byte counts continue from where the blob's
+    /// download has stopped.
+    pub(in crate::pull) async fn open_after_truncation(
         pulls: Arc<Pulls>,
         mut request: BlobRequest,
-        truncation: Truncation,
+        truncation: TruncationWatch,
     ) -> Result<BlobStream, PullError> {
-        let end = truncation.end.await.or(Err(PullError::Stopping))?;
+        let end = truncation.early_end.await.or(Err(PullError::Stopping))?;
         let start_offset = request.range.start;
         request.range.start = end.offset;
         // The response has begun, so the client can no longer be sent an error status.
@@ -129,8 +129,9 @@ impl PartsReader {
         } = &file;
         let sees_all_bytes = hasher.is_some() || request.is_whole();
         let expected = request.task.content().filter(|_| sees_all_bytes);
-        // If `is_hashed` is set, pieces from peers are hashed on arrival, so that `FileDigest` can
-        // skip them. With `no-cache` (`is_fresh`), `FileDigest` hashes all bytes itself.
+        // If `is_hashed` is set, pieces from peers are hashed on arrival, so that
+        // `FileDigestVerifier` can skip them. With `no-cache` (`is_fresh`), `FileDigestVerifier`
+        // hashes all bytes itself.
         let is_hashed = expected.is_some() && !request.intent.is_fresh;
         download
             .hashes_pieces_on_arrival
@@ -138,8 +139,8 @@ impl PartsReader {
         let offset = request.range.start;
         let (current, copy) = file.open_part(offset, space_timeout).await?;
         let digest = expected.map(|expected| match hasher {
-            Some(hasher) => FileDigest::resume(expected, hasher),
-            None => FileDigest::new(expected, copy),
+            Some(hasher) => FileDigestVerifier::resume(expected, hasher),
+            None => FileDigestVerifier::new(expected, copy),
         });
         let fitting = pulls.context.store.max_bytes() / AHEAD_DIVISOR / pulls.sizes().part_bytes;
         Ok(Self {
@@ -183,7 +184,11 @@ impl PartsReader {
             self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk.len() as u64);
             return Ok(Some(chunk));
         }
-        if self.digest.take().is_none_or(FileDigest::matches_expected) {
+        if self
+            .digest
+            .take()
+            .is_none_or(FileDigestVerifier::matches_expected)
+        {
             return Ok(None);
         }
         // `drop` logs this error. It is set now, because the client may leave during the request
@@ -214,7 +219,7 @@ impl PartsReader {
     /// Returns the check of the file's digest, if there is one. Bytes from the successor or the
     /// upstream say nothing about the cache's copy of a part, so the check stops using that copy
     /// once any part has had such bytes.
-    fn current_digest(&mut self) -> Option<&mut FileDigest> {
+    fn current_digest(&mut self) -> Option<&mut FileDigestVerifier> {
         let digest = self.digest.as_mut()?;
         if self
             .file
@@ -222,7 +227,7 @@ impl PartsReader {
             .has_used_other_supplier
             .load(Ordering::SeqCst)
         {
-            digest.detach_copy();
+            digest.stop_relying_on_cached_part();
         }
         Some(digest)
     }
@@ -349,7 +354,7 @@ impl Drop for PartsReader {
 
 /// The bytes of a part, and the copy in the cache that they come from. The copy is `None` if the
 /// bytes may come from elsewhere.
-type OpenPart = (BlobStream, Option<PartCopy>);
+type OpenPart = (BlobStream, Option<CachedPart>);
 
 /// A part that is being fetched in the background.
 struct PendingPart {
@@ -418,7 +423,7 @@ impl FileInParts {
             return Ok((bytes, None));
         }
         let blob = self.pulls.context.store.find(&part.task);
-        Ok((bytes, blob.map(PartCopy::new)))
+        Ok((bytes, blob.map(CachedPart::new)))
     }
 
     /// Starts fetching a later part while the client reads the current one.
@@ -442,9 +447,9 @@ impl FileInParts {
     /// `Vec::new`, it has no signatures from which to find the member to blame.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
-        // A checked range begins after the first byte only if `open_rest` has opened it. The
-        // earlier bytes then came from the file's own task, and the wrong bytes may have been among
-        // them.
+        // A checked range begins after the first byte only if `open_after_truncation` has opened
+        // it. The earlier bytes then came from the file's own task, and the wrong bytes may have
+        // been among them.
         if request.range.start > 0 {
             pulls.integrity.avoid_peers(request.task, Vec::new);
         }

@@ -50,7 +50,7 @@ pub(in crate::pull) struct Interruption {
     pub(in crate::pull) is_stream_only: bool,
     /// Whether the request allows a takeover after a failure. Only a request to an S3 store does,
     /// once its response has begun.
-    pub(in crate::pull) allows_takeover: bool,
+    pub(in crate::pull) allows_upstream_takeover: bool,
     /// The steps that have been tried since the interruption.
     pub(in crate::pull) tried: Vec<Continuation>,
 }
@@ -69,7 +69,7 @@ pub(in crate::pull) enum Cause {
     Stopping,
     WrongBytes,
     /// The upstream ignores ranges.
-    NoRange,
+    UpstreamIgnoresRanges,
     /// Neither the upstream nor a peer delivers.
     Unavailable,
     Other,
@@ -82,7 +82,7 @@ impl From<&PullError> for Cause {
             PullError::Store { .. } => Self::CacheFailed,
             PullError::Stopping => Self::Stopping,
             PullError::Poisoned | PullError::Damaged => Self::WrongBytes,
-            PullError::NoRange => Self::NoRange,
+            PullError::NoRange => Self::UpstreamIgnoresRanges,
             PullError::Unavailable { .. } => Self::Unavailable,
             PullError::Unsuited { .. }
             | PullError::Replaced { .. }
@@ -165,7 +165,7 @@ pub(in crate::pull) enum Continuation {
     /// Tell the cluster that the client may have received wrong bytes.
     ReportWrongBytes,
     /// Read the rest of the response from the upstream.
-    Takeover,
+    UpstreamTakeover,
     /// No other place is left. After a failure the read ends. After a cause that is no failure, it
     /// goes on with its current stream.
     GiveUp,
@@ -176,7 +176,7 @@ pub(in crate::pull) fn continuation(interruption: &Interruption) -> Continuation
     let steps = match interruption.cause {
         _ if interruption.supplier == Supplier::UpstreamTakeover => Vec::new(),
         Cause::Truncated => vec![Continuation::Parts],
-        Cause::SignatureExpiring => vec![Continuation::Takeover],
+        Cause::SignatureExpiring => vec![Continuation::UpstreamTakeover],
         _ => {
             let mut steps = interruption.other_suppliers();
             steps.extend(interruption.step_for_form());
@@ -259,7 +259,7 @@ impl Interruption {
                 return Some(Continuation::ReportWrongBytes);
             }
             _ if self.is_finished => return None,
-            Cause::NoRange if form == Form::Excerpt => Failure::NoRange,
+            Cause::UpstreamIgnoresRanges if form == Form::Excerpt => Failure::UpstreamIgnoresRanges,
             Cause::CacheFull if is_opening => Failure::NoRoom,
             Cause::CacheFull | Cause::Unavailable => Failure::Unavailable,
             _ => return None,
@@ -269,9 +269,9 @@ impl Interruption {
 
     fn takeover(&self) -> Option<Continuation> {
         let may_have_wrong_bytes = self.cause == Cause::WrongBytes && !self.has_sent_nothing;
-        if !self.allows_takeover || self.is_finished || may_have_wrong_bytes {
+        if !self.allows_upstream_takeover || self.is_finished || may_have_wrong_bytes {
             return None;
         }
-        Some(Continuation::Takeover)
+        Some(Continuation::UpstreamTakeover)
     }
 }

@@ -1,7 +1,7 @@
 //! The planner's cases.
 
 use super::Check::{CompareWithOtherCopy, WithholdResumedEnd};
-use super::Failure::{NoRange, NoRoom, Unavailable};
+use super::Failure::{NoRoom, Unavailable, UpstreamIgnoresRanges};
 use super::Form::{Excerpt, Parts, Whole};
 use super::Next::{AskMembers, Refuse, Serve};
 use super::*;
@@ -69,7 +69,7 @@ fn a_download_takes_its_usual_form() {
         ("a large layer",
             with(model(0..MODEL), |it| it.is_file = false), cold(|_| {}), serve(Whole)),
         ("the rest after a slow disk",
-            layer(MIB..LAYER), cold(|it| it.is_start_discarded = true), serve(Parts)),
+            layer(MIB..LAYER), cold(|it| it.is_rest_of_truncated_blob = true), serve(Parts)),
         ("a model", model(0..MODEL), cold(|_| {}), serve(Parts)),
         ("a large file", unnamed(), cold(|_| {}), AskMembers(Whole)),
         ("that nobody has whole", unnamed(), asked(&[], |_| {}), serve(Parts)),
@@ -86,7 +86,7 @@ fn a_range_is_read_where_it_is_or_where_it_costs_least() {
         ("the members first", short(), cold(|_| {}), AskMembers(Whole)),
         ("nobody has it", short(), asked(&[], |_| {}), serve(Excerpt)),
         ("a member has the blob", short(), asked(&[Whole, Excerpt], |_| {}), serve(Whole)),
-        ("the blob is here", short(), cold(|it| it.is_complete = true), serve(Whole)),
+        ("the blob is here", short(), cold(|it| it.has_whole_blob = true), serve(Whole)),
         ("its piece is here", short(), cold(|it| it.local_forms = vec![Whole]), serve(Whole)),
         ("the blob is coming", short(), cold(|it| it.is_pulling_whole_blob = true), serve(Whole)),
         ("the excerpt is here", short(), cold(|it| it.local_forms = vec![Excerpt]), serve(Excerpt)),
@@ -126,7 +126,7 @@ fn after_a_failure_no_form_is_tried_twice() {
             Refuse),
         ("a download uses no excerpt",
             layer(0..LAYER), after(&[Excerpt], &[(Whole, Unavailable)]), Refuse),
-        ("no ranges", short(), after(&[], &[(Excerpt, NoRange)]), serve(Whole)),
+        ("no ranges", short(), after(&[], &[(Excerpt, UpstreamIgnoresRanges)]), serve(Whole)),
         ("an outage", short(), after(&[], &[(Excerpt, Unavailable)]), Refuse),
         ("a member has the blob",
             short(), after(&[Whole], &[(Excerpt, Unavailable)]), serve(Whole)),
@@ -157,10 +157,10 @@ fn the_end_of_a_download_waits_for_its_check() {
             with(closed(end()), |it| it.intent.resumes_closed = true), cold(|_| {}),
             checked(Whole, Reread::IfMemberMayHaveServedStart)),
         ("after a known start",
-            open(end()), cold(|it| it.may_have_served_start = true),
+            open(end()), cold(|it| it.member_may_have_served_start = true),
             checked(Whole, Reread::Always)),
         ("a verified blob",
-            open(end()), cold(|it| it.is_complete = true), checked(Whole, Reread::Never)),
+            open(end()), cold(|it| it.has_whole_blob = true), checked(Whole, Reread::Never)),
         ("no digest",
             with(open(end()), |it| it.has_digest = false), cold(|_| {}),
             checked(Whole, Reread::Never)),
@@ -171,7 +171,7 @@ fn the_end_of_a_download_waits_for_its_check() {
             closed(end()), asked(&[Whole], |it| it.has_bytes_before_range = true),
             checked(Whole, Reread::Always)),
         ("a footer", closed(end()), asked(&[], |_| {}), checked(Excerpt, Reread::Never)),
-        ("a verified footer", closed(end()), cold(|it| it.is_complete = true), serve(Whole)),
+        ("a verified footer", closed(end()), cold(|it| it.has_whole_blob = true), serve(Whole)),
         ("from the start", open(layer(0..LAYER)), cold(|_| {}), serve(Whole)),
         ("a client that verifies", layer(5..LAYER), cold(|_| {}), serve(Whole)),
         ("no-cache", fresh(), asked(&[], |_| {}), serve(Excerpt)),

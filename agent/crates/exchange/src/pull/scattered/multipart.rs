@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use darter_upstream::{UpstreamError, UpstreamRequest, content_range, is_encoded};
+use darter_upstream::{UpstreamError, UpstreamRequest, content_range, has_content_encoding};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use http::header::{CONTENT_RANGE, CONTENT_TYPE};
@@ -69,11 +69,12 @@ pub(super) async fn fetch(
     });
     // Servers send these statuses for too many ranges, or for too long a header.
     let is_about_ranges = matches!(status.as_u16(), 400 | 413 | 416 | 431 | 501);
-    // `is_success_with_version` is false for any error status, and for another version of the file.
-    if !(is_about_ranges || reply.is_success_with_version(request)) {
+    // `is_success_for_required_version` is false for any error status, and for another version of
+    // the file.
+    if !(is_about_ranges || reply.is_success_for_required_version(request)) {
         return Ok(Err(Declined::Unclear));
     }
-    if status != StatusCode::PARTIAL_CONTENT || !is_multipart || is_encoded(headers) {
+    if status != StatusCode::PARTIAL_CONTENT || !is_multipart || has_content_encoding(headers) {
         return Ok(Err(Declined::TooManyRanges));
     }
     let received = context.metrics.registry_bytes.clone();

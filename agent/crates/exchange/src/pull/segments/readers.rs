@@ -57,7 +57,7 @@ impl UpstreamRead {
 
     /// Waits until the segment at `offset` is stored. Returns `false` if the read is already past
     /// it, or ends before it.
-    pub(super) async fn wait_for(&self, offset: u64) -> Result<bool, PullError> {
+    pub(super) async fn wait_for_new_segment(&self, offset: u64) -> Result<bool, PullError> {
         let mut stored = self.stored_up_to.clone();
         let stored_end = stored.borrow().clone()?;
         if stored_end > offset {

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::readers::{UndeliveredSegments, UpstreamRead, UpstreamReads};
 use super::{SegmentedFile, segment_length};
 use crate::pull::error::PullError;
-use crate::pull::run::READ_BYTES;
+use crate::pull::run::UPSTREAM_READ_BYTES;
 
 /// The limit on the files that one node reads at a time. The proxy forwards the requests for
 /// further files to their upstreams.
@@ -180,7 +180,7 @@ impl SegmentedFile {
             .pulls
             .context
             .upstream
-            .fetch_all(&self.upstream_request)
+            .fetch_unknown_length(&self.upstream_request)
             .await?;
         let mut offset = 0;
         let mut bytes = self.read_segment(&mut body, 0).await?;
@@ -224,11 +224,14 @@ impl SegmentedFile {
         let capacity = segment_length(offset, self.pulls.sizes()) as usize - 1;
         let mut bytes = BytesMut::new();
         while bytes.len() < capacity {
-            download.limit.wait_for_capacity().await;
-            let Some(chunk) = body.read(READ_BYTES.min(capacity - bytes.len())).await? else {
+            download.bandwidth_limit.wait_for_capacity().await;
+            let Some(chunk) = body
+                .read(UPSTREAM_READ_BYTES.min(capacity - bytes.len()))
+                .await?
+            else {
                 break;
             };
-            download.limit.record_bytes(chunk.len() as u64);
+            download.bandwidth_limit.record_bytes(chunk.len() as u64);
             download.account.add_bytes_from_upstream(chunk.len() as u64);
             bytes.extend_from_slice(&chunk);
         }
@@ -267,7 +270,7 @@ impl SegmentedFile {
     ) -> Result<Arc<Blob>, PullError> {
         let task = self.segment_id(offset);
         let pulls = &self.pulls;
-        let layout = pulls.geometry(&task, bytes.len() as u64)?;
+        let layout = pulls.known_or_new_geometry(&task, bytes.len() as u64)?;
         let blob = loop {
             match pulls.create_blob(task, layout).await {
                 // The segments in `undelivered` can be evicted once the clients have received them,

@@ -28,13 +28,13 @@ pub(crate) enum PullEvent {
     /// A session is open: a peer has answered this node's [`Offer`], the list of its pieces, with
     /// its own. The number identifies the attempt to open the session, here and in the next two
     /// events.
-    Connected(
+    SessionOpened(
         NodeId,
         RequestNumber,
         Box<(FrameSender, FrameReceiver, Offer)>,
     ),
     /// The peer declined the session.
-    Declined(RequestNumber),
+    SessionDeclined(RequestNumber),
     /// A session could not be opened.
     Unreachable(RequestNumber),
     /// A neighbour has new pieces. Its session reads no further frame while the permit is held.
@@ -55,7 +55,7 @@ pub(crate) enum PullEvent {
     /// The rate limit allows another batch, after the one that starts at this piece.
     ThrottleOver(NodeId, PieceIndex),
     /// The batch that starts at this piece has failed.
-    PieceFailed(NodeId, PieceIndex, PeerRefusal),
+    PeerBatchFailed(NodeId, PieceIndex, PeerRefusal),
     /// Pieces from the upstream have been stored.
     RunPiecesStored(RunId, PieceRange),
     /// Bytes from the upstream have arrived, but have not completed a piece.
@@ -63,8 +63,8 @@ pub(crate) enum PullEvent {
     /// The upstream has not yet responded to the request for a run.
     RunAwaitsHeaders(RunId),
     RunFailed(RunId, Box<UpstreamError>),
-    /// A probe with this client's URL and headers has ended (see `PullIo::probe_clients`). The
-    /// error is `None` if the upstream has served it.
+    /// A probe with this client's URL and headers has ended (see
+    /// `PullIo::probe_upstream_per_client`). The error is `None` if the upstream has served it.
     Probed(Box<PullClient>, Option<Box<UpstreamError>>),
     /// A status page asks for the pull's current state.
     Snapshot(oneshot::Sender<PullSnapshot>),

@@ -98,7 +98,7 @@ impl PendingTurns {
 
     /// Records that the batch that starts at `piece` has failed. Closes the turn stream to release
     /// any unused turn, unless other batches from `peer` are in transit.
-    pub(super) fn piece_failed(&mut self, peer: NodeId, piece: PieceIndex) {
+    pub(super) fn record_batch_failed(&mut self, peer: NodeId, piece: PieceIndex) {
         self.batches_in_transit.remove(&(peer, piece));
         if self
             .batches_in_transit

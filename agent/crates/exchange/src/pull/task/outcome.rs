@@ -57,14 +57,17 @@ impl PullIo {
         // An exporter in another zone can deliver pieces although it has no session with this node.
         let has_exporters = pull.is_some_and(|pull| pull.downloader.has_exporters());
         let conditions = PullConditions {
-            has_client_received_bytes: self.pull_handle().has_served.load(Ordering::Acquire),
-            has_neighbours: !self.sessions.is_empty() || has_exporters,
+            has_client_received_bytes: self
+                .pull_handle()
+                .has_client_received_bytes
+                .load(Ordering::Acquire),
+            has_neighbours_or_exporters: !self.sessions.is_empty() || has_exporters,
         };
         let error = match node.poll_give_up(&self.id().task, conditions, now)? {
             // Without a client, runs fail as refused although the upstream was never asked.
-            // `has_no_client_or_refusal` stays false after a client has been removed because of a
+            // `is_empty_without_refusal` stays false after a client has been removed because of a
             // refusal.
-            GiveUpReason::Refused if !self.clients.has_no_client_or_refusal() => PullError::Refused,
+            GiveUpReason::Refused if !self.clients.is_empty_without_refusal() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)
             }

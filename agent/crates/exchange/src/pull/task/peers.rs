@@ -48,7 +48,7 @@ impl PullIo {
                 self.spawn(|_, _| async move {
                     match view.transport_to(to) {
                         Some((transport, peer)) => {
-                            peer_jobs::connect(transport, peer, request_id, *offer).await
+                            peer_jobs::offer_session(transport, peer, request_id, *offer).await
                         }
                         None => PullEvent::Unreachable(request_id),
                     }
@@ -70,7 +70,7 @@ impl PullIo {
             NodeMessage::TakeTurn(ticket, pieces) => {
                 let job = self.spawn(|pulls, handle| async move {
                     let Some((transport, peer)) = view.transport_to(to) else {
-                        return PullEvent::PieceFailed(to, pieces.first, UNKNOWN_PEER);
+                        return PullEvent::PeerBatchFailed(to, pieces.first, UNKNOWN_PEER);
                     };
                     peer_jobs::fetch_pieces(&pulls, &handle, transport, peer, ticket, pieces).await
                 });

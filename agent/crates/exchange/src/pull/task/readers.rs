@@ -13,7 +13,7 @@ use darter_swarm::task::Downloader;
 use darter_swarm::times;
 
 use super::PullIo;
-use crate::pull::piece_ranges::union;
+use crate::pull::piece_ranges::wanted_by_any_reader;
 
 impl PullIo {
     /// Tells the readers which of their pieces neither the upstream nor a peer is likely to
@@ -47,7 +47,8 @@ impl PullIo {
         }
         let prefetching = self.pull_handle().has_background_fetch();
         let piece_count = downloader.geometry().pieces();
-        let wanted = union(piece_count, current.values().map(|reader| &reader.wanted));
+        let wanted =
+            wanted_by_any_reader(piece_count, current.values().map(|reader| &reader.wanted));
         // Here and below, `None` stands for the whole blob.
         if wanted.is_none() {
             // The blob stays wanted for a while after its reader has left, because the client may
@@ -117,11 +118,11 @@ mod tests {
             assert_eq!(pieces_of(&geometry, &bytes), wanted, "{bytes:?}");
         }
         let [one, other] = [run(1, 2), run(2, 2)].map(|it| Some(Arc::from([it])));
-        let wanted = union(8, [&one, &other]).unwrap();
+        let wanted = wanted_by_any_reader(8, [&one, &other]).unwrap();
         assert_eq!(
             wanted.iter().map(|piece| piece.0).collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        assert_eq!(union(8, [&one, &None]), None);
+        assert_eq!(wanted_by_any_reader(8, [&one, &None]), None);
     }
 }

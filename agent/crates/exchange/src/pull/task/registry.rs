@@ -16,7 +16,7 @@ use darter_swarm::task::{Action, RunId, UpstreamFallbackReason};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{Added, Mark, PieceRange, PullPieceResponse};
-use darter_upstream::{UpstreamError, Verbatim};
+use darter_upstream::{UpstreamError, VerbatimHeaders};
 use tokio::sync::mpsc;
 
 use super::events::PullEvent;
@@ -37,7 +37,7 @@ impl PullIo {
     /// Carries out an action that concerns the upstream.
     pub(crate) fn execute_upstream_action(&mut self, action: Action, step: NodeStep<'_>) {
         match action {
-            Action::Fetch { run, pieces } => self.fetch(run, pieces, step),
+            Action::StartRun { run, pieces } => self.fetch(run, pieces, step),
             Action::ReadBatch { run, count } => {
                 if let Some(open) = self.runs.get(&run) {
                     // A *credit* lets the run's job read one batch of `count` pieces. The
@@ -66,7 +66,7 @@ impl PullIo {
                     }
                 };
                 self.context().metrics.record_fallback(counted);
-                self.account().record_upstream_reason(reported);
+                self.byte_account().record_upstream_reason(reported);
             }
             // The node turns all other actions into messages.
             _ => {}
@@ -77,14 +77,14 @@ impl PullIo {
     /// the pull's queue of clients.
     fn fetch(&mut self, run: RunId, pieces: PieceRange, step: NodeStep<'_>) {
         let NodeStep { node, now, .. } = step;
-        let Some(client) = self.clients.best().cloned() else {
+        let Some(client) = self.clients.next_client().cloned() else {
             // No client has supplied credentials, or all were rejected.
             return node.with_downloader(&self.id().task, now, |downloader| {
                 downloader.handle_upstream_failed(run, ErrorClass::Refused, now);
             });
         };
         let pull = node.pull_of(&self.id().task);
-        let scattered = pull.and_then(|pull| pull.downloader.scattered_run(run));
+        let scattered = pull.and_then(|pull| pull.downloader.ranges_of_scattered_run(run));
         let upstream_request = client.request.clone();
         let is_awaited = self.pull_handle().is_awaited(pieces);
         let (credits, granted) = mpsc::channel(READ_AHEAD_BATCHES_MAX as usize);
@@ -159,7 +159,7 @@ impl PullIo {
     /// While a run gets no response, *probes* the upstream: requests one byte with the URL and
     /// headers of each other client. If neighbours wait for the run, also requests its range once
     /// more. The run stays open, because its upstream may only be slow.
-    pub(super) fn probe_clients(&mut self, run: RunId, node: &Node, now: Instant) {
+    pub(super) fn probe_upstream_per_client(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull_of(&self.id().task);
         let has_neighbours = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
         let Some(open) = self.runs.get_mut(&run).filter(|open| open.is_silent(now)) else {
@@ -168,7 +168,7 @@ impl PullIo {
         // A request whose signature covers its `Range` cannot be changed into a probe. Its client
         // is still served, because the proxy forwards a request to the upstream if the swarm
         // delivers no byte in time.
-        if open.client.request.verbatim == Some(Verbatim::WithRange) {
+        if open.client.request.verbatim == Some(VerbatimHeaders::WithRange) {
             return;
         }
         let silent = open.client.clone();
@@ -180,7 +180,7 @@ impl PullIo {
             self.clients.record_request(&silent, now);
         }
         for client in self.clients.start_probes(&silent, open.started_at, now) {
-            let is_retry = client.is_same(&silent);
+            let is_retry = client.has_same_url_and_credentials(&silent);
             self.spawn(move |pulls, handle| async move {
                 let upstream = &pulls.context.upstream;
                 let geometry = handle.blob.geometry();
@@ -214,7 +214,7 @@ impl PullIo {
         now: Instant,
     ) {
         match error.map(UpstreamError::error_class) {
-            None | Some(ErrorClass::WholeOnly) => self.clients.record_probe_response(client),
+            None | Some(ErrorClass::IgnoresRanges) => self.clients.record_probe_response(client),
             Some(ErrorClass::Refused) => return self.clients.record_refusal(client),
             Some(error_class) => {
                 // The client is not probed again during its pause, and in any case not for a few
@@ -267,7 +267,7 @@ impl PullIo {
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
         // blob, and so serves it only whole. The client is not to blame, and the downloader can
         // still request the whole blob.
-        let needs_whole_run = matches!(error_class, ErrorClass::WholeOnly)
+        let needs_whole_run = matches!(error_class, ErrorClass::IgnoresRanges)
             && pieces.count < self.pull_handle().blob.geometry().pieces()
             && !is_excerpt(&task);
         match error_class {
@@ -280,9 +280,9 @@ impl PullIo {
                 });
             }
             // The agent cannot use the responses to this client's request, so a retry is pointless.
-            ErrorClass::WholeOnly | ErrorClass::UnusableByAgent => {
+            ErrorClass::IgnoresRanges | ErrorClass::UnusableByAgent => {
                 self.clients.remove(&client);
-                if self.clients.best().is_none() {
+                if self.clients.next_client().is_none() {
                     return self.status.fail(error.into());
                 }
             }
@@ -294,8 +294,8 @@ impl PullIo {
         }
         // If no other client has moved ahead of this one in the queue, the whole pull has failed
         // this attempt. A pause that is reported to the home then names this client's key.
-        if !self.clients.is_best_other_than(&client) {
-            self.clients.last_paused_key = client.key;
+        if !self.clients.is_next_client_other_than(&client) {
+            self.clients.last_paused_key = client.pause_key;
             return node.with_downloader(&task, now, |downloader| {
                 downloader.handle_upstream_failed(run, error_class, now)
             });
@@ -303,21 +303,21 @@ impl PullIo {
         node.with_downloader(&task, now, |downloader| {
             downloader.handle_failed_with_credentials_left(run, error_class, now)
         });
-        if self.clients.is_best_without_failure() {
+        if self.clients.is_next_client_without_failure() {
             self.reset_backoff(node, now);
         }
     }
 
-    /// Adds what the node does not know to a call to the home: the key ([`PullClient::key`]) of the
-    /// client whose request is used, and whether the next request to the upstream may be the last
-    /// that succeeds, for example because a token expires
+    /// Adds what the node does not know to a call to the home: the key ([`PullClient::pause_key`])
+    /// of the client whose request is used, and whether the next request to the upstream may be the
+    /// last that succeeds, for example because a token expires
     /// (`PullClients::next_request_may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         // The fields named `registry` hold a client's key, not just its upstream's. `Added` wraps
         // an optional field that the first version of a message lacks.
         match call {
             Call::PullPiece(request) => {
-                request.registry = Added(self.clients.best().map(|best| best.key));
+                request.registry = Added(self.clients.next_client().map(|best| best.pause_key));
                 if request.can_fetch
                     && self
                         .clients
@@ -335,7 +335,7 @@ impl PullIo {
                     // has asked for.
                     let waiting = self.runs.values().find(|open| open.received_at.is_none());
                     pause.registry = match waiting {
-                        Some(open) if !request.release => open.client.key,
+                        Some(open) if !request.release => open.client.pause_key,
                         _ => self.clients.last_paused_key,
                     };
                 }
@@ -353,13 +353,13 @@ impl PullIo {
         };
         match reply {
             Reply::Registered(response) if !pull.is_compatible(response.geometry) => {
-                self.account()
+                self.byte_account()
                     .record_upstream_reason(UpstreamReason::OtherPieceSize);
             }
             Reply::PullPiece(PullPieceResponse::Lease(lease))
                 if pull.downloader.is_offered(lease.pieces.first) =>
             {
-                self.account()
+                self.byte_account()
                     .record_upstream_reason(UpstreamReason::PeersSlow);
             }
             Reply::PullPiece(PullPieceResponse::Wait {
@@ -372,8 +372,8 @@ impl PullIo {
                 let now = clock::now();
                 // `pause.registry` is the key of the clients that the pause applies to.
                 self.clients.pause(pause.registry, now + left);
-                let best = self.clients.best();
-                if best.is_some_and(|best| best.key != pause.registry) {
+                let best = self.clients.next_client();
+                if best.is_some_and(|best| best.pause_key != pause.registry) {
                     // Ask the home again as soon as possible. That call has the key of the other
                     // client, which this pause does not cover.
                     *paused = Added::default();

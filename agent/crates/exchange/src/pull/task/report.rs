@@ -38,7 +38,7 @@ impl PullIo {
             return;
         }
         let snapshot = self.snapshot(node, outcome.as_ref().err());
-        let account = self.account();
+        let account = self.byte_account();
         let took = clock::since(self.status.started_at);
         let names = [snapshot.what.clone(), snapshot.name.clone()];
         let summary = account.summarize(names, snapshot.bytes, took);
@@ -52,7 +52,7 @@ impl PullIo {
         let piece_log = &self.pull_handle().piece_log;
         // These are the repository's name without and with its registry. A pull has neither until a
         // client joins it.
-        let names = self.status.repository_names.clone();
+        let names = self.status.short_and_full_repository.clone();
         let [short, full] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
         let received = self.pull_handle().download.account.received();
@@ -73,21 +73,21 @@ impl PullIo {
             from_peers: received.from_peers,
             holders: std::iter::once(me).chain(others).collect(),
             error: error.map(ToString::to_string),
-            waits: self.account().waits(),
+            waits: self.byte_account().waits(),
             is_slice_of_file: self.pull_handle().is_slice_of_file,
         }
     }
 
     /// Records the outcome and ends the node's pull. Discards a *poisoned* blob, which is one that
     /// has failed its digest.
-    pub(crate) fn finish(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
+    pub(crate) fn end_in_node(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
         let _entered = self.span.enter();
         self.record_summary(step.node, outcome);
         let ending = match outcome {
             Ok(()) => {
                 // If an earlier pull of the blob was poisoned, later ones may now use peers again.
                 distrust::record_verified(&self.entry.pulls, &self.pull_handle().blob);
-                PullEnding::Whole
+                PullEnding::Complete
             }
             Err(_) => PullEnding::Incomplete,
         };
@@ -98,7 +98,7 @@ impl PullIo {
                 wrong_bytes::resume_offset_max(self.pull_handle().blob.geometry(), pulls.sizes());
             pulls
                 .integrity
-                .record_damage(task, resume_offset_max, step.now);
+                .refuse_resume_up_to(task, resume_offset_max, step.now);
             distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
             // A client whose connection broke earlier may have wrong bytes, and may resume its
             // download. The task's homes must know of the damage to refuse that. The client's

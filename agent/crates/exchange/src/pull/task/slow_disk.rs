@@ -28,9 +28,13 @@ impl PullIo {
         }
         // Prefetched blobs that no client has requested may now be dropped to make room.
         pulls.prefetch.release_unread();
-        // `parts_probe` tests whether the upstream serves ranges, before the blob is truncated.
-        let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
-        if is_probing || pull_handle.is_slice_of_file || self.clients.has_no_client_or_refusal() {
+        // `range_support_probe` tests whether the upstream serves ranges, before the blob is
+        // truncated.
+        let is_probing = self
+            .range_support_probe
+            .iter()
+            .any(|probe| !probe.is_finished());
+        if is_probing || pull_handle.is_slice_of_file || self.clients.is_empty_without_refusal() {
             return;
         }
         let length = pull_handle.blob.geometry().length();
@@ -41,8 +45,9 @@ impl PullIo {
         let has_room =
             pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
         // A pull probes its upstream only once.
-        let may_split =
-            has_room && sizes.is_longer_than_two_parts(length) && self.parts_probe.is_none();
+        let may_split = has_room
+            && sizes.is_longer_than_two_parts(length)
+            && self.range_support_probe.is_none();
         // Each part needs requests of its own, so the clients' credentials must not expire.
         let upstream_request = self.clients.long_lived_request(WallTime::now().into());
         let upstream_request = upstream_request.filter(|_| may_split).cloned();
@@ -65,7 +70,7 @@ impl PullIo {
             // The parts are other tasks than the blob, so members that have the whole blob do not
             // serve them. Some member must fetch each part from the upstream. The blob is therefore
             // truncated only if the upstream is up and serves ranges.
-            self.parts_probe = Some(self.spawn(move |pulls, pull_handle| async move {
+            self.range_support_probe = Some(self.spawn(move |pulls, pull_handle| async move {
                 // `fetch_urgent` does not wait for one of the slots that limit concurrent fetches.
                 let probe = pulls
                     .context
@@ -75,7 +80,7 @@ impl PullIo {
                 if is_served && shares_with_neighbours {
                     // Everything after the first missing piece will be fetched again, so the
                     // neighbours get a moment to fill the gaps.
-                    pull_handle.blob.wait_for_gap_filling().await;
+                    pull_handle.blob.delay_upstream_writes_briefly().await;
                 }
                 if is_served && pull_handle.blob.truncate() {
                     record_stream_only(&pulls, task, &name);

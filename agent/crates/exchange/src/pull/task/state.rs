@@ -100,7 +100,7 @@ impl OpenRun {
 pub(super) struct PullStatus {
     /// The repository that it was started for, without and with the registry. `None` until a client
     /// joins.
-    pub(super) repository_names: Option<[String; 2]>,
+    pub(super) short_and_full_repository: Option<[String; 2]>,
     /// An error that ends the pull at once.
     pub(super) fatal: Option<PullError>,
     pub(super) started_at: Instant,
@@ -114,9 +114,9 @@ pub(super) struct PullStatus {
 }
 
 impl PullStatus {
-    pub(super) fn new(repository_names: Option<[String; 2]>, now: Instant) -> Self {
+    pub(super) fn new(short_and_full_repository: Option<[String; 2]>, now: Instant) -> Self {
         Self {
-            repository_names,
+            short_and_full_repository,
             fatal: None,
             started_at: now,
             lost_pieces_at_start: None,

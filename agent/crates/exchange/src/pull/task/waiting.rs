@@ -17,7 +17,7 @@ impl PullIo {
         };
         if let Some(piece) = self.next_needed_piece(&pull.downloader) {
             let wait = self.cause_of_delay(piece, &pull.downloader, now);
-            self.account()
+            self.byte_account()
                 .record_wait(wait, self.status.started_at, now);
         }
     }
@@ -38,8 +38,9 @@ impl PullIo {
         let handle = self.pull_handle();
         let is_paused = downloader.is_upstream_paused(now);
         let has_neighbours = downloader.neighbours().next().is_some();
-        // `limit` covers the configured bandwidth limits of this download and of the whole node.
-        if handle.download.limit.is_exceeded() {
+        // `bandwidth_limit` covers the configured bandwidth limits of this download and of the
+        // whole node.
+        if handle.download.bandwidth_limit.is_exceeded() {
             Wait::Limit
         } else if handle.piece_log.has_arrived(piece) {
             Wait::Storing

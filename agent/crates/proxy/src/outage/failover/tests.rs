@@ -162,16 +162,16 @@ impl Case {
         let repository = Repository {
             registry: server(name),
             name: "app".to_owned(),
-            policy: self.policy,
+            when_registry_down: self.policy,
         };
         let upstream = target(name, ProbeRole::Content);
         let mut info = RouteInfo::new(upstream, repository, OutageIdentity::NoCredentials);
         info.mutable_ref = self.is_tag.then(|| "latest".to_owned());
         if self.fallback.is_some() {
-            info.fallback = Some(target("fallback", ProbeRole::Fallback));
+            info.client_fallback_registry = Some(target("fallback", ProbeRole::ClientFallback));
             info.fallback_tag = self
                 .is_tag
-                .then(|| target("fallback", ProbeRole::FallbackTag));
+                .then(|| target("fallback", ProbeRole::ClientFallbackTag));
         }
         RouteConfig {
             info,
@@ -235,8 +235,8 @@ impl World {
     fn suspect(&mut self, suspicion: Suspicion) {
         let status = self.statuses.entry(suspicion.upstream).or_default();
         status.health.on_suspicion(self.now);
-        if suspicion.asks_members {
-            status.asks_members = true;
+        if suspicion.asks_members_to_probe {
+            status.asks_members_to_probe = true;
             self.members_asked_at.get_or_insert(self.now);
         }
     }
@@ -247,7 +247,7 @@ impl World {
         self.suspect(Suspicion {
             upstream: target("own", ProbeRole::Content),
             is_shown_to_operator: true,
-            asks_members: false,
+            asks_members_to_probe: false,
         });
         while self.now < end {
             self.wait(Some(end));
@@ -269,12 +269,12 @@ impl World {
         let now = self.now;
         for (upstream, status) in &mut self.statuses {
             if status.health.next_probe_at().is_some_and(|due| due <= now) {
-                status.health.on_probe(now);
+                status.health.on_probe_sent(now);
                 if let Some(result) = self.case.probe_result(upstream) {
                     status.on_probe_result(result, now, now);
                 }
             }
-            if status.asks_members && members_reply_at.is_some_and(|time| time <= now) {
+            if status.asks_members_to_probe && members_reply_at.is_some_and(|time| time <= now) {
                 status.is_up_for_members = Some(self.case.is_up_for_members);
             }
         }
@@ -285,7 +285,7 @@ impl World {
 }
 
 /// Plays a case. Returns its end, its milliseconds, and the phases in which the machine has
-/// returned actions, apart from `Waiting`.
+/// returned actions, apart from `AwaitingFirstAttempt`.
 fn play(case: Case) -> (End, u128, Vec<Phase>) {
     let mut world = World {
         case,
@@ -307,7 +307,7 @@ fn play(case: Case) -> (End, u128, Vec<Phase>) {
     let end = 'events: loop {
         assert!(world.now < start + Duration::from_secs(60), "{phases:?}");
         let actions = failover.handle(event, &world, world.now);
-        if failover.phase != Waiting && phases.last() != Some(&failover.phase) {
+        if failover.phase != AwaitingFirstAttempt && phases.last() != Some(&failover.phase) {
             phases.push(failover.phase);
         }
         let mut deadline = None;
@@ -328,8 +328,8 @@ fn play(case: Case) -> (End, u128, Vec<Phase>) {
                     }
                     stale_result = Some(Event::StaleUnavailable);
                 }
-                Action::Resume => {
-                    event = Event::Resumed;
+                Action::DecideAgain => {
+                    event = Event::DecideAgain;
                     continue 'events;
                 }
                 Action::Wait(until) => deadline = until,

@@ -43,7 +43,7 @@ pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> Pend
 /// authoritative response also shows that the upstream no longer rate-limits this client.
 pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: PendingAttempt) {
     let Attempt { request, result } = attempt.await;
-    let is_authoritative = !result.as_ref().is_err_and(Failure::is_outage);
+    let is_authoritative = !result.as_ref().is_err_and(Failure::may_be_outage);
     if is_authoritative && let Some(route) = adapters.for_request(&request).route_info() {
         adapters.services.monitor.forget_rate_limits(&route);
     }

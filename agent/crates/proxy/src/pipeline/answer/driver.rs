@@ -24,7 +24,7 @@ use crate::outcome::{Failure, Outcome};
 use crate::pipeline::adapters::Adapters;
 
 /// The end of a failover.
-pub(super) enum Resolution {
+pub(super) enum FailoverResult {
     /// The client gets the result of this attempt: an authoritative response, or the last failure.
     Upstream(Attempt),
     /// The client gets a stale response.
@@ -43,20 +43,20 @@ enum StaleResult {
 }
 
 /// Drives the failover of one request.
-pub(super) struct Driver<'a> {
+pub(super) struct FailoverDriver<'a> {
     pub(super) adapters: &'a Arc<Adapters>,
     pub(super) stale: StaleResponder<'a>,
     /// The request to the server that the client has asked for. Its route is `RouteId::Own`.
-    pub(super) own: &'a Arc<ClientRequest>,
+    pub(super) direct_route_request: &'a Arc<ClientRequest>,
     /// The same request to a pull-through cache.
     pub(super) via: Option<Arc<ClientRequest>>,
 }
 
-impl Driver<'_> {
-    pub(super) async fn run(&self) -> Resolution {
-        let Some(own) = self.route_config(self.own) else {
+impl FailoverDriver<'_> {
+    pub(super) async fn run(&self) -> FailoverResult {
+        let Some(own) = self.route_config(self.direct_route_request) else {
             // The request cannot be repeated, or the cluster has no stale responses of its kind.
-            return Resolution::Upstream(self.send(RouteId::Own).await);
+            return FailoverResult::Upstream(self.send(RouteId::Own).await);
         };
         let via = self.via.as_ref().and_then(|via| self.route_config(via));
         let upstreams = &self.adapters.services.monitor;
@@ -67,21 +67,25 @@ impl Driver<'_> {
         let mut event = Event::Started;
         loop {
             // The subscription comes before the state machine reads the upstreams' status, so that
-            // no change in between is lost. It must not be renewed after an `Action::Resume`. The
-            // machine does not update its verdicts on `Event::Resumed`, so a change since its last
-            // update must still wake it.
+            // no change in between is lost. It must not be renewed after an `Action::DecideAgain`.
+            // The machine does not update its verdicts on `Event::DecideAgain`, so a change since
+            // its last update must still wake it.
             let status_changed = upstreams.changed.notified();
             let mut deadline = None;
             let mut actions = VecDeque::from(failover.handle(event, upstreams, clock::now()));
             while let Some(action) = actions.pop_front() {
                 match action {
                     Action::Send(route) => attempts.push(self.send(route)),
-                    Action::Probe(suspicion) => upstreams.suspect(&suspicion),
+                    Action::Probe(suspicion) => upstreams.probe_until_responsive(&suspicion),
                     Action::LookUpStale(candidates) => stale_work = Some(self.look_up(candidates)),
                     Action::ServeStale(candidates) => stale_work = Some(self.serve(candidates)),
                     // The machine decides again at once, with the status that `Probe` has changed.
-                    Action::Resume => {
-                        actions.extend(failover.handle(Event::Resumed, upstreams, clock::now()));
+                    Action::DecideAgain => {
+                        actions.extend(failover.handle(
+                            Event::DecideAgain,
+                            upstreams,
+                            clock::now(),
+                        ));
                     }
                     Action::Wait(until) => deadline = until,
                     Action::Fail(error) => return self.fail(error, own_failure),
@@ -91,20 +95,20 @@ impl Driver<'_> {
             event = tokio::select! {
                 biased;
                 Some(Attempt { request, result }) = attempts.next() => match result {
-                    Err(failure) if failure.is_outage() => {
+                    Err(failure) if failure.may_be_outage() => {
                         // The code that finds and serves a stale response reads these notes.
-                        request.notes.has_failed.store(true, Ordering::Relaxed);
+                        request.notes.has_seen_outage_error.store(true, Ordering::Relaxed);
                         let summary = summarize(&failure);
                         let is_rate_limited = &request.notes.is_rate_limited;
                         is_rate_limited.store(summary.is_rate_limited, Ordering::Relaxed);
-                        if Arc::ptr_eq(&request, self.own) {
+                        if Arc::ptr_eq(&request, self.direct_route_request) {
                             own_failure = Some(failure);
                             Event::AttemptFailed(RouteId::Own, summary)
                         } else {
                             Event::AttemptFailed(RouteId::Via, summary)
                         }
                     }
-                    result => return Resolution::Upstream(Attempt { request, result }),
+                    result => return FailoverResult::Upstream(Attempt { request, result }),
                 },
                 () = status_changed => Event::Woken,
                 () = clock::wait_until(deadline) => Event::Woken,
@@ -118,7 +122,7 @@ impl Driver<'_> {
                             for (route, limit) in failover.rate_limited_routes(clock::now()) {
                                 upstreams.record_rate_limit(route, limit);
                             }
-                            return Resolution::Stale { request, outcome, unfinished: attempts };
+                            return FailoverResult::Stale { request, outcome, unfinished: attempts };
                         }
                     }
                 }
@@ -133,7 +137,7 @@ impl Driver<'_> {
             policy: request.outage_policy,
             has_node_identity: request.node_identity.is_some(),
             // The root is a registry's `/v2/`.
-            is_for_api_root: request.resource() == Some(&Resource::Root),
+            is_for_api_root: request.registry_resource() == Some(&Resource::Root),
             is_mirrored: request.is_mirrored(),
             is_anonymized: request.is_anonymized(),
             is_last_resort: request.is_last_resort,
@@ -143,7 +147,7 @@ impl Driver<'_> {
     fn request_on(&self, route: RouteId) -> Arc<ClientRequest> {
         match (route, &self.via) {
             (RouteId::Via, Some(via)) => via.clone(),
-            _ => self.own.clone(),
+            _ => self.direct_route_request.clone(),
         }
     }
 
@@ -166,7 +170,7 @@ impl Driver<'_> {
         candidates.into_iter().map(with_request).collect()
     }
 
-    fn fail(&self, error: FinalError, own_failure: Option<Failure>) -> Resolution {
+    fn fail(&self, error: FinalError, own_failure: Option<Failure>) -> FailoverResult {
         let failure = match (error, own_failure) {
             (FinalError::LastFailure, Some(failure)) => failure,
             // No attempt has ended, but the probes show that waiting is of no use.
@@ -175,8 +179,8 @@ impl Driver<'_> {
             // its attempt is still under way.
             _ => UpstreamError::InvalidResponse("it was not asked").into(),
         };
-        Resolution::Upstream(Attempt {
-            request: self.own.clone(),
+        FailoverResult::Upstream(Attempt {
+            request: self.direct_route_request.clone(),
             result: Err(failure),
         })
     }

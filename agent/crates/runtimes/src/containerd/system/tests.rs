@@ -25,7 +25,7 @@ fn settings(text: Option<&str>) -> ContainerdSettings {
         fs::create_dir_all(folder.path().join("etc/containerd")).unwrap();
         fs::write(folder.path().join("etc/containerd/config.toml"), text).unwrap();
     }
-    ContainerdSettings::read(&FsRoot::new(folder.path()), &[CONFIG.into()]).unwrap()
+    ContainerdSettings::read(&FsRoot::new(folder.path()), &[MAIN_CONFIG_FILE.into()]).unwrap()
 }
 
 /// Returns the required steps and the misread directory list.
@@ -45,7 +45,7 @@ fn instructions(
 fn a_default_file_needs_at_most_one_more_line() {
     let line = |at: usize| {
         format!(
-            "write config_path = \"{CERTS_DIR}\" in line {at} of {CONFIG}, then systemctl restart \
+            "write config_path = \"{CERTS_DIR}\" in line {at} of {MAIN_CONFIG_FILE}, then systemctl restart \
              containerd"
         )
     };
@@ -130,24 +130,25 @@ fn the_suggested_edit_yields_a_valid_file() {
         ),
         (String::new(), "version = 2\n"),
     ] {
-        let change = settings(Some(&text)).change_for_config_path(Path::new(CONFIG), CERTS_DIR);
+        let change =
+            settings(Some(&text)).change_for_config_path(Path::new(MAIN_CONFIG_FILE), CERTS_DIR);
         assert!(
             change.instructions.contains(said),
             "{text}\n{}",
             change.instructions
         );
-        let after = settings(Some(&change.text));
+        let after = settings(Some(&change.edited_file_text));
         assert_eq!(
             after.config_path().map(|(_, path)| path),
             Some(CERTS_DIR),
             "{}",
-            change.text
+            change.edited_file_text
         );
         for line in text.lines().filter(|line| !line.contains("config_path")) {
             assert!(
-                change.text.lines().any(|there| there == line),
+                change.edited_file_text.lines().any(|there| there == line),
                 "{line:?} is missing in\n{}",
-                change.text
+                change.edited_file_text
             );
         }
         assert_eq!(
@@ -174,13 +175,18 @@ fn an_import_can_override_the_main_file() {
         format!("{cri}]\nstats_collect_period = 1\n"),
     )
     .unwrap();
-    let read = || ContainerdSettings::read(&FsRoot::new(folder.path()), &[CONFIG.into()]).unwrap();
-    assert_eq!(read().config_path(), Some((Path::new(CONFIG), "/c")));
+    let read = || {
+        ContainerdSettings::read(&FsRoot::new(folder.path()), &[MAIN_CONFIG_FILE.into()]).unwrap()
+    };
+    assert_eq!(
+        read().config_path(),
+        Some((Path::new(MAIN_CONFIG_FILE), "/c"))
+    );
     let settings = read().with_containerd_1_merging();
     assert_eq!(settings.config_path(), None);
     assert!(
         settings
-            .change_for_config_path(Path::new(CONFIG), CERTS_DIR)
+            .change_for_config_path(Path::new(MAIN_CONFIG_FILE), CERTS_DIR)
             .instructions
             .contains("/etc/containerd/b.toml")
     );

@@ -127,7 +127,7 @@ impl AgentProcess {
             .open(&path)
             .and_then(|log| Ok((log.try_clone()?, log)));
         let (out, err) = log.with_context(|| format!("cannot write {}", path.display()))?;
-        let mut command = isolated_command(&self.program);
+        let mut command = command_without_user_env(&self.program);
         command.arg("agent").arg("--config").arg(self.config_file());
         // The user's log filter is the one variable of darter's that the agents inherit.
         command.envs(std::env::var_os("DARTER_LOG").map(|filter| ("DARTER_LOG", filter)));
@@ -178,7 +178,7 @@ impl AgentProcess {
     }
 
     /// Fails if the process has exited.
-    pub(super) fn ensure_running(&mut self) -> anyhow::Result<()> {
+    pub(super) fn fail_if_exited(&mut self) -> anyhow::Result<()> {
         let exited = self
             .child
             .as_mut()
@@ -194,7 +194,7 @@ impl AgentProcess {
     }
 
     /// Checks that the agent is ready and knows `members` members, including itself.
-    pub(super) async fn ensure_joined(&self, members: u64) -> anyhow::Result<()> {
+    pub(super) async fn fail_unless_joined(&self, members: u64) -> anyhow::Result<()> {
         self.admin_get("/readyz").await?;
         match self.metric("darter_members").await? {
             count if count == members => Ok(()),
@@ -274,7 +274,7 @@ fn tail(path: &Path) -> std::io::Result<String> {
 
 /// Creates a command that does not inherit the user's environment variables for a real agent, a
 /// model hub or a proxy.
-pub fn isolated_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
+pub fn command_without_user_env(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let upper = name.to_string_lossy().to_uppercase();

@@ -106,7 +106,7 @@ async fn a_killed_agent_can_be_started_again() {
     assert_eq!(agent.process_id(), None);
     agent.start().unwrap();
     assert_ne!(agent.process_id().unwrap(), first);
-    agent.ensure_running().unwrap();
+    agent.fail_if_exited().unwrap();
     cluster.stop().await.unwrap();
 }
 

@@ -297,7 +297,7 @@ fn range_stream(
         sent_whole_flag: (range == (0..served.blob.length()))
             .then(|| Arc::clone(&served.was_sent_whole)),
         sent_bytes: served.counters.record_get(range.clone()),
-        _open: shared.totals.open_response(),
+        _open: shared.totals.count_open_response(),
         remaining: range,
     }
 }

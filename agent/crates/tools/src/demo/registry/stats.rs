@@ -141,7 +141,7 @@ impl Drop for OpenResponseGuard {
 
 impl Totals {
     /// Counts a response as open until the guard is dropped.
-    pub(super) fn open_response(&self) -> OpenResponseGuard {
+    pub(super) fn count_open_response(&self) -> OpenResponseGuard {
         let current = self.open.current.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.peak.fetch_max(current, Ordering::Relaxed);
         OpenResponseGuard(Arc::clone(&self.open))

@@ -57,7 +57,7 @@ impl DfgetLog {
     }
 
     /// Writes one line. A debug line needs `--verbose`.
-    pub(super) fn line(&self, level: Level, message: &str) {
+    pub(super) fn write_line(&self, level: Level, message: &str) {
         if level == Level::Debug && !self.verbose {
             return;
         }
@@ -68,7 +68,7 @@ impl DfgetLog {
         };
         let line = format!(
             "{} {level} sign:{} : {}",
-            timestamp_prefix(TIME_CHARS_TO_MILLISECONDS),
+            truncated_utc_now(TIME_CHARS_TO_MILLISECONDS),
             self.sign,
             message.replace(['\n', '\r'], " ")
         );
@@ -84,7 +84,7 @@ impl DfgetLog {
 }
 
 /// Returns the first `characters` of the UTC time, formatted as `2026-12-21 12:00:00.000`.
-pub(super) fn timestamp_prefix(characters: usize) -> String {
+pub(super) fn truncated_utc_now(characters: usize) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     time.chars()
         .take(characters)

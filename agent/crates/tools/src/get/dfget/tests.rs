@@ -145,8 +145,9 @@ fn the_program_is_known_by_its_name() {
 #[test]
 fn the_log_has_the_v1_format() {
     let home = tempfile::tempdir().unwrap();
-    DfgetLog::open(home.path(), "1-2.345", false, false).line(Level::Info, "a\nb");
-    DfgetLog::open(home.path(), "1-2.345", false, false).line(Level::Debug, "only with --verbose");
+    DfgetLog::open(home.path(), "1-2.345", false, false).write_line(Level::Info, "a\nb");
+    DfgetLog::open(home.path(), "1-2.345", false, false)
+        .write_line(Level::Debug, "only with --verbose");
     let text = std::fs::read_to_string(log_file(home.path())).unwrap();
     let pattern =
         regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} INFO sign:1-2\.345 : a b\n$")
@@ -155,6 +156,6 @@ fn the_log_has_the_v1_format() {
     assert!(
         regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d$")
             .unwrap()
-            .is_match(&log::timestamp_prefix(19))
+            .is_match(&log::truncated_utc_now(19))
     );
 }

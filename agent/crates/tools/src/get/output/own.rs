@@ -56,7 +56,7 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
 /// Returns whether `owner` is this user on the file system. Some network file systems map all users
 /// or root to another ID, so a test file is created to find out.
 fn is_current_user(owner: u32, path: &Path) -> bool {
-    let test_file = || tempfile::tempfile_in(super::folder(path))?.metadata();
+    let test_file = || tempfile::tempfile_in(super::parent_directory(path))?.metadata();
     owner == rustix::process::geteuid().as_raw()
         || test_file().is_ok_and(|test_file| test_file.uid() == owner)
 }

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::own::{self, ExistingFile};
-use super::{OutputError, OutputPath, folder};
+use super::{OutputError, OutputPath, parent_directory};
 use crate::get::check::ChecksumVerifier;
 
 /// The number of *slots*: the alternative names that a target's partial file can have. Concurrent
@@ -112,7 +112,7 @@ impl PartialFile {
 
     /// Empties the file, and records the version that it is about to receive. Without a version,
     /// the download cannot be resumed.
-    pub(super) fn begin(
+    pub(super) fn truncate_and_begin(
         &mut self,
         version: Option<&FileVersion>,
         length: Option<u64>,
@@ -185,7 +185,10 @@ impl PartialFile {
     }
 
     /// Verifies the file, and renames it to its final name. A file that fails is deleted.
-    pub(super) fn publish(mut self, check: &ChecksumVerifier) -> Result<(), OutputError> {
+    pub(super) fn verify_and_publish(
+        mut self,
+        check: &ChecksumVerifier,
+    ) -> Result<(), OutputError> {
         self.keep_on_drop = false;
         check.verify()?;
         let renamed = self.file.sync_all().and_then(|()| {
@@ -196,7 +199,8 @@ impl PartialFile {
         self.keep_on_drop = true;
         remove_abandoned(&self.target);
         // The rename is only durable once the directory is synced.
-        let synced = File::open(folder(&self.target)).and_then(|folder| folder.sync_all());
+        let synced =
+            File::open(parent_directory(&self.target)).and_then(|folder| folder.sync_all());
         synced.map_err(|source| OutputError::write(&self.target, source))
     }
 
@@ -381,12 +385,16 @@ mod tests {
         let (mut first, _) = PartialFile::open(&target, "first").unwrap();
         fs::remove_file(&first.path).unwrap();
         let (mut second, _) = PartialFile::open(&target, "second").unwrap();
-        second.begin(Some(&version), Some(9)).unwrap();
+        second.truncate_and_begin(Some(&version), Some(9)).unwrap();
         second.write(b"abc").unwrap();
         drop(second);
 
-        assert!(first.begin(Some(&version), Some(9)).is_err());
-        assert!(first.publish(&ChecksumVerifier::new([])).is_err());
+        assert!(first.truncate_and_begin(Some(&version), Some(9)).is_err());
+        assert!(
+            first
+                .verify_and_publish(&ChecksumVerifier::new([]))
+                .is_err()
+        );
         let (_, resume_point) = PartialFile::open(&target, "second").unwrap();
         assert_eq!(resume_point.written_bytes, 3);
     }
@@ -397,7 +405,7 @@ mod tests {
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
         let (mut part, _) = PartialFile::open(&target, "u").unwrap();
-        part.begin(Some(&version), Some(9)).unwrap();
+        part.truncate_and_begin(Some(&version), Some(9)).unwrap();
         fs::remove_file(&part.path).unwrap();
         part.keep_on_drop = false;
         drop(part);

@@ -51,7 +51,10 @@ async fn a_file_is_renamed_once_complete_and_verified() {
     let mut sink = FileSink::open(&target, "u", &[right]).unwrap();
     sink.begin(tag("\"2\""), Some(3)).await.unwrap();
     sink.write("abd".into()).await.unwrap();
-    assert!(matches!(sink.publish().await, Err(OutputError::Wrong(_))));
+    assert!(matches!(
+        sink.publish().await,
+        Err(OutputError::WrongHashOrLength(_))
+    ));
     assert_eq!(
         (
             std::fs::read(&path).unwrap(),

@@ -1,11 +1,11 @@
 //! The places where an interrupted read continues, in the order in which they are tried.
 
 use super::Cause::{
-    CacheFailed, CacheFull, NoRange, Other, SignatureExpiring, Stopping, Truncated, Unavailable,
-    WrongBytes,
+    CacheFailed, CacheFull, Other, SignatureExpiring, Stopping, Truncated, Unavailable,
+    UpstreamIgnoresRanges, WrongBytes,
 };
 use super::Continuation::{
-    BypassCache, GiveUp, OtherForm, Parts, ReportWrongBytes, Successor, Takeover, Upstream,
+    BypassCache, GiveUp, OtherForm, Parts, ReportWrongBytes, Successor, Upstream, UpstreamTakeover,
 };
 use super::*;
 
@@ -29,7 +29,7 @@ fn read(cause: Cause, change: impl FnOnce(&mut Interruption)) -> Interruption {
         has_sent_nothing: false,
         has_successor: false,
         is_stream_only: false,
-        allows_takeover: false,
+        allows_upstream_takeover: false,
         tried: Vec::new(),
     };
     change(&mut interruption);
@@ -54,7 +54,7 @@ fn restarted(cause: Cause, change: impl FnOnce(&mut Interruption)) -> Interrupti
 
 fn signed(cause: Cause, change: impl FnOnce(&mut Interruption)) -> Interruption {
     Interruption {
-        allows_takeover: true,
+        allows_upstream_takeover: true,
         ..read(cause, change)
     }
 }
@@ -122,10 +122,10 @@ fn only_an_unfinished_range_changes_its_form() {
         ("an outage", read(Unavailable, |_| {}), &[REPLAN]),
         ("after the last byte", read(Unavailable, |read| read.is_finished = true), &[]),
         ("a part", read(Unavailable, |read| read.scope = Scope::Task), &[]),
-        ("a blob without ranges", read(NoRange, |_| {}), &[]),
+        ("a blob without ranges", read(UpstreamIgnoresRanges, |_| {}), &[]),
         ("an excerpt without ranges",
-            read(NoRange, |read| read.scope = Scope::Range(Form::Excerpt)),
-            &[OtherForm(Failure::NoRange)]),
+            read(UpstreamIgnoresRanges, |read| read.scope = Scope::Range(Form::Excerpt)),
+            &[OtherForm(Failure::UpstreamIgnoresRanges)]),
         ("a refusal", read(Other, |_| {}), &[]),
     ]);
 }
@@ -149,11 +149,11 @@ fn wrong_bytes_are_reported_and_never_continued() {
 #[rustfmt::skip]
 fn the_upstream_takes_a_signed_response_over_last() {
     assert_steps([
-        ("the signature expires", read(SignatureExpiring, |_| {}), &[Takeover]),
-        ("a refusal", signed(Other, |_| {}), &[Takeover]),
-        ("a full disk", signed(CacheFull, |_| {}), &[BYPASS, REPLAN, Takeover]),
+        ("the signature expires", read(SignatureExpiring, |_| {}), &[UpstreamTakeover]),
+        ("a refusal", signed(Other, |_| {}), &[UpstreamTakeover]),
+        ("a full disk", signed(CacheFull, |_| {}), &[BYPASS, REPLAN, UpstreamTakeover]),
         ("from the first byte",
-            signed(WrongBytes, |read| read.has_sent_nothing = true), &[ReportWrongBytes, Takeover]),
+            signed(WrongBytes, |read| read.has_sent_nothing = true), &[ReportWrongBytes, UpstreamTakeover]),
         ("nothing is left", signed(Other, |read| read.is_finished = true), &[]),
         ("only once", signed(Unavailable, |read| read.supplier = Supplier::UpstreamTakeover), &[]),
     ]);
