@@ -21,7 +21,7 @@ use crate::index::SourceId;
 use crate::update::SourceUpdate;
 
 /// The refresh interval for resolved names. It is the usual TTL for a host whose address may
-/// change.
+/// change. A list at a URL is also fetched this often.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Timeout per lookup. Resolvers try their second server after 5 s.

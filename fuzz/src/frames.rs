@@ -110,9 +110,9 @@ impl Listener {
                 Some(OpeningFrame::Session(offer)) => {
                     Some(NodeMessage::OfferSession(asked, Box::new(offer)))
                 }
-                Some(OpeningFrame::RequestTurn { holds, .. }) => {
-                    Some(NodeMessage::RequestTurn(holds))
-                }
+                Some(OpeningFrame::RequestTurn {
+                    stored_piece_count, ..
+                }) => Some(NodeMessage::RequestTurn(stored_piece_count)),
                 Some(
                     OpeningFrame::Piece { .. }
                     | OpeningFrame::Command(_)
@@ -243,8 +243,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let news = HomeUpdate {
         task,
         geometry,
-        held: Bitmap::full(geometry.pieces()),
-        leased: vec![run],
+        stored_pieces: Bitmap::full(geometry.pieces()),
+        leased_pieces: vec![run],
         members: vec![peer(2)],
         other_homes: vec![(peer(3), Bitmap::new(geometry.pieces()))],
     };
@@ -343,7 +343,13 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds.extend(replies.iter().map(|reply| said(1, reply)));
     seeds.extend([
         said(0, &OpeningFrame::Session(offer.clone())),
-        said(0, &OpeningFrame::RequestTurn { task, holds: 3 }),
+        said(
+            0,
+            &OpeningFrame::RequestTurn {
+                task,
+                stored_piece_count: 3,
+            },
+        ),
         said(
             0,
             &OpeningFrame::Piece {
@@ -370,7 +376,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
                 })),
             },
         ),
-        said(5, &TurnFrame::RequestNextTurn { holds: 4 }),
+        said(
+            5,
+            &TurnFrame::RequestNextTurn {
+                stored_piece_count: 4,
+            },
+        ),
         said(6, &CommandReply::Working),
         said(0x1f, &()),
     ]);

@@ -191,12 +191,12 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// Adjusts the number of extra slots to the time that peers take to respond to a turn
     /// ([`crate::upload::Uploads::turn_response_time`]). There are two for each piece that arrives
-    /// in that time, up to `Tuning::more_in_flight`.
+    /// in that time, up to `Tuning::extra_in_flight_max`.
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
         let before = self.free_slots();
         self.extra_slots = self.sample_span(now).map_or(0, |span| {
             latency::extra_pieces(response_time, span / (SAMPLES_PER_ESTIMATE as u32 - 1))
-                .min(self.tuning.more_in_flight)
+                .min(self.tuning.extra_in_flight_max)
         });
         self.unoffered_slots += self.free_slots().saturating_sub(before);
     }

@@ -152,7 +152,7 @@ pub enum TagAnswer {
         age: Duration,
     },
     /// The tag is not cached. The caller should ask the registry and report the result.
-    Ask,
+    AskRegistry,
     /// Another member is asking the registry.
     Wait {
         /// The delay before a retry.
@@ -259,7 +259,7 @@ impl TagCache {
         }
         let is_recent = |at: Instant| now.saturating_duration_since(at) < times::GONE;
         if variant.failed_at.is_some_and(is_recent) {
-            return TagAnswer::Ask;
+            return TagAnswer::AskRegistry;
         }
         match &mut variant.asker {
             Some(asker) if is_recent(asker.since) => {
@@ -277,7 +277,7 @@ impl TagCache {
                     since: now,
                     waiting: 0,
                 });
-                TagAnswer::Ask
+                TagAnswer::AskRegistry
             }
         }
     }

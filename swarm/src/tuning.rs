@@ -19,7 +19,8 @@ pub(crate) const SAMPLES_PER_ESTIMATE: usize = 16;
 
 /// The number of pieces that an honest sender is assumed to serve to other peers, at most, before
 /// the piece that a reader waits for. On slow links, serving that many takes longer than
-/// [`Tuning::withheld`], and a piece then counts as withheld only after that longer time.
+/// [`Tuning::withhold_timeout_min`], and a piece then counts as withheld only after that longer
+/// time.
 pub(crate) const PIECES_SERVED_AHEAD_MAX: u32 = 8;
 
 /// A slow response, or the peers, are replaced only by an alternative that is this many times as
@@ -41,21 +42,25 @@ pub struct Tuning {
     /// The longest time that a single member fetches alone while no member holds a piece of the
     /// task. Every client waits for the first piece, so it should not share the registry's link
     /// with other runs.
-    pub first_alone: Duration,
+    #[serde(rename = "first_alone")]
+    pub lone_fetcher_period: Duration,
     /// A piece counts as withheld if its holder has not served it to a waiting reader for this
     /// long. The holder is then blamed. On slow links the time is longer
     /// (`PIECES_SERVED_AHEAD_MAX`).
-    pub withheld: Duration,
+    #[serde(rename = "withheld")]
+    pub withhold_timeout_min: Duration,
 
     // === the home: introductions ===
     /// All members rank the possible homes of a task in the same order, and each uses the first
     /// that it knows. An active home announces itself to this many of the best-ranked other
     /// members. A member that knows only half the cluster, and not this home, uses one of the next
     /// twelve as its home in 4095 of 4096 cases, and the two homes then coordinate.
-    pub homes_told: usize,
+    #[serde(rename = "homes_told")]
+    pub notified_home_candidates: usize,
     /// For this long after a piece is fetched, the home names its holder only to members with a
     /// reader waiting for it. Other members get the piece through their neighbours.
-    pub spreading: Duration,
+    #[serde(rename = "spreading")]
+    pub spreading_period: Duration,
 
     // === the home: zones ===
     /// The number of members of a zone that import pieces from other zones at the same time. With
@@ -72,7 +77,8 @@ pub struct Tuning {
     /// No new lease is requested while a fetched piece has waited longer than this for a neighbour
     /// to take it, since the uplink is slow or the neighbours are busy. The current run continues,
     /// because pausing it costs time on fast links.
-    pub taken_within: Duration,
+    #[serde(rename = "taken_within")]
+    pub unshared_piece_wait_max: Duration,
     /// Concurrent runs of a node at one upstream, unless a reader is waiting or more runs raise the
     /// throughput. Without this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
@@ -99,14 +105,16 @@ pub struct Tuning {
     pub uploads_min: usize,
     /// Concurrent uploads of a blob's first piece. Every client waits for it, and its first
     /// receivers can pass it on sooner if they share the link with fewer others.
-    pub first_uploads: usize,
+    #[serde(rename = "first_uploads")]
+    pub first_piece_uploads: usize,
     /// Concurrent downloads. This is one more than a sender's uploads, so the link stays full even
     /// if some senders are slow. At the limit, this node declines a further turn, because keeping
     /// that turn would idle one of the sender's slots.
     pub downloads: usize,
     /// Limit on extra pieces in flight when latency is high relative to transfer time. A 10 Gb/s
     /// link carries this many in 2.5 ms.
-    pub more_in_flight: usize,
+    #[serde(rename = "more_in_flight")]
+    pub extra_in_flight_max: usize,
     /// A batch has as many pieces as its sender delivers in this time. The receiver passes them on
     /// only when all have arrived, so until then other peers must still get them from the sender. A
     /// longer time therefore makes the sender upload more pieces twice, but it saves CPU time.
@@ -118,22 +126,22 @@ impl Tuning {
     pub const DEFAULT: Self = Self {
         fetchers: 5,
         fetchers_max: 16,
-        first_alone: times::BACKOFF,
-        withheld: times::TIMEOUT,
-        homes_told: 12,
-        spreading: times::BACKOFF,
+        lone_fetcher_period: times::BACKOFF,
+        withhold_timeout_min: times::TIMEOUT,
+        notified_home_candidates: 12,
+        spreading_period: times::BACKOFF,
         importers: 8,
         urgent_retry_delay: times::BACKOFF,
-        taken_within: times::PULSE,
+        unshared_piece_wait_max: times::PULSE,
         runs_per_node: 2,
         run_batch_time: Duration::from_millis(50),
         reader_priority_delay: times::PULSE,
         announce_delay: Duration::from_millis(5),
         uploads: 4,
         uploads_min: 1,
-        first_uploads: 2,
+        first_piece_uploads: 2,
         downloads: 5,
-        more_in_flight: 12,
+        extra_in_flight_max: 12,
         batch_time: Duration::from_millis(50),
     };
 
@@ -169,10 +177,14 @@ type RuleSwitch = (&'static str, fn(&mut Tuning));
 /// The rules that can be disabled to measure their effect.
 pub const RULES: &[RuleSwitch] = &[
     ("batches", |tuning| tuning.batch_time = Duration::ZERO),
-    ("first-alone", |tuning| tuning.first_alone = Duration::ZERO),
-    ("first-uploads", |tuning| tuning.first_uploads = usize::MAX),
-    ("homes-told", |tuning| tuning.homes_told = 0),
-    ("more-in-flight", |tuning| tuning.more_in_flight = 0),
+    ("first-alone", |tuning| {
+        tuning.lone_fetcher_period = Duration::ZERO
+    }),
+    ("first-uploads", |tuning| {
+        tuning.first_piece_uploads = usize::MAX
+    }),
+    ("homes-told", |tuning| tuning.notified_home_candidates = 0),
+    ("more-in-flight", |tuning| tuning.extra_in_flight_max = 0),
     ("named-pause", |tuning| {
         tuning.urgent_retry_delay = Duration::ZERO
     }),
@@ -184,9 +196,13 @@ pub const RULES: &[RuleSwitch] = &[
     }),
     ("runs-per-node", |tuning| tuning.runs_per_node = usize::MAX),
     ("slow-uplink", |tuning| tuning.uploads_min = tuning.uploads),
-    ("spreading", |tuning| tuning.spreading = Duration::ZERO),
-    ("taken-within", |tuning| tuning.taken_within = NEVER),
-    ("withheld", |tuning| tuning.withheld = NEVER),
+    ("spreading", |tuning| {
+        tuning.spreading_period = Duration::ZERO
+    }),
+    ("taken-within", |tuning| {
+        tuning.unshared_piece_wait_max = NEVER
+    }),
+    ("withheld", |tuning| tuning.withhold_timeout_min = NEVER),
 ];
 
 #[cfg(test)]

@@ -92,7 +92,7 @@ pub struct Uploads {
     suggestions: BTreeMap<TaskId, Suggestions>,
     slots: UploadSlots,
     latency: LatencyEstimator,
-    /// Limit on concurrent uploads of a blob's first piece ([`Tuning::first_uploads`]).
+    /// Limit on concurrent uploads of a blob's first piece ([`Tuning::first_piece_uploads`]).
     first_uploads: usize,
 }
 
@@ -136,8 +136,8 @@ impl Uploads {
             served_pieces: BTreeMap::new(),
             suggestions: BTreeMap::new(),
             slots: UploadSlots::new(tuning),
-            latency: LatencyEstimator::new(tuning.more_in_flight),
-            first_uploads: tuning.first_uploads,
+            latency: LatencyEstimator::new(tuning.extra_in_flight_max),
+            first_uploads: tuning.first_piece_uploads,
         }
     }
 

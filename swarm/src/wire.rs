@@ -52,7 +52,7 @@ pub enum OpeningFrame {
         /// The task.
         task: TaskId,
         /// The number of pieces that the requester holds. The peer with the fewest is served first.
-        holds: u32,
+        stored_piece_count: u32,
     },
     /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
     /// frames.
@@ -62,8 +62,8 @@ pub enum OpeningFrame {
     /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
     /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
-    /// the notice (`Served`), refuses the request (`Resumes`), or has discarded a copy
-    /// (`WrongPieces`).
+    /// the notice (`WrongBytesServed`), refuses the request (`IsResumeRefused`), or has discarded a
+    /// copy (`WrongPieces`).
     WrongBytesNotice(DamageNotice),
     /// Requests consecutive pieces on a turn that
     /// [allows it](crate::upload::TurnTicket::allows_batch). The response is that to `Piece`,
@@ -77,7 +77,8 @@ pub enum OpeningFrame {
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
         /// If set, asks for [`VerificationShortcuts`], and says whether they should include
-        /// midstates. The turn must [allow it](crate::upload::TurnTicket::allows_shortcuts).
+        /// midstates. The turn must [allow
+        /// it](crate::upload::TurnTicket::allows_verification_shortcuts).
         midstates: Added<bool>,
     },
     /// Asks whether the receiver holds a task. The response is [`SearchFrame`]s, ending in `Done`.
@@ -162,11 +163,14 @@ pub struct NodeReport {
     /// The agent's version.
     pub version: String,
     /// The bytes received from members, except those downloaded only to serve other nodes.
-    pub from_members: u64,
+    #[serde(rename = "from_members")]
+    pub bytes_from_peers: u64,
     /// The bytes that the swarm has received from upstreams.
-    pub from_registries: u64,
+    #[serde(rename = "from_registries")]
+    pub bytes_from_upstreams: u64,
     /// The bytes that bypassed the swarm.
-    pub past_swarm: u64,
+    #[serde(rename = "past_swarm")]
+    pub bypassed_bytes: u64,
     /// The health checks that fail.
     pub problems: Vec<FailedCheck>,
 }
@@ -177,7 +181,8 @@ pub struct FailedCheck {
     /// The check's name.
     pub name: String,
     /// The cause and the remedy.
-    pub says: String,
+    #[serde(rename = "says")]
+    pub message: String,
 }
 
 /// A frame of the response to [`OpeningFrame::Search`].
@@ -207,7 +212,8 @@ pub struct Holder {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DamageNotice {
     /// To the homes of a task: clients may have received wrong bytes of it.
-    Served {
+    #[serde(rename = "Served")]
+    WrongBytesServed {
         /// The task.
         task: TaskId,
         /// No such client has received the bytes from this offset on.
@@ -215,7 +221,8 @@ pub enum DamageNotice {
     },
     /// To the homes of a task: must a client's request for the rest of it be refused, because the
     /// client may have received wrong bytes before?
-    Resumes {
+    #[serde(rename = "Resumes")]
+    IsResumeRefused {
         /// The task.
         task: TaskId,
         /// The start of an open-ended range, or `None` for a range that names its end. Such a range
@@ -336,9 +343,9 @@ pub struct HomeUpdate {
     /// The sender's piece layout.
     pub geometry: Geometry,
     /// The pieces held by any of its members, which are those that use the sender as their home.
-    pub held: Bitmap,
+    pub stored_pieces: Bitmap,
     /// The pieces that its members are fetching from the registry.
-    pub leased: Vec<PieceRange>,
+    pub leased_pieces: Vec<PieceRange>,
     /// A rotating sample of its members.
     pub members: Vec<NodeId>,
     /// Other homes that have contacted the sender, with the pieces that their members hold or
@@ -354,7 +361,7 @@ pub enum TurnFrame {
     /// the requester has chosen its piece or is about to.
     RequestNextTurn {
         /// The number of pieces that the requester now holds.
-        holds: u32,
+        stored_piece_count: u32,
     },
     /// Passes up the turn.
     Pass,
@@ -474,7 +481,7 @@ mod tests {
         });
         assert_eq!(forget, [&[7], &tag.as_bytes()[..], &[2]].concat());
         assert_eq!(
-            postcard::to_stdvec(&Reply::Tag(TagAnswer::Ask)),
+            postcard::to_stdvec(&Reply::Tag(TagAnswer::AskRegistry)),
             Ok(vec![6, 1])
         );
         let turn = |piece| {

@@ -104,9 +104,9 @@ impl AdminState {
         NodeReport {
             name: self.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            from_members: traffic.from_peers.saturating_sub(traffic.for_other_nodes),
-            from_registries: traffic.from_registries,
-            past_swarm: traffic.bypassed,
+            bytes_from_peers: traffic.from_peers.saturating_sub(traffic.for_other_nodes),
+            bytes_from_upstreams: traffic.from_registries,
+            bypassed_bytes: traffic.bypassed,
             problems: health.failures(),
         }
     }

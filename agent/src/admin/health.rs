@@ -358,7 +358,7 @@ impl NodeHealth {
     pub(super) fn failures(&self) -> Vec<FailedCheck> {
         let failed = |check: HealthCheck| FailedCheck {
             name: check.name.to_owned(),
-            says: check.message.chars().take(REPORTED_CHARS_MAX).collect(),
+            message: check.message.chars().take(REPORTED_CHARS_MAX).collect(),
         };
         let lines = self.run_checks().into_iter();
         lines

@@ -17,7 +17,8 @@ pub(crate) enum MemberStatus {
     /// A peer whose gossip reaches this node.
     Alive,
     /// An address that discovery has found, and at which no member is known.
-    Silent,
+    #[serde(rename = "silent")]
+    AddressWithoutMember,
 }
 
 /// One list entry. A silent entry has only an address.
@@ -25,10 +26,11 @@ pub(crate) enum MemberStatus {
 pub(crate) struct MemberView {
     pub(crate) state: MemberStatus,
     /// The gossip address.
-    pub(crate) gossip: SocketAddr,
+    #[serde(rename = "gossip")]
+    pub(crate) gossip_address: SocketAddr,
     /// `None` for a silent entry.
     #[serde(flatten)]
-    pub(crate) known: Option<MemberDetails>,
+    pub(crate) details: Option<MemberDetails>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,11 +65,12 @@ pub(super) fn views(
     let others = others
         .into_iter()
         .map(|member| member_view(MemberStatus::Alive, member, name(&member.id)));
-    let silent = addresses_without_member(roster, bootstrap_addresses).map(|gossip| MemberView {
-        state: MemberStatus::Silent,
-        gossip,
-        known: None,
-    });
+    let silent =
+        addresses_without_member(roster, bootstrap_addresses).map(|gossip_address| MemberView {
+            state: MemberStatus::AddressWithoutMember,
+            gossip_address,
+            details: None,
+        });
     std::iter::once(member_view(
         MemberStatus::Me,
         &roster.me,
@@ -104,7 +107,7 @@ fn member_view(
 ) -> MemberView {
     let Member {
         id,
-        gossip_address: gossip,
+        gossip_address,
         peer_address: peer,
         epoch,
         role,
@@ -116,8 +119,8 @@ fn member_view(
     let zone_name = zone_name.filter(|zone| !zone.is_empty());
     MemberView {
         state,
-        gossip,
-        known: Some(MemberDetails {
+        gossip_address,
+        details: Some(MemberDetails {
             name,
             peer,
             node: id.to_string(),

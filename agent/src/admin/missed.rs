@@ -11,19 +11,22 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct MissView {
     pub(crate) host: String,
     /// Whether they were for images.
-    pub(crate) image: bool,
+    #[serde(rename = "image")]
+    pub(crate) is_for_images: bool,
     /// The name of the `MissReason` variant, such as `Failed`.
     pub(crate) reason: String,
     /// The reason as a sentence, with details of the latest request.
     #[serde(rename = "says")]
     pub(crate) message: String,
     /// Whether the clients were still served, directly from the upstream.
-    pub(crate) passed: bool,
+    #[serde(rename = "passed")]
+    pub(crate) is_bypass: bool,
     pub(crate) requests: u64,
     /// The bytes that clients got without the swarm.
     pub(crate) bytes: u64,
     /// The time of the latest request (RFC 3339).
-    pub(crate) last: String,
+    #[serde(rename = "last")]
+    pub(crate) last_request_at: String,
     /// The most recent images or files, oldest first.
     pub(crate) names: VecDeque<String>,
 }
@@ -33,12 +36,12 @@ pub(super) fn views(missed: Vec<MissRecord>) -> Vec<MissView> {
     let view = |record: MissRecord| MissView {
         bytes: record.bypassed_bytes(),
         host: record.item.host,
-        image: record.item.is_registry_request,
+        is_for_images: record.item.is_registry_request,
         reason: format!("{:?}", record.reason),
         message: record.message,
-        passed: record.reason.is_bypass(),
+        is_bypass: record.reason.is_bypass(),
         requests: record.requests,
-        last: humantime::format_rfc3339_seconds(record.last_at).to_string(),
+        last_request_at: humantime::format_rfc3339_seconds(record.last_at).to_string(),
         names: record.names,
     };
     missed.into_iter().map(view).collect()

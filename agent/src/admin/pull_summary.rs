@@ -31,17 +31,20 @@ pub(crate) struct PullSummary {
     /// The end of the last layer or file (RFC 3339).
     pub(crate) ended: String,
     /// The time from the start of the first layer or file to the end of the last.
-    pub(crate) ms: u64,
+    #[serde(rename = "ms")]
+    pub(crate) duration_ms: u64,
     /// The bytes that were downloaded, without pieces that have arrived twice.
     pub(crate) bytes: u64,
     pub(crate) from_peers: u64,
     /// The bytes from the upstream.
-    pub(crate) from_source: u64,
+    #[serde(rename = "from_source")]
+    pub(crate) from_upstream: u64,
     /// The reason that the upstream was used although peers may have had the bytes.
-    pub(crate) reason: Option<String>,
+    #[serde(rename = "reason")]
+    pub(crate) upstream_reason: Option<String>,
     /// The reason that a layer or file is unfinished.
     pub(crate) error: Option<String>,
-    /// The waits of all layers or files. They run in parallel, so the sum may exceed `ms`.
+    /// The waits of all layers or files. They run in parallel, so the sum may exceed `duration_ms`.
     pub(crate) waited_ms: Waits,
 }
 
@@ -89,20 +92,22 @@ impl PullSummary {
             upstream: upstream_name(group.pulls[0]),
             is_running: group.is_running,
             ended: humantime::format_rfc3339_seconds(ended).to_string(),
-            ms: group.span.end - group.span.start,
+            duration_ms: group.span.end - group.span.start,
             error: lasting_error(&group.pulls),
             ..Self::default()
         };
         for pull in group.pulls {
-            let received = pull.from_peers + pull.from_source;
+            let received = pull.from_peers + pull.from_upstream;
             // A pull that is running, or a file of unknown length, has no length.
             summary.bytes += match pull.bytes {
                 0 => received,
                 length => received.min(length),
             };
             summary.from_peers += pull.from_peers;
-            summary.from_source += pull.from_source;
-            summary.reason = summary.reason.or_else(|| pull.reason.clone());
+            summary.from_upstream += pull.from_upstream;
+            summary.upstream_reason = summary
+                .upstream_reason
+                .or_else(|| pull.upstream_reason.clone());
             for (wait, ms) in pull.waited_ms.longest_first() {
                 summary.waited_ms.add(wait, ms);
             }
@@ -112,14 +117,15 @@ impl PullSummary {
 
     /// Says where the bytes came from.
     pub(crate) fn describe_byte_sources(&self) -> String {
-        describe_byte_sources(self.from_peers, self.from_source, &self.upstream)
+        describe_byte_sources(self.from_peers, self.from_upstream, &self.upstream)
     }
 
     /// Returns what the pull has waited for longest, unless it has spent most of its time on
     /// something that is not sampled, such as the time in which its client does not read.
     pub(crate) fn main_wait(&self) -> Option<Wait> {
         let (wait, _) = *self.waited_ms.longest_first().first()?;
-        (self.ms >= SAMPLED_MS_MIN && self.waited_ms.total_ms() >= self.ms / 2).then_some(wait)
+        (self.duration_ms >= SAMPLED_MS_MIN && self.waited_ms.total_ms() >= self.duration_ms / 2)
+            .then_some(wait)
     }
 
     /// Returns the words that follow "waited for".
@@ -140,12 +146,12 @@ impl PullSummary {
     /// Describes everything but the name, the size and the duration. The text is not sanitised.
     pub(crate) fn describe_details(&self) -> String {
         let mut text = self.describe_byte_sources();
-        if let Some(reason) = &self.reason {
+        if let Some(reason) = &self.upstream_reason {
             text += &format!(", because {reason}");
         }
         let is_obvious = |wait: &Wait| match wait {
             Wait::Upstream => self.from_peers == 0,
-            Wait::Peers => self.from_source == 0,
+            Wait::Peers => self.from_upstream == 0,
             _ => false,
         };
         if let Some(wait) = self.main_wait().filter(|wait| !is_obvious(wait)) {
@@ -181,10 +187,10 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
 }
 
 /// Returns the name of a pull's image or file. An agent of an earlier release sends only the
-/// repository, in `what`.
+/// repository, in `short_name`.
 pub(crate) fn pull_name(pull: &EndedPull) -> &str {
     if pull.name.is_empty() {
-        &pull.what
+        &pull.short_name
     } else {
         &pull.name
     }
@@ -192,8 +198,8 @@ pub(crate) fn pull_name(pull: &EndedPull) -> &str {
 
 /// Returns `hf://ORG/MODEL` if the pull is of a file at a hub.
 fn model_name(pull: &EndedPull) -> Option<String> {
-    // `what` and `name` are the same for a file, and differ for an image.
-    if pull.what != pull.name {
+    // `short_name` and `name` are the same for a file, and differ for an image.
+    if pull.short_name != pull.name {
         return None;
     }
     let segments = Vec::from_iter(pull.name.split('/'));
@@ -213,10 +219,10 @@ fn model_name(pull: &EndedPull) -> Option<String> {
 }
 
 fn upstream_name(pull: &EndedPull) -> String {
-    // `what` and `name` are the same for a file. For an image, `what` lacks the registry and the
-    // tag.
+    // `short_name` and `name` are the same for a file. For an image, `short_name` lacks the
+    // registry and the tag.
     match pull.name.split_once('/') {
-        Some((host, _)) if pull.what == pull.name => host.to_owned(),
+        Some((host, _)) if pull.short_name == pull.name => host.to_owned(),
         _ => "the registry".to_owned(),
     }
 }
@@ -228,13 +234,13 @@ fn span(pull: &EndedPull) -> Range<u64> {
         let ended = humantime::parse_rfc3339(&pull.ended).unwrap_or(SystemTime::UNIX_EPOCH);
         let since_1970 = ended.duration_since(SystemTime::UNIX_EPOCH);
         let end = since_1970.unwrap_or_default().as_millis() as u64;
-        return end.saturating_sub(pull.ms)..end;
+        return end.saturating_sub(pull.duration_ms)..end;
     }
-    let start = pull.ended_unix_ms.saturating_sub(pull.ms);
+    let start = pull.ended_unix_ms.saturating_sub(pull.duration_ms);
     if is_abandoned(pull) {
         // A pull that its client has abandoned stays open for some seconds, in case the client
         // returns. That idle time is left out, so the span covers only the sampled waits.
-        return start..start + pull.waited_ms.total_ms().min(pull.ms);
+        return start..start + pull.waited_ms.total_ms().min(pull.duration_ms);
     }
     start..pull.ended_unix_ms
 }
@@ -263,10 +269,10 @@ mod tests {
     fn layer(image: &str, task: &str, ended_s: u64) -> EndedPull {
         EndedPull {
             task: task.to_owned(),
-            what: "app".to_owned(),
+            short_name: "app".to_owned(),
             name: image.to_owned(),
             ended_unix_ms: ended_s * 1000,
-            ms: 1000,
+            duration_ms: 1000,
             bytes: 100,
             from_peers: 100,
             ..EndedPull::default()
@@ -275,7 +281,7 @@ mod tests {
 
     fn file(name: &str) -> EndedPull {
         EndedPull {
-            what: name.to_owned(),
+            short_name: name.to_owned(),
             ..layer(name, name, 10)
         }
     }
@@ -292,7 +298,7 @@ mod tests {
         let summaries = PullSummary::group(&running, &ended);
         let figures = summaries
             .iter()
-            .map(|pull| (&*pull.name, pull.is_running, pull.bytes, pull.ms));
+            .map(|pull| (&*pull.name, pull.is_running, pull.bytes, pull.duration_ms));
         assert_eq!(
             Vec::from_iter(figures),
             [
@@ -347,11 +353,11 @@ mod tests {
     fn the_idle_end_of_an_abandoned_read_does_not_make_a_pull_slow() {
         let abandoned = EndedPull {
             error: Some(PullError::Abandoned.to_string()),
-            ms: 6000,
+            duration_ms: 6000,
             ..layer("r/app", "b", 15)
         };
         let summaries = PullSummary::group(&[], &[abandoned, layer("r/app", "a", 10)]);
-        assert_eq!(summaries[0].ms, 1000);
+        assert_eq!(summaries[0].duration_ms, 1000);
         assert_eq!(summaries[0].ended, "1970-01-01T00:00:10Z");
     }
 

@@ -191,9 +191,9 @@ impl AdminState {
     fn traffic_totals(&self) -> serde_json::Value {
         let traffic = self.traffic();
         let totals = TrafficTotals {
-            registry_bytes: traffic.from_registries,
-            passed_bytes: traffic.bypassed,
-            peers: traffic.by_peer,
+            upstream_bytes: traffic.from_registries,
+            bypassed_bytes: traffic.bypassed,
+            bytes_by_peer: traffic.by_peer,
         };
         let mut json = serde_json::json!(totals);
         json["spare_bytes"] = traffic.for_other_nodes.into();

@@ -29,11 +29,13 @@ pub(crate) struct TaskView {
     /// The length, or 0 if unknown.
     pub(crate) bytes: u64,
     /// The bytes in this node's cache, in whole pieces.
-    pub(crate) held: u64,
+    #[serde(rename = "held")]
+    pub(crate) cached_bytes: u64,
     /// The bytes that the last pull received from other members.
     pub(crate) from_peers: u64,
     /// The bytes that the last pull received from the registry or the file's upstream.
-    pub(crate) from_source: u64,
+    #[serde(rename = "from_source")]
+    pub(crate) from_upstream: u64,
     /// The time since the last of these bytes arrived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) received_ms_ago: Option<u64>,
@@ -47,7 +49,7 @@ impl From<ReceivedBytes> for TaskView {
     fn from(received: ReceivedBytes) -> Self {
         Self {
             from_peers: received.from_peers,
-            from_source: received.from_upstream,
+            from_upstream: received.from_upstream,
             received_ms_ago: received.last_at.map(|at| at.elapsed().as_millis() as u64),
             ..Self::default()
         }
@@ -178,7 +180,7 @@ pub(super) fn find_by_id_or_digest(name: &str, store: &Store, pulls: &Pulls) -> 
         .task_and_per_upstream_copies(name.parse().ok()?)
         .into_iter();
     let views = tasks.filter_map(|task| find(task, store, pulls));
-    views.min_by_key(|view| Reverse(view.held))
+    views.min_by_key(|view| Reverse(view.cached_bytes))
 }
 
 /// Looks up a task. It may be stored whole, as the parts of a large file or layer, or as an
@@ -205,7 +207,7 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         task: task.to_string(),
         name: pulls.readable_task_name(&task),
         bytes,
-        held: parts
+        cached_bytes: parts
             .iter()
             .map(|(geometry, held)| stored_bytes(geometry, held))
             .sum(),
@@ -229,7 +231,7 @@ fn view((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> T
         task: task.to_string(),
         name,
         bytes,
-        held,
+        cached_bytes: held,
         ..pulls.received_bytes(task).unwrap_or_default().into()
     }
 }

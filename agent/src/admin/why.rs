@@ -31,7 +31,8 @@ pub(crate) struct WhyView {
     /// The nodes that have answered, this one first.
     pub(crate) nodes: Vec<NodeActivity>,
     /// The members whose release does not know the request.
-    pub(crate) earlier: Vec<String>,
+    #[serde(rename = "earlier")]
+    pub(crate) members_of_earlier_release: Vec<String>,
     /// The members that have not answered, and the addresses from discovery at which no member is
     /// known.
     pub(crate) silent: Vec<String>,
@@ -77,7 +78,8 @@ impl AdminState {
                 MemberResponse::Replied(json) => serde_json::from_str(&json).ok(),
                 MemberResponse::NoResponse => None,
                 MemberResponse::Unsupported => {
-                    view.earlier.push(self.name_or_address(member));
+                    view.members_of_earlier_release
+                        .push(self.name_or_address(member));
                     continue;
                 }
             };
@@ -95,7 +97,7 @@ impl AdminState {
         };
         view.silent.extend(absent.map(name));
         view.nodes[1..].sort_by(|one, other| one.name.cmp(&other.name));
-        view.earlier.sort();
+        view.members_of_earlier_release.sort();
         view.silent.sort();
     }
 

@@ -22,13 +22,13 @@ use super::words::{abbreviate, json_name, short_name, table};
 const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter status` says \
      whether the container runtime uses the agent, and `darter tasks` lists all layers.";
 
-/// The legend for [`Audience::Login`].
+/// The legend for [`Audience::KnownCredentials`].
 const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret that has pulled it. \
      If each node gets a password of its own instead, it needs credential_provider \
      (credentialProvider in the chart). Setting when_registry_down to allow would serve every \
      client";
 
-/// The legend for [`Audience::Node`].
+/// The legend for [`Audience::NodeIdentity`].
 const NEEDS_NODE_IDENTITY: &str = "a new node with credential_provider starts it, because the \
      nodes' role may read it";
 
@@ -146,11 +146,10 @@ fn audience(forecast: &OutageForecast) -> String {
 fn legend(images: &[ListedImage]) -> Vec<String> {
     let mut notes = BTreeMap::new();
     for ListedImage { outage, nodes, .. } in images {
-        // `says` has the sentences that explain the `gap` and its remedy.
-        notes.extend(outage.gap.map(json_name).zip(outage.says.as_deref()));
+        notes.extend(outage.gap.map(json_name).zip(outage.message.as_deref()));
         let explanation = match outage.by_digest {
-            Audience::Login => Some(NEEDS_PULL_SECRET),
-            Audience::Node => Some(NEEDS_NODE_IDENTITY),
+            Audience::KnownCredentials => Some(NEEDS_PULL_SECRET),
+            Audience::NodeIdentity => Some(NEEDS_NODE_IDENTITY),
             Audience::Nobody | Audience::Unknown | Audience::Anybody => None,
         };
         notes.extend(explanation.map(|text| (json_name(outage.by_digest), text)));
@@ -180,11 +179,12 @@ pub(super) fn available_offline_summary(images: &[ListedImage]) -> Option<String
         let counted = images.iter().filter(|image| is_counted(&image.outage));
         counted.count()
     };
-    // These are the audiences that need no pull secret: `Node` and `Anybody`.
-    let starting = count(|outage| outage.by_name >= Audience::Node);
-    // `Login` has a `gap` if only a cloud's short-lived password has pulled the image. A new node
-    // would not have that password.
-    let with_secret = count(|outage| outage.by_name == Audience::Login && outage.gap.is_none());
+    // These are the audiences that need no pull secret: `NodeIdentity` and `Anybody`.
+    let starting = count(|outage| outage.by_name >= Audience::NodeIdentity);
+    // `KnownCredentials` has a `gap` if only a cloud's short-lived password has pulled the image. A
+    // new node would not have that password.
+    let with_secret =
+        count(|outage| outage.by_name == Audience::KnownCredentials && outage.gap.is_none());
     let mut text = format!(
         "In a registry outage, a new node would start {starting} of {} images",
         images.len()

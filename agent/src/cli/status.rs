@@ -155,17 +155,17 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
 fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
     let row = |member: MemberView| {
         // This is `None` for a silent entry, of which only the gossip address is known.
-        let known = member.known.as_ref();
+        let known = member.details.as_ref();
         // Gossip has only a number for each zone, and 0 for none. The number is shown if the name
         // is unknown.
         let zone_number = known
             .filter(|details| details.zone > 0)
             .map(|details| details.zone.to_string());
-        let received = known.and_then(|details| traffic.peers.get(&details.peer));
+        let received = known.and_then(|details| traffic.bytes_by_peer.get(&details.peer));
         let cells = [
             known.and_then(|details| details.name.clone()),
             Some(json_name(member.state)),
-            Some(member.gossip.to_string()),
+            Some(member.gossip_address.to_string()),
             known.map(|details| json_name(details.role)),
             known
                 .and_then(|details| details.zone_name.clone())
@@ -199,10 +199,9 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
         [
             abbreviate(&sanitized(&task.task)).to_owned(),
             ByteSize(task.bytes).to_string(),
-            // `held` counts the bytes in this node's cache, and has nothing to do with `hold`.
-            format!("{} %", task.held * 100 / task.bytes.max(1)),
+            format!("{} %", task.cached_bytes * 100 / task.bytes.max(1)),
             ByteSize(task.from_peers).to_string(),
-            ByteSize(task.from_source).to_string(),
+            ByteSize(task.from_upstream).to_string(),
             task.members.unwrap_or_default().len().to_string(),
             short_name(&task.name.unwrap_or_default()),
         ]

@@ -62,7 +62,7 @@ impl HeldEntry {
     /// evict it. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
         let record = context.disk.read_record(&entry.name).unwrap_or_default();
-        let is_cached = cached::replace_pins(&context, &entry.name, &record.cached);
+        let is_cached = cached::replace_pins(&context, &entry.name, &record.pinned_tasks);
         let has_folder = !entry.wants_held_folder
             || context.disk.has_complete_folder(&entry.name, &record.files);
         let state = EntryState {
@@ -182,7 +182,7 @@ impl HeldEntry {
         let context = &self.context;
         let name = &self.entry.name;
         if !self.entry.wants_held_folder {
-            return cached::replace_pins(context, name, &self.record.cached);
+            return cached::replace_pins(context, name, &self.record.pinned_tasks);
         }
         let checked = folder::check_and_resume_sharing(context, name, &self.record).await;
         let warn =
@@ -326,7 +326,7 @@ impl HeldEntry {
             .build_preheat_job(&self.entry, &source, &stale_responses)
             .await?;
         if !self.entry.wants_held_folder {
-            cached::configure_client(context, name, &mut job.client, &self.record.cached);
+            cached::configure_client(context, name, &mut job.client, &self.record.pinned_tasks);
         }
         record.commit = digest.map(hex_digits);
         // A model always has a hub here, because `context.job` fails without one.
@@ -356,7 +356,7 @@ impl HeldEntry {
             // collection.
             _ if self.holds(record) && !self.entry.unpack => record.clone_from(&self.record),
             _ => {
-                record.cached =
+                record.pinned_tasks =
                     cached::preheat_and_pin(context, name, job, &source, progress).await?
             }
         }
@@ -465,7 +465,7 @@ impl HeldEntry {
         self.context
             .run_disk_work(move |disk| Ok(disk.link_volumes(&entry)?))
             .await?;
-        cached::replace_pins(&self.context, &self.entry.name, &record.cached);
+        cached::replace_pins(&self.context, &self.entry.name, &record.pinned_tasks);
         self.update_state(|state| {
             state.is_ready = true;
             state.commit_or_digest.clone_from(&record.commit);

@@ -92,7 +92,7 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
             cached::unpin_and_evict(
                 context,
                 name,
-                record.as_ref().map_or(&[], |record| &record.cached),
+                record.as_ref().map_or(&[], |record| &record.pinned_tasks),
             )
             .await;
             upkeep::sweep_old_revisions(context).await;

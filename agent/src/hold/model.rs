@@ -88,7 +88,7 @@ impl ModelFetch<'_> {
         }
         downloads.extend(self.model.cache_documents().await?);
         context.preheats.check_still_cached(&downloads).await?;
-        record.cached = cached::pin_and_write(context, entry_name, downloads).await?;
+        record.pinned_tasks = cached::pin_and_write(context, entry_name, downloads).await?;
         Ok(())
     }
 }

@@ -34,7 +34,8 @@ pub(super) struct HoldRecord {
     /// file, and if the upstream reports neither.
     pub(super) commit: Option<String>,
     /// The tasks that the entry pins in the cache, with their lengths.
-    pub(super) cached: Vec<(TaskId, u64)>,
+    #[serde(rename = "cached")]
+    pub(super) pinned_tasks: Vec<(TaskId, u64)>,
     /// The files of its folder, or those of a model that stays in the cache.
     pub(super) files: Vec<HeldFile>,
     /// The model hub's listing and descriptions of a folder's commit, which clients need in an

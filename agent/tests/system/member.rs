@@ -292,9 +292,12 @@ impl TestMember {
     /// Requests a turn from a peer and returns the stream, which can request more turns.
     pub(crate) async fn line(&self, peer: Peer, task: TaskId) -> PeerStream {
         let mut line = self.transport.open(peer).await.unwrap();
-        line.send(&OpeningFrame::RequestTurn { task, holds: 0 })
-            .await
-            .unwrap();
+        line.send(&OpeningFrame::RequestTurn {
+            task,
+            stored_piece_count: 0,
+        })
+        .await
+        .unwrap();
         line
     }
 

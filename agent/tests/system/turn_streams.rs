@@ -74,21 +74,27 @@ async fn turns_follow_each_other_on_one_stream() {
     let mut line = given.line().await;
     let first = ticket(&mut line).await.unwrap();
     // Requesting the next turn before the piece keeps the first turn valid.
-    line.send(&TurnFrame::RequestNextTurn { holds: 0 })
-        .await
-        .unwrap();
+    line.send(&TurnFrame::RequestNextTurn {
+        stored_piece_count: 0,
+    })
+    .await
+    .unwrap();
     let second = ticket(&mut line).await.unwrap();
     assert!(given.take(0, first).await && given.take(1, second).await);
     assert!(!given.take(2, first).await, "each turn is for one piece");
 
-    line.send(&TurnFrame::RequestNextTurn { holds: 2 })
-        .await
-        .unwrap();
+    line.send(&TurnFrame::RequestNextTurn {
+        stored_piece_count: 2,
+    })
+    .await
+    .unwrap();
     let third = ticket(&mut line).await.unwrap();
     line.send(&TurnFrame::Pass).await.unwrap();
-    line.send(&TurnFrame::RequestNextTurn { holds: 2 })
-        .await
-        .unwrap();
+    line.send(&TurnFrame::RequestNextTurn {
+        stored_piece_count: 2,
+    })
+    .await
+    .unwrap();
     let fourth = ticket(&mut line).await.unwrap();
     assert!(!given.take(2, third).await, "it was left to others");
     assert!(given.take(2, fourth).await);
@@ -124,9 +130,11 @@ async fn a_refused_turn_leaves_the_previous_one_intact() {
     let mut waits = given.line().await;
     assert_eq!(hear(&mut waits).await, Some(TurnReply::Queued));
     let (line, offered) = &mut lines[0];
-    line.send(&TurnFrame::RequestNextTurn { holds: 0 })
-        .await
-        .unwrap();
+    line.send(&TurnFrame::RequestNextTurn {
+        stored_piece_count: 0,
+    })
+    .await
+    .unwrap();
     assert_eq!(hear(line).await, Some(TurnReply::Busy));
     assert_eq!(hear::<TurnReply>(line).await, None);
     assert!(given.take(0, *offered).await);

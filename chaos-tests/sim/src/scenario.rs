@@ -351,10 +351,10 @@ mod tests {
         ]);
         let tuning = scenario.tuning().expect("these are known");
         assert_eq!(
-            (tuning.first_alone, tuning.uploads),
+            (tuning.lone_fetcher_period, tuning.uploads),
             (Duration::from_secs(2), 7)
         );
-        assert!(tuning.withheld > Tuning::DEFAULT.withheld);
+        assert!(tuning.withhold_timeout_min > Tuning::DEFAULT.withhold_timeout_min);
         assert_eq!(parse(&[]).tuning(), Ok(Tuning::DEFAULT));
     }
 

@@ -309,7 +309,7 @@ impl SimWorld {
 fn ranks(scenario: &Scenario, plan: &SimPlan, layers: &[LayerContent], names: &[NodeId]) -> Ranks {
     // Keep enough for the homes that are called or notified, the node itself, and all that may
     // fail.
-    let kept = HOME_CANDIDATE_COUNT.max(Tuning::DEFAULT.homes_told + 1)
+    let kept = HOME_CANDIDATE_COUNT.max(Tuning::DEFAULT.notified_home_candidates + 1)
         + plan.killed.len()
         + plan.frozen.len();
     let mut hidden: BTreeSet<NodeId> = BTreeSet::new();

@@ -238,9 +238,9 @@ impl Leases {
     /// block others by repeatedly taking and releasing one.
     #[must_use]
     pub fn is_in_lone_fetcher_period(&self, now: Instant) -> bool {
-        let early = self
-            .first_granted_at
-            .is_some_and(|first| now.saturating_duration_since(first) < self.tuning.first_alone);
+        let early = self.first_granted_at.is_some_and(|first| {
+            now.saturating_duration_since(first) < self.tuning.lone_fetcher_period
+        });
         early && !self.active.is_empty()
     }
 

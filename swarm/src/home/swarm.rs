@@ -686,7 +686,7 @@ impl Swarm {
     /// every turn (offer to upload) that it gives a peer.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
-            .withheld
+            .withhold_timeout_min
             .max(self.spread_time * (PIECES_SERVED_AHEAD_MAX / 2))
     }
 

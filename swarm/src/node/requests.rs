@@ -192,8 +192,8 @@ impl Node {
         Some((peer, task))
     }
 
-    /// Detaches the requests of a pull that has ended. Its calls become *notices*, whose replies no
-    /// pull awaits. They still show whether homes respond.
+    /// Detaches the requests of a pull that has ended. Its calls become unawaited calls, whose
+    /// replies no pull awaits. They still show whether homes respond.
     pub(super) fn detach_requests(&mut self, ended: &TaskId) {
         self.requests.retain(|_, request| {
             if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended) {

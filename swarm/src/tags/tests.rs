@@ -67,7 +67,7 @@ impl TagRig {
 #[test]
 fn one_lookup_serves_all_until_it_expires() {
     let mut home = TagRig::new();
-    assert_eq!(home.ask(1), TagAnswer::Ask);
+    assert_eq!(home.ask(1), TagAnswer::AskRegistry);
     assert!(home.waits(2) && home.waits(1));
     home.now += SECOND;
     home.tell(1, means(7, SECOND));
@@ -81,7 +81,11 @@ fn one_lookup_serves_all_until_it_expires() {
     home.now += MINUTE - SECOND - Duration::from_nanos(1);
     assert!(matches!(home.ask(2), TagAnswer::Resolved { .. }));
     home.now += Duration::from_nanos(1);
-    assert_eq!(home.ask(2), TagAnswer::Ask, "as old as is of use to nobody");
+    assert_eq!(
+        home.ask(2),
+        TagAnswer::AskRegistry,
+        "as old as is of use to nobody"
+    );
     // A caller that accepts older results still gets it.
     let answer = home
         .tags
@@ -98,11 +102,11 @@ fn one_lookup_serves_all_until_it_expires() {
 #[test]
 fn a_silent_asker_is_replaced() {
     let mut home = TagRig::new();
-    assert_eq!(home.ask(1), TagAnswer::Ask);
+    assert_eq!(home.ask(1), TagAnswer::AskRegistry);
     home.now += times::GONE - Duration::from_nanos(1);
     assert!(home.waits(2));
     home.now += Duration::from_nanos(1);
-    assert_eq!(home.ask(2), TagAnswer::Ask);
+    assert_eq!(home.ask(2), TagAnswer::AskRegistry);
     assert!(home.waits(3));
     // The first member's failure does not affect the second.
     home.tell(
@@ -118,22 +122,22 @@ fn a_silent_asker_is_replaced() {
             accepts: accepts(0),
         },
     );
-    assert_eq!(home.ask(3), TagAnswer::Ask);
+    assert_eq!(home.ask(3), TagAnswer::AskRegistry);
 }
 
 #[test]
 fn members_do_not_take_turns_after_a_failure() {
     let mut home = TagRig::new();
-    assert_eq!(home.ask(1), TagAnswer::Ask);
+    assert_eq!(home.ask(1), TagAnswer::AskRegistry);
     assert!(home.waits(2) && home.waits(3));
     let accepts = accepts(0);
     home.tell(1, TagUpdate::Failed { accepts });
-    assert_eq!([home.ask(2), home.ask(3)], [TagAnswer::Ask; 2]);
+    assert_eq!([home.ask(2), home.ask(3)], [TagAnswer::AskRegistry; 2]);
     // Their failures do not extend the period.
     home.now += SECOND;
     home.tell(2, TagUpdate::Failed { accepts });
     home.now += times::GONE - SECOND;
-    assert_eq!(home.ask(2), TagAnswer::Ask);
+    assert_eq!(home.ask(2), TagAnswer::AskRegistry);
     assert!(home.waits(3));
 }
 
@@ -202,7 +206,7 @@ fn a_result_from_before_a_push_is_ignored() {
     home.now += SECOND;
     assert!(matches!(home.ask(2), TagAnswer::Resolved { .. }));
     home.tell(3, TagUpdate::Forget);
-    assert_eq!(home.ask(2), TagAnswer::Ask);
+    assert_eq!(home.ask(2), TagAnswer::AskRegistry);
     home.now += SECOND;
     // Resolved just before the push, and reported a second later.
     home.tell(1, means(1, SECOND + Duration::from_nanos(1)));
@@ -272,7 +276,7 @@ fn invalid_results_are_not_cached() {
     };
     assert!(matches!(ask(&mut home), TagAnswer::Resolved { .. }));
     home.now += SECOND;
-    assert_eq!(ask(&mut home), TagAnswer::Ask);
+    assert_eq!(ask(&mut home), TagAnswer::AskRegistry);
 }
 
 #[test]
@@ -422,7 +426,7 @@ let start = Instant::now();
                                 prop_assert!(age < now - at);
                             }
                         }
-                        TagAnswer::Ask => {
+                        TagAnswer::AskRegistry => {
                             let is_open =
                                 failed.get(&(of, kind)).is_some_and(|at| now - *at < times::GONE);
                             if !is_open

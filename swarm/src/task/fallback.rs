@@ -234,7 +234,7 @@ impl Downloader {
         {
             return;
         }
-        let is_long_ago = |since: Instant| now >= since + self.tuning.withheld;
+        let is_long_ago = |since: Instant| now >= since + self.tuning.withhold_timeout_min;
         let withholding: Vec<NodeId> = self
             .neighbours
             .iter()

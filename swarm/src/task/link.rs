@@ -638,7 +638,7 @@ impl Downloader {
             && (overrides_run_limit
                 || self
                     .upstream
-                    .are_pieces_taken_within(self.tuning.taken_within, now));
+                    .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
         // the home time, and it may have thousands of members. With zones, the home needs the call
         // to learn which pieces each zone has, and to assign *imports*, in which one member brings

@@ -43,12 +43,14 @@ impl StalledPieces {
     /// The longest that a reader waits for an offered piece. It grows with the transfer time of a
     /// piece, because members on slow links would blame each other under a fixed timeout.
     pub(super) fn timeout(&self, tuning: &Tuning) -> Duration {
-        // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. `withheld` is the least
-        // time after which a holder is blamed for keeping a reader waiting.
-        let queue_time = self.piece_time.map_or(tuning.withheld * 2, |average| {
-            average * PIECES_SERVED_AHEAD_MAX
-        });
-        queue_time.max(tuning.withheld)
+        // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. `withhold_timeout_min`
+        // is the least time after which a holder is blamed for keeping a reader waiting.
+        let queue_time = self
+            .piece_time
+            .map_or(tuning.withhold_timeout_min * 2, |average| {
+                average * PIECES_SERVED_AHEAD_MAX
+            });
+        queue_time.max(tuning.withhold_timeout_min)
     }
 
     /// Updates the awaited pieces. Returns the overdue ones and restarts their timers.

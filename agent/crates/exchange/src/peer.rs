@@ -93,11 +93,11 @@ pub async fn wait_for_turn(
     peer: Peer,
     turn_stream: Option<TurnStream>,
     task: TaskId,
-    holds: u32,
+    stored_piece_count: u32,
 ) -> Result<OfferedTurn, PeerError> {
     if let Some(TurnStream(mut stream)) = turn_stream
         && stream
-            .send(&TurnFrame::RequestNextTurn { holds })
+            .send(&TurnFrame::RequestNextTurn { stored_piece_count })
             .await
             .is_ok()
     {
@@ -112,7 +112,10 @@ pub async fn wait_for_turn(
     transport.preconnect_bulk(peer);
     let mut stream = transport.open(peer).await?;
     stream
-        .send(&OpeningFrame::RequestTurn { task, holds })
+        .send(&OpeningFrame::RequestTurn {
+            task,
+            stored_piece_count,
+        })
         .await?;
     receive_turn(stream).await
 }

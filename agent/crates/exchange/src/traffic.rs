@@ -20,11 +20,14 @@ pub struct PeerTraffic(Mutex<BTreeMap<SocketAddr, u64>>);
 #[serde(default)]
 pub struct TrafficTotals {
     /// Blob bytes from registries and other upstreams.
-    pub registry_bytes: u64,
+    #[serde(rename = "registry_bytes")]
+    pub upstream_bytes: u64,
     /// Bytes that were forwarded to clients without the cache and the peers.
-    pub passed_bytes: u64,
+    #[serde(rename = "passed_bytes")]
+    pub bypassed_bytes: u64,
     /// Piece bytes per peer, keyed by the address on which it serves pieces.
-    pub peers: BTreeMap<SocketAddr, u64>,
+    #[serde(rename = "peers")]
+    pub bytes_by_peer: BTreeMap<SocketAddr, u64>,
 }
 
 impl PeerTraffic {

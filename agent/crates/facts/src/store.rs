@@ -333,9 +333,9 @@ impl FactStore {
             // `over_limit` is notified when the table exceeds its size limit.
             let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.over_limit.notified()).await;
             let held = held().await;
-            let is_held = |digest: &Digest| held.contains(digest);
-            lock(&self.exchange.table).expire_grants_of_absent_images(is_held, WallTime::now());
-            self.exchange.evict_if_full(is_held);
+            let is_on_node = |digest: &Digest| held.contains(digest);
+            lock(&self.exchange.table).expire_grants_of_absent_images(is_on_node, WallTime::now());
+            self.exchange.evict_if_full(is_on_node);
             self.exchange.changed.notify_one();
         }
     }

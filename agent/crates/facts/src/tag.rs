@@ -1,11 +1,11 @@
 //! Resolves a tag from its facts, for the proxy in an outage and for `darter images`, which
 //! predicts the effect of an outage.
 //!
-//! A tag has two facts, because a registry's response depends on `Accept`. [`Subject::Tag`] has the
-//! response to clients that accept an index, and [`Subject::TagForNoIndexClients`] has the response
+//! A tag has two facts, because a registry's response depends on `Accept`. `Subject::Tag` has the
+//! response to clients that accept an index, and `Subject::TagForNoIndexClients` has the response
 //! to the other clients.
 //!
-//! [`Subject::Tag`]: crate::fact::Subject::Tag [`Subject::TagForNoIndexClients`]:
+//! `Subject::Tag`: crate::fact::Subject::Tag `Subject::TagForNoIndexClients`:
 //! crate::fact::Subject::TagForNoIndexClients
 
 use darter_common::clock::WallTime;

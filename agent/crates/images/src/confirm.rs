@@ -100,7 +100,7 @@ impl Confirmer {
         let manifests = contents
             .iter()
             .skip(1)
-            .filter(|item| item.manifest.is_some());
+            .filter(|item| item.manifest_type.is_some());
         manifests.map(|item| item.digest).collect()
     }
 
@@ -112,7 +112,12 @@ impl Confirmer {
             .content
             .contents_of_complete_platforms(root, |_| true)
             .await?;
-        Some(contents.iter().find(|item| item.manifest.is_none())?.digest)
+        Some(
+            contents
+                .iter()
+                .find(|item| item.manifest_type.is_none())?
+                .digest,
+        )
     }
 
     /// Confirms all images that are due. `failed` has those whose last request has failed, each

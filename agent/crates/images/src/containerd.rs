@@ -63,7 +63,7 @@ fn record(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
         root: ImageContent {
             digest: target.digest.parse().ok()?,
             length: target.size,
-            manifest,
+            manifest_type: manifest,
         },
     })
 }

@@ -60,7 +60,9 @@ impl ContentStore {
         let mut seen = BTreeSet::new();
         let mut manifests = VecDeque::from([root]);
         while let Some(item) = manifests.pop_front() {
-            let Some((kind, bytes)) = item.manifest.zip(self.read_manifest_or_config(item).await)
+            let Some((kind, bytes)) = item
+                .manifest_type
+                .zip(self.read_manifest_or_config(item).await)
             else {
                 continue;
             };
@@ -81,11 +83,11 @@ impl ContentStore {
                 return None;
             }
         }
-        // `manifest` is a manifest's type, and `None` for a blob. Only a complete platform has
+        // `manifest_type` is a manifest's type, and `None` for a blob. Only a complete platform has
         // added blobs.
         contents
             .iter()
-            .any(|item| item.manifest.is_none())
+            .any(|item| item.manifest_type.is_none())
             .then_some(contents)
     }
 
@@ -106,7 +108,7 @@ impl ContentStore {
         task: TaskId,
         manifest: ImageContent,
     ) -> Option<ManifestEntries> {
-        let kind = manifest.manifest?;
+        let kind = manifest.manifest_type?;
         let bytes = self.read_cached(task, manifest.length).await?;
         if kind.is_index() {
             return Some(index_entries(&bytes).collect());
@@ -306,7 +308,7 @@ pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option
             let item = ImageContent {
                 digest: entry.digest.parse().ok()?,
                 length: entry.size,
-                manifest,
+                manifest_type: manifest,
             };
             // Attestations have the platform `unknown/unknown`.
             let platform = entry
@@ -382,7 +384,7 @@ pub(crate) mod tests {
     pub(crate) fn store(
         folder: &Path,
         value: &Value,
-        manifest: Option<ManifestType>,
+        manifest_type: Option<ManifestType>,
     ) -> ImageContent {
         let text = value.to_string();
         let digest = sha256(&text);
@@ -390,7 +392,7 @@ pub(crate) mod tests {
         ImageContent {
             digest,
             length: text.len() as u64,
-            manifest,
+            manifest_type,
         }
     }
 

@@ -91,8 +91,8 @@ impl BlobCopies<'_> {
     /// Returns the tasks that hold some content for each repository that is known to have it.
     fn tasks_in_repositories(&self, content: ImageContent) -> Vec<(Scope, TaskId)> {
         let digest = content.digest;
-        // `manifest` is the manifest's type, and `None` for a blob.
-        let listed = match content.manifest {
+        // `manifest_type` is the manifest's type, and `None` for a blob.
+        let listed = match content.manifest_type {
             Some(_) => Subject::Manifest(digest),
             None => Subject::Blob(digest),
         };
@@ -151,7 +151,7 @@ impl BlobCopies<'_> {
                 .into_iter()
                 .flatten();
             let entries = entries.map(|(entry, _)| entry);
-            manifests.extend(entries.filter(|entry| entry.manifest.is_some()));
+            manifests.extend(entries.filter(|entry| entry.manifest_type.is_some()));
         }
         let if_complete = |manifest: ImageContent| {
             let task = possession::repository_task(repository, manifest.digest)?;

@@ -67,9 +67,12 @@ pub enum Audience {
     Unknown,
     /// The clients whose credentials have pulled the image before. The variant's name appears in
     /// JSON, and so stays as it is.
-    Login,
-    /// Every client on a node that has a credential provider, and those of [`Self::Login`].
-    Node,
+    #[serde(rename = "login")]
+    KnownCredentials,
+    /// Every client on a node that has a credential provider, and those of
+    /// [`Self::KnownCredentials`].
+    #[serde(rename = "node")]
+    NodeIdentity,
     /// Every client.
     Anybody,
 }
@@ -87,7 +90,8 @@ pub struct OutageForecast {
     /// Why it is not available offline under its name.
     pub gap: Option<OfflineGap>,
     /// That reason and its remedy, as sentences.
-    pub says: Option<String>,
+    #[serde(rename = "says")]
+    pub message: Option<String>,
 }
 
 /// An image, and what the nodes have of it.
@@ -132,8 +136,8 @@ enum GrantedClients {
 impl GrantedClients {
     fn audience(self) -> Audience {
         match self {
-            Self::ShortLivedPassword | Self::Credentials => Audience::Login,
-            Self::Node => Audience::Node,
+            Self::ShortLivedPassword | Self::Credentials => Audience::KnownCredentials,
+            Self::Node => Audience::NodeIdentity,
             Self::Anybody => Audience::Anybody,
         }
     }
@@ -255,7 +259,7 @@ impl OutagePull<'_> {
         });
         let by_name = self.allow_for_earlier_release(by_name);
         let gap = match by_name {
-            Ok(GrantedClients::ShortLivedPassword) => Some(OfflineGap::ShortLived),
+            Ok(GrantedClients::ShortLivedPassword) => Some(OfflineGap::OnlyShortLivedPasswords),
             _ => by_name.err(),
         };
         let audience = |availability: Availability| match availability {
@@ -267,15 +271,15 @@ impl OutagePull<'_> {
             by_digest: audience(self.allow_for_earlier_release(by_digest)),
             except_platforms: excepted.map(|(name, _)| name.clone()).collect(),
             gap,
-            says: gap.map(|gap| gap.to_string()),
+            message: gap.map(|gap| gap.to_string()),
         }
     }
 
     /// Makes the forecast uncertain if a member of an earlier release may have the missing fact.
     fn allow_for_earlier_release(&self, availability: Availability) -> Availability {
         match availability {
-            // `Unconfirmed` lacks a fact about the content, and `NoReader` lacks a grant.
-            Err(OfflineGap::Unconfirmed | OfflineGap::NoReader)
+            // `Unconfirmed` lacks a fact about the content, and `NoValidGrant` lacks a grant.
+            Err(OfflineGap::Unconfirmed | OfflineGap::NoValidGrant)
                 if self.image.is_on_member_of_old_release =>
             {
                 Err(OfflineGap::EarlierRelease)
@@ -298,7 +302,7 @@ impl OutagePull<'_> {
         if resolved == *root {
             Ok(())
         } else {
-            Err(OfflineGap::Moved)
+            Err(OfflineGap::TagMoved)
         }
     }
 
@@ -308,19 +312,19 @@ impl OutagePull<'_> {
             return Ok(GrantedClients::Anybody);
         }
         if self.route.is_bypassed {
-            return Err(OfflineGap::Direct);
+            return Err(OfflineGap::BypassesSwarm);
         }
         let granted = match self.granted_clients(digest) {
             Ok(granted) => granted,
             // The agent asks a registry to confirm the images that containerd already has only if
-            // that registry is trusted. `Unnamed` says that the configuration does not list the
-            // registry as trusted.
+            // that registry is trusted. `UntrustedRegistry` says that the configuration does not
+            // list the registry as trusted.
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
-                return Err(OfflineGap::Unnamed);
+                return Err(OfflineGap::UntrustedRegistry);
             }
             // The operator has set `login_ttl` to zero, so no grant to credentials is valid.
             Err(NotServed::NoGrant) if self.facts.credentials_ttl() == Some(Duration::ZERO) => {
-                return Err(OfflineGap::LoginsOff);
+                return Err(OfflineGap::LoginTtlZero);
             }
             Err(reason) => return Err(reason.into()),
         };
@@ -339,7 +343,7 @@ impl OutagePull<'_> {
             Ok(())
         } else if image.lacks_member_replies {
             // The member that has not replied may have the missing blobs.
-            Err(OfflineGap::Untracked)
+            Err(OfflineGap::BlobHoldersUnknown)
         } else {
             Err(OfflineGap::Incomplete)
         }

@@ -21,7 +21,8 @@ pub struct ImageContent {
     /// Its length in bytes.
     pub length: u64,
     /// Its type, if it is a manifest.
-    pub manifest: Option<ManifestType>,
+    #[serde(rename = "manifest")]
+    pub manifest_type: Option<ManifestType>,
 }
 
 impl ImageContent {
@@ -37,7 +38,7 @@ impl ImageContent {
     pub fn resolved_tag(&self) -> Option<ResolvedTag> {
         Some(ResolvedTag {
             digest: self.digest,
-            media_type: self.manifest?,
+            media_type: self.manifest_type?,
             length: self.length,
         })
     }
@@ -48,7 +49,7 @@ impl From<ResolvedTag> for ImageContent {
         Self {
             digest: resolved.digest,
             length: resolved.length,
-            manifest: Some(resolved.media_type),
+            manifest_type: Some(resolved.media_type),
         }
     }
 }
@@ -96,7 +97,7 @@ impl Image {
     pub(crate) fn child_manifests(&self) -> impl Iterator<Item = Digest> {
         let contents = self.contents.iter().skip(1);
         contents
-            .filter(|item| item.manifest.is_some())
+            .filter(|item| item.manifest_type.is_some())
             .map(|item| item.digest)
     }
 
@@ -170,7 +171,7 @@ mod tests {
         let contents = [1, 2].map(|byte| ImageContent {
             digest: Digest::Sha256([byte; 32]),
             length: 1,
-            manifest: None,
+            manifest_type: None,
         });
         let image = Image {
             name: "r/a:1".parse().unwrap(),

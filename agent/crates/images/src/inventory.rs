@@ -280,10 +280,10 @@ impl Inventory {
             let is_served = |item: ImageContent| match served.get(&name.with_digest(item.digest)) {
                 _ if in_runtime => true,
                 // `item.manifest` is a manifest's media type, and `None` for a blob.
-                _ if item.manifest.is_none() => {
+                _ if item.manifest_type.is_none() => {
                     recorded::had_blob(&self.facts, name.qualified_repository(), item.digest)
                 }
-                served => served.is_some_and(|served| served.manifest == item.manifest),
+                served => served.is_some_and(|served| served.manifest_type == item.manifest_type),
             };
             if let Some(contents) = self
                 .content
@@ -387,7 +387,10 @@ impl Inventory {
 fn distinct(mut images: Vec<Image>) -> Vec<Image> {
     let mut taken = BTreeSet::new();
     for image in &images {
-        let manifests = image.contents.iter().filter(|item| item.manifest.is_some());
+        let manifests = image
+            .contents
+            .iter()
+            .filter(|item| item.manifest_type.is_some());
         taken.extend(
             manifests
                 .map(|item| image.name.with_digest(item.digest))

@@ -215,7 +215,7 @@ impl Images {
             .await
             .map(|image| image.contents);
         let contents = contents.into_iter().flatten();
-        let manifests = contents.filter(|item| item.manifest.is_some());
+        let manifests = contents.filter(|item| item.manifest_type.is_some());
         let mut found: Vec<_> = manifests
             .map(|item| (item.digest_only_task(), item.length))
             .collect();

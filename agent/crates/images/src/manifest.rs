@@ -62,7 +62,7 @@ impl From<Descriptor> for ImageContent {
             digest: blob.digest,
             length: blob.size,
             // Only a manifest has a `ManifestType`.
-            manifest: None,
+            manifest_type: None,
         }
     }
 }

@@ -62,7 +62,7 @@ fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
         (Subject::Blob(_), &FactValue::Blob(digest, length)) => Some(ImageContent {
             digest,
             length,
-            manifest: None,
+            manifest_type: None,
         }),
         _ => None,
     };

@@ -109,7 +109,7 @@ mod tests {
             root: ImageContent {
                 digest: Digest::Sha256([target; 32]),
                 length: 1,
-                manifest: None,
+                manifest_type: None,
             },
             created_at: at(times[0]),
             updated_at: at(times[1]),

@@ -241,7 +241,7 @@ impl PulledRepository {
 
     /// Returns the tasks from which the proxy would serve a manifest or blob in an outage.
     fn tasks(&self, item: ImageContent) -> Vec<TaskId> {
-        let is_blob = item.manifest.is_none();
+        let is_blob = item.manifest_type.is_none();
         match self.facts.get(&Subject::possession(item.digest)) {
             // A proof of possession lets the repository use the blob in other repositories' tasks.
             Some(proof) if !self.is_trusted && is_blob => {
@@ -263,7 +263,7 @@ impl PulledRepository {
 }
 
 fn is_index(manifest: ImageContent) -> bool {
-    manifest.manifest.is_some_and(|kind| kind.is_index())
+    manifest.manifest_type.is_some_and(|kind| kind.is_index())
 }
 
 fn is_recent(pulled_at: WallTime) -> bool {

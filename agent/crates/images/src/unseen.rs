@@ -109,7 +109,10 @@ impl UnseenPulls {
 /// target.
 pub(crate) fn names_with_digests(image: &Image) -> Vec<(ImageName, Digest)> {
     let own = image.root().map(|root| (image.name.clone(), root.digest));
-    let manifests = image.contents.iter().filter(|item| item.manifest.is_some());
+    let manifests = image
+        .contents
+        .iter()
+        .filter(|item| item.manifest_type.is_some());
     let manifests = manifests.map(|item| (image.name.with_digest(item.digest), item.digest));
     own.into_iter().chain(manifests).collect()
 }

@@ -194,10 +194,10 @@ impl ClientRequest {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::NeverMixesFileVersions),
-            resumes_closed: self.quirks.has(Quirk::ResumesWithClosedRange),
+            resumes_with_closed_range: self.quirks.has(Quirk::ResumesWithClosedRange),
             // If set, the client gets the upstream's bytes, unless a digest verifies the cluster's.
-            is_fresh: self.cache_control.no_cache && !ignores_no_cache,
-            keeps_copy: self.waits_for_slow_disk,
+            has_sent_no_cache: self.cache_control.no_cache && !ignores_no_cache,
+            waits_for_slow_disk: self.waits_for_slow_disk,
         }
     }
 

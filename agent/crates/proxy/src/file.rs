@@ -170,7 +170,7 @@ impl Adapter for FileAdapter<'_> {
                 risks_version_change: if client_verifies {
                     |_| false
                 } else {
-                    |error| matches!(error, PullError::Replaced { .. })
+                    |error| matches!(error, PullError::ContentReplaced { .. })
                 },
             };
             // In both of these cases the task's name leaves out the client's credentials, so

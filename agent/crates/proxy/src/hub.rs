@@ -624,7 +624,7 @@ impl<'a> HubRequest<'a> {
                 any_version_name: name::for_any_version(&client_request.upstream_request),
                 // These are the errors for wrong bytes.
                 risks_version_change: |error| {
-                    matches!(error, PullError::Poisoned | PullError::Damaged)
+                    matches!(error, PullError::Poisoned | PullError::UnsafeResume)
                 },
             }),
         }

@@ -60,7 +60,7 @@ impl From<PullError> for NotServed {
             // Falling back to the upstream would send the client the wrong bytes unchecked.
             PullError::Poisoned => Refusal::DigestMismatch(error.into()).into(),
             // The client may already have wrong bytes, and must start again from the first byte.
-            PullError::Damaged => Refusal::UnsafeResume.into(),
+            PullError::UnsafeResume => Refusal::UnsafeResume.into(),
             error => Self::Miss(MissReason::Uncached, error_chain(&error)),
         }
     }
@@ -147,11 +147,11 @@ async fn from_swarm(
     let ranges = resolve_ranges(&requested, length)?;
     let request = BlobRequest {
         range: ranges.first().cloned().unwrap_or(0..length),
-        further: ranges.iter().skip(1).cloned().collect(),
+        further_ranges: ranges.iter().skip(1).cloned().collect(),
         is_file,
         intent: content.intent,
         client,
-        takeover: takeover.map(Arc::new),
+        upstream_takeover: takeover.map(Arc::new),
         ..BlobRequest::whole(task, length, content.upstream_request.clone())
     };
     // This offset plus the number of bytes sent is taken as the position that the response has
@@ -194,8 +194,8 @@ pub(crate) async fn open_ranges(
     request: BlobRequest,
 ) -> Result<ResponseBody, PullError> {
     let task = request.task;
-    let takeover = request.takeover.clone();
-    let ranges = std::iter::once(&request.range).chain(&request.further);
+    let takeover = request.upstream_takeover.clone();
+    let ranges = std::iter::once(&request.range).chain(&request.further_ranges);
     let length: u64 = ranges.map(|range| range.end - range.start).sum();
     // A response for short ranges waits for all its bytes before it starts, so that it need not be
     // broken off if the file has changed.

@@ -364,10 +364,10 @@ impl S3Request<'_> {
         // The task is only this range of the object. The signature covers `Range`, so the pull must
         // send the client's headers unchanged, and can fetch the range only as a whole.
         let upstream_request = UpstreamRequest {
-            version: Some(FileVersion::Tag(object.etag)),
+            version: Some(FileVersion::ETag(object.etag)),
             part: Some(FilePart {
                 start: range.start,
-                of: object.length,
+                file_length: object.length,
             }),
             verbatim: Some(VerbatimHeaders::WithRange),
             ..client_request.upstream_request.clone()
@@ -495,7 +495,7 @@ impl S3Request<'_> {
         let task = object.task(client_request.url(), None);
         let length = object.length;
         let mut upstream_request = client_request.upstream_request.clone();
-        upstream_request.version = Some(FileVersion::Tag(object.etag));
+        upstream_request.version = Some(FileVersion::ETag(object.etag));
         let must_not_abort = (SWARM_FILE_BYTES_MIN..=SINGLE_REQUEST_BYTES_MAX).contains(&length)
             && !client_request.has_any_header(&[RANGE])
             && client_request.quirks.has(Quirk::AppendsOnRetry);
@@ -518,7 +518,7 @@ impl S3Request<'_> {
             // request that would resume it. `risks_version_change` selects that error.
             version_guard: may_resume(client_request).then(|| VersionGuard {
                 any_version_name: versionless_id(&upstream_request, signer),
-                risks_version_change: |error| matches!(error, PullError::Replaced { .. }),
+                risks_version_change: |error| matches!(error, PullError::ContentReplaced { .. }),
             }),
             upstream_request,
         };

@@ -4,10 +4,10 @@
 //! This crate is internal: its items may change in any release.
 //!
 //! SHA-256 carries one state through its input, so the first node that hashes a blob needs one core
-//! and the bytes in order. That node can [record](Sha256::record) the states within each piece.
-//! With those, any core can [hash](Midstates::check) any piece, several slices at once. The digest
-//! of the whole blob then [skips](Sha256::skip) from piece to piece, without hashing the bytes
-//! again.
+//! and the bytes in order. That node can [record](Sha256::hash_recording_midstates) the states
+//! within each piece. With those, any core can [hash](Midstates::from_start_states) any piece,
+//! several slices at once. The digest of the whole blob then [skips](Sha256::advance_by_midstates)
+//! from piece to piece, without hashing the bytes again.
 //!
 //! States that come from a peer need not be trusted. A piece is skipped only if its bytes were
 //! hashed from the very state that the digest has reached, so the result is always their true

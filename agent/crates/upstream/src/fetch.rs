@@ -71,7 +71,9 @@ impl Upstream {
             return Err(UpstreamError::RangeNotServed);
         }
         let (bytes, length) = match request.part {
-            Some(FilePart { start, of }) => (start + bytes.start..start + bytes.end, of),
+            Some(FilePart { start, file_length }) => {
+                (start + bytes.start..start + bytes.end, file_length)
+            }
             None => (bytes, length),
         };
         let redirected_at = self.redirects.get(request).map(|(_, at)| at);

@@ -59,7 +59,8 @@ pub struct FilePart {
     /// The part's offset in the file.
     pub start: u64,
     /// The length of the whole file.
-    pub of: u64,
+    #[serde(rename = "of")]
+    pub file_length: u64,
 }
 
 /// Says which headers of a request must reach the upstream unchanged, because a signature covers

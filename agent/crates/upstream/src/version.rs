@@ -11,12 +11,15 @@ const SETTLED_SECONDS: u64 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum FileVersion {
     /// A strong entity tag.
-    Tag(#[serde(with = "crate::serialized::value")] HeaderValue),
+    #[serde(rename = "Tag")]
+    ETag(#[serde(with = "crate::serialized::value")] HeaderValue),
     /// The modification date, used if there is no strong entity tag.
-    Modified(#[serde(with = "crate::serialized::value")] HeaderValue),
+    #[serde(rename = "Modified")]
+    LastModified(#[serde(with = "crate::serialized::value")] HeaderValue),
     /// The entity tag of a file whose URL is immutable, such as a URL that names a commit. Every
     /// response for that URL has this version, whatever its own entity tag.
-    Fixed(#[serde(with = "crate::serialized::value")] HeaderValue),
+    #[serde(rename = "Fixed")]
+    ImmutableUrl(#[serde(with = "crate::serialized::value")] HeaderValue),
 }
 
 impl FileVersion {
@@ -27,23 +30,23 @@ impl FileVersion {
             .filter(|tag| tag.as_bytes().starts_with(b"\""));
         let modified = || response.get(LAST_MODIFIED).filter(|_| is_settled(response));
         tag.cloned()
-            .map(Self::Tag)
-            .or_else(|| modified().cloned().map(Self::Modified))
+            .map(Self::ETag)
+            .or_else(|| modified().cloned().map(Self::LastModified))
     }
 
     /// Returns whether a response has this version.
     pub fn matches(&self, response: &HeaderMap) -> bool {
         match self {
-            Self::Tag(tag) => response.get(ETAG) == Some(tag),
-            Self::Modified(modified) => response.get(LAST_MODIFIED) == Some(modified),
-            Self::Fixed(_) => true,
+            Self::ETag(tag) => response.get(ETAG) == Some(tag),
+            Self::LastModified(modified) => response.get(LAST_MODIFIED) == Some(modified),
+            Self::ImmutableUrl(_) => true,
         }
     }
 
     /// Returns the validator's header value.
     pub fn value(&self) -> &HeaderValue {
         match self {
-            Self::Tag(value) | Self::Modified(value) | Self::Fixed(value) => value,
+            Self::ETag(value) | Self::LastModified(value) | Self::ImmutableUrl(value) => value,
         }
     }
 }
@@ -77,7 +80,7 @@ mod tests {
         let strong = response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
         assert_eq!(
             FileVersion::from_response(&strong),
-            Some(FileVersion::Tag("\"a\"".parse().unwrap()))
+            Some(FileVersion::ETag("\"a\"".parse().unwrap()))
         );
         let dated = response(&[
             ("etag", "W/\"a\""),
@@ -86,7 +89,7 @@ mod tests {
         ]);
         assert_eq!(
             FileVersion::from_response(&dated),
-            Some(FileVersion::Modified(NOON.parse().unwrap()))
+            Some(FileVersion::LastModified(NOON.parse().unwrap()))
         );
         for vague in [
             &[("etag", "W/\"a\"")][..],

@@ -58,14 +58,16 @@ pub(crate) struct Miss {
     /// The image or file. It is empty if the requests have named none, or if that is unknown.
     pub(crate) name: String,
     /// Whether the clients were still served, directly from the upstream.
-    pub(crate) passed: bool,
+    #[serde(rename = "passed")]
+    pub(crate) is_bypass: bool,
     /// The reason as a sentence, with details of the latest request.
     #[serde(rename = "says")]
     pub(crate) message: String,
     pub(crate) requests: u64,
     pub(crate) bytes: u64,
     /// The time of the latest request (RFC 3339).
-    pub(crate) last: String,
+    #[serde(rename = "last")]
+    pub(crate) last_request_at: String,
 }
 
 /// A registry's demand for credentials.
@@ -103,11 +105,11 @@ impl NodeActivity {
         };
         let miss = |missed: MissView| Miss {
             name: String::new(),
-            passed: missed.passed,
+            is_bypass: missed.is_bypass,
             message: missed.message,
             requests: missed.requests,
             bytes: missed.bytes,
-            last: missed.last,
+            last_request_at: missed.last_request_at,
         };
         Self {
             pulls: PullSummary::group(&[], &select_pulls(query, pulls)),
@@ -184,8 +186,7 @@ impl AdminState {
             let name = task.name.as_deref().unwrap_or_default();
             query.matches_task_or_name(&task.task, name)
         });
-        // `held` is the number of a task's bytes that are in the cache.
-        tasks.iter().map(|task| task.held).sum()
+        tasks.iter().map(|task| task.cached_bytes).sum()
     }
 }
 
@@ -206,15 +207,15 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
             }
             selected.push(Miss {
                 name: name.clone(),
-                passed: record.reason.is_bypass(),
+                is_bypass: record.reason.is_bypass(),
                 message: misses.message.clone(),
                 requests: misses.requests,
                 bytes: misses.bypassed_bytes(),
-                last: timestamp(misses.last_at),
+                last_request_at: timestamp(misses.last_at),
             });
         }
     }
-    selected.sort_by(|one, other| other.last.cmp(&one.last));
+    selected.sort_by(|one, other| other.last_request_at.cmp(&one.last_request_at));
     selected
 }
 

@@ -67,9 +67,9 @@ fn unused_nodes(nodes: &[NodeView]) -> Option<String> {
     let is_unused = |node: &&NodeView| {
         let report = &node.report;
         let traffic = [
-            report.from_members,
-            report.from_registries,
-            report.past_swarm,
+            report.bytes_from_peers,
+            report.bytes_from_upstreams,
+            report.bypassed_bytes,
         ];
         node.state == NodeCondition::Healthy && traffic == [0; 3]
     };
@@ -121,7 +121,7 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
         node.report.name.clone_from(name);
         node.report.problems.push(FailedCheck {
             name: pods::HEALTH_CHECK_NAME.to_owned(),
-            says: problem.text.clone(),
+            message: problem.text.clone(),
         });
     }
     // The worst condition sorts first.
@@ -218,9 +218,9 @@ fn traffic(nodes: &[NodeView]) -> [u64; 3] {
         counts.fold(0, u64::saturating_add)
     };
     [
-        sum(|report| report.from_members),
-        sum(|report| report.from_registries),
-        sum(|report| report.past_swarm),
+        sum(|report| report.bytes_from_peers),
+        sum(|report| report.bytes_from_upstreams),
+        sum(|report| report.bypassed_bytes),
     ]
 }
 
@@ -232,7 +232,7 @@ fn problems(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
             format!(
                 "{} {}",
                 sanitized(&check.name),
-                sanitized_and_indented(&check.says)
+                sanitized_and_indented(&check.message)
             )
         };
         let silence = (node.state == NodeCondition::Silent).then(|| SILENT.to_owned());
@@ -304,12 +304,12 @@ mod tests {
             report: NodeReport {
                 name: name.to_owned(),
                 version: "1".to_owned(),
-                from_members: 3 << 20,
-                from_registries: 1 << 20,
-                past_swarm: 0,
+                bytes_from_peers: 3 << 20,
+                bytes_from_upstreams: 1 << 20,
+                bypassed_bytes: 0,
                 problems: vec![FailedCheck {
                     name: "cache".to_owned(),
-                    says: "is\nfull".to_owned(),
+                    message: "is\nfull".to_owned(),
                 }],
             },
         };
@@ -340,8 +340,8 @@ mod tests {
             report: NodeReport {
                 name: format!("node-{number}"),
                 version: "1".to_owned(),
-                from_members: 800 << 20,
-                from_registries: 400 << 20,
+                bytes_from_peers: 800 << 20,
+                bytes_from_upstreams: 400 << 20,
                 ..NodeReport::default()
             },
         };

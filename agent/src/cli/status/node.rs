@@ -149,11 +149,11 @@ impl NodeState {
         // nodes, and not for its own clients.
         let for_other_nodes: u64 = parse_or_default(&self.traffic["spare_bytes"]);
         let traffic: TrafficTotals = parse_or_default(&self.traffic);
-        let from_peers: u64 = traffic.peers.values().sum();
+        let from_peers: u64 = traffic.bytes_by_peer.values().sum();
         let mut lines = vec![describe_savings(
             from_peers.saturating_sub(for_other_nodes),
-            traffic.registry_bytes,
-            traffic.passed_bytes,
+            traffic.upstream_bytes,
+            traffic.bypassed_bytes,
         )];
         let cross_zone: u64 = parse_or_default(&self.traffic["cross_zone_bytes"]);
         lines.extend(cross_zone_line(cross_zone));
@@ -178,7 +178,9 @@ impl NodeState {
             missed.truncate(MISSES_MAX);
         }
         let pulls = pulls.iter().map(|pull| (&pull.ended, pull_line(pull)));
-        let missed = missed.iter().map(|miss| (&miss.last, missed_line(miss)));
+        let missed = missed
+            .iter()
+            .map(|miss| (&miss.last_request_at, missed_line(miss)));
         let mut events = Vec::from_iter(pulls.chain(missed));
         events.sort_by_key(|(time, _)| Reverse(*time));
         let line = |(time, text)| sanitized(&format!("{time}  {text}")).into_owned();
@@ -190,7 +192,7 @@ impl NodeState {
         let traffic: TrafficTotals = parse_or_default(&self.traffic);
         json!({
             "checks": Vec::from_iter(checks(&self.health).into_iter().map(check)),
-            "from_members": traffic.peers.values().sum::<u64>(),
+            "from_members": traffic.bytes_by_peer.values().sum::<u64>(),
             "from_registries": self.traffic["registry_bytes"],
             "past_swarm": self.traffic["passed_bytes"],
             "pulls": self.pulls,
@@ -227,7 +229,7 @@ fn pull_line(pull: &PullSummary) -> String {
         "{}, {} in {}: {}",
         short_name(&pull.name),
         ByteSize(pull.bytes),
-        format_duration_ms(pull.ms),
+        format_duration_ms(pull.duration_ms),
         pull.describe_details()
     );
     if let Some(error) = &pull.error {
@@ -245,7 +247,7 @@ fn missed_line(missed: &MissView) -> String {
     }
     let requests = count_with_noun(missed.requests, "request");
     let message = &missed.message;
-    if missed.passed {
+    if missed.is_bypass {
         let size = ByteSize(missed.bytes);
         format!("{subject}: {size} bypassed darter, because {message} ({requests})")
     } else {

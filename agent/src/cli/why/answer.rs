@@ -77,7 +77,7 @@ impl<'a> WhyReport<'a> {
         let has_several_names = sole_name(&all).is_none();
         let (mut latest_rollout_pulls, pulls_outside_rollout) =
             rollout::split_latest_from_others(query, all);
-        latest_rollout_pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
+        latest_rollout_pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.duration_ms)));
         Self {
             queried_name,
             title,
@@ -148,12 +148,12 @@ impl<'a> WhyReport<'a> {
                 }
             };
             for miss in &node.misses {
-                let incident = if miss.passed {
+                let incident = if miss.is_bypass {
                     Incident::Bypassed(&miss.message)
                 } else {
                     Incident::Failed(&miss.message)
                 };
-                add(incident, &miss.name, &miss.last, Some(miss));
+                add(incident, &miss.name, &miss.last_request_at, Some(miss));
             }
             for pull in &node.pulls {
                 if let Some(error) = &pull.error {
@@ -166,7 +166,11 @@ impl<'a> WhyReport<'a> {
                 // Most pulls begin with a challenge, which is the registry's demand for
                 // credentials. If the node has a later miss, that miss shows how the pull really
                 // ended.
-                if node.misses.iter().all(|miss| miss.last < challenge.last) {
+                if node
+                    .misses
+                    .iter()
+                    .all(|miss| miss.last_request_at < challenge.last)
+                {
                     add(
                         Incident::Challenged(&challenge.host),
                         "",
@@ -230,9 +234,9 @@ impl<'a> WhyReport<'a> {
         let bytes = self.sum(|pull| pull.bytes);
         let is_running = slowest.is_running;
         let size = ByteSize(bytes);
-        let took = format_duration_ms(slowest.ms);
+        let took = format_duration_ms(slowest.duration_ms);
         let from_peers = self.sum(|pull| pull.from_peers);
-        let from_source = self.sum(|pull| pull.from_source);
+        let from_source = self.sum(|pull| pull.from_upstream);
         let origin = describe_byte_sources(from_peers, from_source, &slowest.upstream);
         let nodes = BTreeSet::from_iter(self.latest_rollout_pulls.iter().map(|(node, _)| node));
         let who = match nodes.len() {
@@ -261,8 +265,9 @@ impl<'a> WhyReport<'a> {
         if let Some(wait) = slowest.main_wait() {
             text += &format!(" It waited mainly for {}.", slowest.wait_name(wait));
         }
-        // A pull has a `reason` if it has used the upstream although peers may have had the bytes.
-        if let Some(reason) = &slowest.reason {
+        // A pull has a `upstream_reason` if it has used the upstream although peers may have had
+        // the bytes.
+        if let Some(reason) = &slowest.upstream_reason {
             text += &format!(" It used {} because {reason}.", slowest.upstream);
         }
         Some(text)
@@ -301,8 +306,8 @@ impl<'a> WhyReport<'a> {
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
         let nodes = &self.view.nodes;
-        // `earlier` lists the members of earlier releases, which cannot send their records.
-        let is_complete = self.view.earlier.is_empty() && self.view.silent.is_empty();
+        let is_complete =
+            self.view.members_of_earlier_release.is_empty() && self.view.silent.is_empty();
         let nobody = if is_complete {
             "No node"
         } else {

@@ -1,8 +1,8 @@
 //! What follows the answer of `darter why`: a row for each pull, then causes and next steps.
 //!
 //! A report's `latest_rollout_pulls` are those of the latest *rollout*: pulls of the same content,
-//! on any nodes, with no long gap between them. A pull's `reason` says why it has used the upstream
-//! although peers may have had the bytes.
+//! on any nodes, with no long gap between them. A pull's `upstream_reason` says why it has used the
+//! upstream although peers may have had the bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,12 +43,12 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
         } else {
             &pull.ended
         };
-        let received = pull.from_peers.saturating_add(pull.from_source);
+        let received = pull.from_peers.saturating_add(pull.from_upstream);
         let cells = [
             subject,
             ended.to_owned(),
             ByteSize(pull.bytes).to_string(),
-            format_duration_ms(pull.ms),
+            format_duration_ms(pull.duration_ms),
             format!("{} %", percent(pull.from_peers, received)),
             waits(pull),
         ];
@@ -104,14 +104,14 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
 
 /// Says why nodes have used the upstream instead of peers.
 fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
-    if matches!(&report.latest_rollout_pulls[..], [(_, only)] if only.reason.is_some()) {
+    if matches!(&report.latest_rollout_pulls[..], [(_, only)] if only.upstream_reason.is_some()) {
         // The first lines, from `answer`, have the reason already.
         return Vec::new();
     }
     let mut nodes_by_reason = BTreeMap::<_, BTreeSet<_>>::new();
     for (node, pull) in &report.latest_rollout_pulls {
-        if pull.from_source > 0 {
-            let reason = (&pull.upstream, &pull.reason);
+        if pull.from_upstream > 0 {
+            let reason = (&pull.upstream, &pull.upstream_reason);
             nodes_by_reason.entry(reason).or_default().insert(node);
         }
     }
@@ -129,13 +129,13 @@ fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
 /// Says what would speed up the longest running pull, or the slowest pull once all have ended.
 fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
     let (node, slowest) = report.latest_rollout_pulls.first()?;
-    if slowest.ms < SLOW_MS {
+    if slowest.duration_ms < SLOW_MS {
         return None;
     }
     let upstream = &slowest.upstream;
     let advice = match slowest.main_wait()? {
         // The remedy is then to remove the reason for using the upstream.
-        Wait::Upstream if slowest.reason.is_some() => return None,
+        Wait::Upstream if slowest.upstream_reason.is_some() => return None,
         Wait::Upstream | Wait::OtherDownloads => {
             format!("run `darter preheat` first, so that a rollout does not wait for {upstream}")
         }
@@ -196,10 +196,10 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
 
 fn missing_nodes(view: &WhyView) -> Vec<String> {
     let mut notes = Vec::new();
-    if !view.earlier.is_empty() {
+    if !view.members_of_earlier_release.is_empty() {
         notes.push(format!(
             "Not included, because of an earlier release: {}. Run `darter why` there.",
-            abbreviated_list(&view.earlier)
+            abbreviated_list(&view.members_of_earlier_release)
         ));
     }
     if !view.silent.is_empty() {
@@ -219,7 +219,7 @@ fn failed_checks(view: &WhyView) -> Vec<String> {
             let problem = format!(
                 "{} {}",
                 sanitized(&check.name),
-                sanitized_and_indented(&check.says)
+                sanitized_and_indented(&check.message)
             );
             let nodes = nodes_by_problem.entry(problem).or_default();
             nodes.push(sanitized(&node.name));

@@ -59,7 +59,7 @@ pub(super) fn is_long_before(time: &str, pulls: &[NodePull<'_>]) -> bool {
 }
 
 fn started(pull: &PullSummary) -> SystemTime {
-    let started_at = ended(pull).checked_sub(Duration::from_millis(pull.ms));
+    let started_at = ended(pull).checked_sub(Duration::from_millis(pull.duration_ms));
     started_at.unwrap_or(SystemTime::UNIX_EPOCH)
 }
 

@@ -184,7 +184,7 @@ impl Swarm {
             let carry_over = |node: NodeId| (node, before.get(&node).copied().unwrap_or_default());
             self.other_homes.ranked = rank()
                 .into_iter()
-                .take(self.tuning.homes_told)
+                .take(self.tuning.notified_home_candidates)
                 .map(carry_over)
                 .collect();
         }
@@ -197,12 +197,12 @@ impl Swarm {
     /// Builds this home's update for the home `to`.
     fn build_update(&mut self, to: NodeId, now: Instant) -> Option<HomeUpdate> {
         let geometry = self.geometry?;
-        let mut held = Bitmap::new(geometry.pieces());
+        let mut stored_pieces = Bitmap::new(geometry.pieces());
         for (piece, _) in (0..)
             .zip(&self.holder_counts)
             .filter(|(_, holders)| **holders > 0)
         {
-            held.insert(PieceIndex(piece));
+            stored_pieces.insert(PieceIndex(piece));
         }
         let mut open = Bitmap::new(geometry.pieces());
         for run in self.leases.outstanding_pieces() {
@@ -239,8 +239,8 @@ impl Swarm {
         Some(HomeUpdate {
             task: self.task,
             geometry,
-            held,
-            leased: PieceRange::gather(open.iter()),
+            stored_pieces,
+            leased_pieces: PieceRange::gather(open.iter()),
             members,
             other_homes,
         })
@@ -257,14 +257,15 @@ impl Swarm {
         now: Instant,
     ) -> bool {
         let total = self.holder_counts.len();
-        let fits = self.geometry == Some(update.geometry) && update.held.pieces() as usize == total;
+        let fits = self.geometry == Some(update.geometry)
+            && update.stored_pieces.pieces() as usize == total;
         if !fits || !self.is_active(now) || !self.other_homes.admit(from, now) {
             return false;
         }
-        let mut claims = update.held.clone();
-        let held = update.held;
+        let mut claims = update.stored_pieces.clone();
+        let held = update.stored_pieces;
         let leased_pieces = update
-            .leased
+            .leased_pieces
             .iter()
             .flat_map(|run| run.iter().take_while(|piece| (piece.0 as usize) < total));
         for piece in leased_pieces.take(total) {

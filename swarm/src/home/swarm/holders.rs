@@ -49,7 +49,7 @@ impl Swarm {
             large
                 && self.leases.run_count() > 0
                 && since.is_some_and(|since| {
-                    now.saturating_duration_since(since) < self.tuning.spreading
+                    now.saturating_duration_since(since) < self.tuning.spreading_period
                 })
         };
         let wanted = request

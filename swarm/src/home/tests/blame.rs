@@ -138,5 +138,8 @@ fn an_only_holder_is_blamed_by_the_time_that_a_reader_has_waited() {
     while is_named(&rig.pull(2, Some(0), true), 1) {
         rig.now += times::PULSE;
     }
-    assert_eq!(rig.now - start + times::SILENCE, Tuning::DEFAULT.withheld);
+    assert_eq!(
+        rig.now - start + times::SILENCE,
+        Tuning::DEFAULT.withhold_timeout_min
+    );
 }

@@ -37,7 +37,7 @@ fn the_first_fetcher_runs_alone_until_its_first_piece() {
             rig.home.handle_alive(node(1), rig.now);
         }
     };
-    let over = rig.now + Tuning::DEFAULT.first_alone;
+    let over = rig.now + Tuning::DEFAULT.lone_fetcher_period;
     alone(&mut rig, over - times::PULSE);
     assert!(matches!(
         rig.pull(2, None, true),
@@ -60,7 +60,7 @@ fn the_first_fetcher_runs_alone_until_its_first_piece() {
         rig.home.report_piece(node(1), &request, rig.now).unwrap();
     };
     for _ in 0..10 {
-        rig.now += Tuning::DEFAULT.first_alone / 10;
+        rig.now += Tuning::DEFAULT.lone_fetcher_period / 10;
         give_back(&mut rig, lease);
         lease = rig.lease(1);
         assert_eq!(
@@ -91,7 +91,7 @@ fn a_lease_without_progress_expires_and_is_reassigned() {
     rig.register(1);
     rig.register(2);
     let first = rig.lease(1);
-    rig.now += Tuning::DEFAULT.first_alone;
+    rig.now += Tuning::DEFAULT.lone_fetcher_period;
     rig.home.handle_alive(node(1), rig.now);
     let second = rig.lease(2);
     assert!(!first.pieces.contains(second.pieces.first));

@@ -114,20 +114,20 @@ fn a_fake_home_delays_a_client_by_ten_seconds_in_total() {
     for all in [true, false] {
         let mut rig = HomeRig::new(10);
         let pulled = pull_all(&mut rig, 1, |rig, next| {
-            let mut held = if all {
+            let mut stored_pieces = if all {
                 Bitmap::full(256)
             } else {
                 Bitmap::new(256)
             };
-            held.insert(PieceIndex(next));
-            let leased = Vec::new();
+            stored_pieces.insert(PieceIndex(next));
+            let leased_pieces = Vec::new();
             let members = Vec::new();
             let other_homes = Vec::new();
             let update = HomeUpdate {
                 task: task(),
                 geometry: geometry(),
-                held,
-                leased,
+                stored_pieces,
+                leased_pieces,
                 members,
                 other_homes,
             };

@@ -67,7 +67,7 @@ fn an_arrival_widens_the_importers_window() {
 fn an_import_that_does_not_arrive_goes_to_another_member() {
     let mut rig = zoned_rig(&[20, 21]);
     assert_eq!(imports(&mut rig, 20, None), [0]);
-    rig.now += Tuning::DEFAULT.withheld;
+    rig.now += Tuning::DEFAULT.withhold_timeout_min;
     assert_eq!(imports(&mut rig, 21, None), [0]);
 }
 

@@ -118,7 +118,7 @@ fn the_rest_finish_when_a_fifth_of_the_members_are_faulty() {
     // A live member that withholds its pieces is dropped after this time. That costs one wait in
     // total, not one per piece.
     assert!(
-        stall <= Tuning::DEFAULT.withheld + Duration::from_secs(1),
+        stall <= Tuning::DEFAULT.withhold_timeout_min + Duration::from_secs(1),
         "stalls p99 {stall:?}"
     );
 }

@@ -523,7 +523,7 @@ fn a_recent_holder_is_not_blamed_for_withholding() {
         let mut rig = DownloaderRig::new(&[HOME, 1]);
         rig.registered(HOME);
         // The timeout is doubled while no transfer time is known.
-        let end = rig.now + Tuning::DEFAULT.withheld * 2;
+        let end = rig.now + Tuning::DEFAULT.withhold_timeout_min * 2;
         rig.task
             .handle_session_opened(node(2), Bitmap::full(64), rig.now);
         if turn {

@@ -62,7 +62,7 @@ impl Downloader {
             && !self.is_partial_read()
             && self
                 .upstream
-                .are_pieces_taken_within(self.tuning.taken_within, now);
+                .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now);
         while is_allowed
             && self.upstream.may_start_any_run(now)
             && let Some(pieces) = self.next_tail(now)

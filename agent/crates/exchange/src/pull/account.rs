@@ -165,21 +165,21 @@ impl ByteAccount {
         }
     }
 
-    /// Returns the record of a pull that has just ended. `names` are [`EndedPull::what`] and
+    /// Returns the record of a pull that has just ended. `names` are [`EndedPull::short_name`] and
     /// [`EndedPull::name`].
     pub(super) fn summarize(&self, names: [String; 2], length: u64, took: Duration) -> EndedPull {
-        let [what, name] = names;
+        let [short_name, name] = names;
         let counts = lock(&self.counts);
         EndedPull {
             name,
-            what,
+            short_name,
             waited_ms: counts.waits.clone(),
             bytes: length,
-            ms: took.as_micros().div_ceil(1000) as u64,
+            duration_ms: took.as_micros().div_ceil(1000) as u64,
             from_peers: counts.received.from_peers,
-            from_source: counts.received.from_upstream,
-            peers: counts.peers.len(),
-            reason: counts
+            from_upstream: counts.received.from_upstream,
+            peer_count: counts.peers.len(),
+            upstream_reason: counts
                 .reason
                 .filter(|_| counts.received.from_upstream > 0)
                 .map(|reason| reason.to_string()),
@@ -195,7 +195,8 @@ pub struct EndedPull {
     /// The task.
     pub task: String,
     /// The repository without its registry, or the file's host and path.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub short_name: String,
     /// The repository with its registry, and with the tag if known. For a file, it is the file's
     /// host and path.
     pub name: String,
@@ -208,15 +209,19 @@ pub struct EndedPull {
     /// failed.
     pub bytes: u64,
     /// The duration in milliseconds.
-    pub ms: u64,
+    #[serde(rename = "ms")]
+    pub duration_ms: u64,
     /// The bytes from other members.
     pub from_peers: u64,
     /// The bytes from the upstream.
-    pub from_source: u64,
+    #[serde(rename = "from_source")]
+    pub from_upstream: u64,
     /// The number of members that sent pieces.
-    pub peers: usize,
+    #[serde(rename = "peers")]
+    pub peer_count: usize,
     /// The reason the upstream was used although peers may have had the blob.
-    pub reason: Option<String>,
+    #[serde(rename = "reason")]
+    pub upstream_reason: Option<String>,
     /// The reason that the pull ended early.
     pub error: Option<String>,
     /// What the pull has waited for, and for how many milliseconds.
@@ -240,18 +245,18 @@ impl EndedPull {
     /// Converts the record to a trace span.
     pub(super) fn to_span(&self) -> FinishedSpan {
         let mut attributes = vec![
-            ("darter.repository", self.what.clone().into()),
+            ("darter.repository", self.short_name.clone().into()),
             ("darter.bytes", self.bytes.into()),
             ("darter.bytes_from_peers", self.from_peers.into()),
-            ("darter.bytes_from_registry", self.from_source.into()),
+            ("darter.bytes_from_registry", self.from_upstream.into()),
         ];
-        if let Some(reason) = &self.reason {
+        if let Some(reason) = &self.upstream_reason {
             attributes.push(("darter.reason", reason.clone().into()));
         }
         FinishedSpan {
             name: "pull",
             kind: SpanKind::Internal,
-            duration: Duration::from_millis(self.ms),
+            duration: Duration::from_millis(self.duration_ms),
             attributes,
             error: self.error.clone(),
         }
@@ -264,11 +269,11 @@ impl EndedPull {
                 tracing::$level!(
                     %task,
                     bytes = self.bytes,
-                    ms = self.ms,
+                    ms = self.duration_ms,
                     from_peers = self.from_peers,
-                    from_registry = self.from_source,
-                    peers = self.peers,
-                    reason = self.reason.as_ref().map(tracing::field::display),
+                    from_registry = self.from_upstream,
+                    peers = self.peer_count,
+                    reason = self.upstream_reason.as_ref().map(tracing::field::display),
                     $($text)+
                 )
             };
@@ -289,16 +294,16 @@ impl fmt::Display for EndedPull {
         write!(
             f,
             "{} {} in {:.1} s: ",
-            self.what,
+            self.short_name,
             ByteSize(self.bytes),
-            self.ms as f64 / 1000.0
+            self.duration_ms as f64 / 1000.0
         )?;
-        let peers = match self.peers {
+        let peers = match self.peer_count {
             1 => "1 peer".to_owned(),
             count => format!("{count} peers"),
         };
-        let total = self.from_peers + self.from_source;
-        match (self.from_peers, self.from_source) {
+        let total = self.from_peers + self.from_upstream;
+        match (self.from_peers, self.from_upstream) {
             (0, 0) => f.write_str("this pull fetched nothing")?,
             (_, 0) => write!(f, "100 % from {peers}")?,
             (0, _) => f.write_str("100 % from the registry")?,
@@ -312,7 +317,7 @@ impl fmt::Display for EndedPull {
                 )?;
             }
         }
-        if let Some(reason) = &self.reason {
+        if let Some(reason) = &self.upstream_reason {
             write!(f, " ({reason})")?;
         }
         Ok(())
@@ -387,7 +392,7 @@ mod tests {
             rest.copy_from_truncated(start);
             rest.add_bytes_from_upstream(4);
             let ended = rest.summarize(Default::default(), 7, Duration::ZERO);
-            (ended.from_peers, ended.from_source, ended.reason)
+            (ended.from_peers, ended.from_upstream, ended.upstream_reason)
         };
         let start = ByteAccount::default();
         start.add_bytes_from_upstream(1);

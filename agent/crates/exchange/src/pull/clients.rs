@@ -372,12 +372,12 @@ impl PullClients {
 }
 
 /// Returns whether the request is for a whole file that the upstream may replace. Content that is
-/// named by its digest has no `version`, and a `FileVersion::Fixed` never changes. The other
+/// named by its digest has no `version`, and a `FileVersion::ImmutableUrl` never changes. The other
 /// versions are an `ETag` and a `Last-Modified`.
 fn is_replaceable(request: &UpstreamRequest) -> bool {
     let may_change = matches!(
         request.version,
-        Some(FileVersion::Tag(_) | FileVersion::Modified(_))
+        Some(FileVersion::ETag(_) | FileVersion::LastModified(_))
     );
     may_change && request.part.is_none()
 }
@@ -501,7 +501,7 @@ mod tests {
         pull_client.request.url = "https://models.example/v2/a%20b/weights?signature=s3cret"
             .parse()
             .unwrap();
-        pull_client.request.version = Some(FileVersion::Tag(HeaderValue::from_static("\"1\"")));
+        pull_client.request.version = Some(FileVersion::ETag(HeaderValue::from_static("\"1\"")));
         assert_eq!(
             short_and_full_name(&pull_client.request),
             ["models.example/v2/a%20b/weights"; 2]

@@ -37,9 +37,8 @@ pub(super) fn report(
     let is_alone = gossip
         .as_ref()
         .is_none_or(|gossip| gossip.current_roster().other_members.is_empty());
-    // `reason` says why the upstream was used instead of peers.
-    if is_alone && summary.from_source > 0 && summary.reason.is_none() {
-        summary.reason = Some("no other member is known".to_owned());
+    if is_alone && summary.from_upstream > 0 && summary.upstream_reason.is_none() {
+        summary.upstream_reason = Some("no other member is known".to_owned());
     }
     summary.log(task, outcome);
     traces.record_root_span(task, node_key.id(), || summary.to_span());
@@ -87,13 +86,13 @@ impl Pulls {
         snapshots.retain(|pull| !pull.is_slice_of_file || files.insert(pull.name.clone()));
         let record = |pull: PullSnapshot| EndedPull {
             task: pull.task,
-            what: pull.what,
+            short_name: pull.short_name,
             name: pull.name,
             // `pull.ms` covers only the current part of a file, while the waits cover all its
             // parts.
-            ms: pull.ms.max(pull.waits.total_ms()),
+            duration_ms: pull.ms.max(pull.waits.total_ms()),
             from_peers: pull.from_peers,
-            from_source: pull.from_source,
+            from_upstream: pull.from_upstream,
             waited_ms: pull.waits,
             ..EndedPull::ending_now()
         };

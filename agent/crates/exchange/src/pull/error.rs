@@ -14,13 +14,15 @@ pub enum PullError {
     /// The swarm cannot handle the blob, for example because it is empty or has too many pieces.
     /// Forward the request to the upstream.
     #[error("the swarm cannot handle the blob: {reason}")]
-    Unsuited {
+    #[serde(rename = "Unsuited")]
+    UnsuitedForSwarm {
         /// The reason it is unsuitable.
         reason: String,
     },
     /// The upstream has replaced the content. Forward the request to it.
     #[error("the swarm cannot handle the blob: {reason}")]
-    Replaced {
+    #[serde(rename = "Replaced")]
+    ContentReplaced {
         /// What has changed: the version or the length.
         reason: String,
     },
@@ -30,7 +32,8 @@ pub enum PullError {
     Refused,
     /// The upstream does not support range requests. Forward the request to it.
     #[error("the registry does not serve ranges")]
-    NoRange,
+    #[serde(rename = "NoRange")]
+    UpstreamIgnoresRanges,
     /// Neither the upstream nor a peer has delivered for a long time. A later retry may succeed.
     #[error("no source is available: {reason}")]
     Unavailable {
@@ -44,10 +47,12 @@ pub enum PullError {
     /// The client may hold wrong bytes from this or an earlier response. It must start again from
     /// the first byte.
     #[error("bytes that were already sent may be damaged")]
-    Damaged,
+    #[serde(rename = "Damaged")]
+    UnsafeResume,
     /// The cache is full. Forward the request, or wait for other clients to finish reading.
     #[error("{reason}")]
-    Full {
+    #[serde(rename = "Full")]
+    CacheFull {
         /// The limit that was reached, and the remedy.
         reason: String,
     },
@@ -70,7 +75,7 @@ pub enum PullError {
 impl PullError {
     pub(super) fn unsuited(reason: impl ToString) -> Self {
         let reason = reason.to_string();
-        Self::Unsuited { reason }
+        Self::UnsuitedForSwarm { reason }
     }
 
     pub(super) fn unavailable(reason: impl ToString) -> Self {
@@ -100,12 +105,12 @@ impl From<UpstreamError> for PullError {
         let reason = error.to_string();
         match (error.error_class(), error) {
             (_, UpstreamError::FileChanged | UpstreamError::LengthMismatch) => {
-                Self::Replaced { reason }
+                Self::ContentReplaced { reason }
             }
             // The bytes differ from the checksum in the upstream's response header.
             (_, UpstreamError::WrongChecksum) => Self::Poisoned,
-            (ErrorClass::UnusableByAgent, _) => Self::Unsuited { reason },
-            (ErrorClass::IgnoresRanges, _) => Self::NoRange,
+            (ErrorClass::UnusableByAgent, _) => Self::UnsuitedForSwarm { reason },
+            (ErrorClass::IgnoresRanges, _) => Self::UpstreamIgnoresRanges,
             _ => Self::Unavailable { reason },
         }
     }
@@ -116,8 +121,8 @@ impl From<StoreError> for PullError {
         match error {
             StoreError::Poisoned => Self::Poisoned,
             // Bytes that a client got straight from the upstream differ from the stored piece.
-            StoreError::StreamedBytesDiffer => Self::Damaged,
-            StoreError::Full { .. } => Self::Full {
+            StoreError::StreamedBytesDiffer => Self::UnsafeResume,
+            StoreError::Full { .. } => Self::CacheFull {
                 reason: error.to_string(),
             },
             error => Self::store(error),

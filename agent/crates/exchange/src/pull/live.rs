@@ -24,7 +24,8 @@ const CELLS_MAX: u32 = 128;
 pub struct PullSnapshot {
     pub(super) task: String,
     /// The name of the repository without its registry, or the name of the file.
-    pub(super) what: String,
+    #[serde(rename = "what")]
+    pub(super) short_name: String,
     /// The repository with its registry, and with the tag if known.
     pub(super) name: String,
     pub(super) bytes: u64,
@@ -32,7 +33,8 @@ pub struct PullSnapshot {
     /// The elapsed time, or the total time once it has ended.
     pub(super) ms: u64,
     /// The bytes from the upstream.
-    pub(super) from_source: u64,
+    #[serde(rename = "from_source")]
+    pub(super) from_upstream: u64,
     /// The bytes from other members.
     pub(super) from_peers: u64,
     /// This node, followed by its neighbours.

@@ -97,7 +97,7 @@ pub(super) async fn find_or_pull(
         let mut reader = PullReader::pulled(handle, range, &needed);
         // *Early failure*: if nobody is likely to deliver its piece, the first read fails before
         // the response's headers are due, so that the client can still get the upstream's status.
-        if request.is_committed {
+        if request.is_response_committed {
             // The client can no longer be sent an error status.
             reader.disable_early_failure();
         } else if request.is_withheld_entirely {

@@ -43,8 +43,8 @@ pub(super) struct RangeRead {
     /// Whether the task is itself a range of its upstream's file: a part, or the range of an S3
     /// request whose signature covers the `Range` header.
     pub(super) is_slice: bool,
-    /// What the client's headers say about its purpose. `is_fresh` means `no-cache`. `keeps_copy`
-    /// means that the client reads in order to fill the cache.
+    /// What the client's headers say about its purpose. `has_sent_no_cache` means `no-cache`.
+    /// `waits_for_slow_disk` means that the client reads in order to fill the cache.
     pub(super) intent: Intent,
 }
 
@@ -157,7 +157,7 @@ impl Resumption {
         let is_long = range.end - range.start > sizes.short_tail_bytes_max;
         Some(if intent.is_open_ended {
             Self::OpenEndedRange
-        } else if is_long || intent.resumes_closed {
+        } else if is_long || intent.resumes_with_closed_range {
             Self::ClosedRange
         } else {
             Self::ShortFinalRange
@@ -208,7 +208,7 @@ impl RangeRead {
     pub(super) fn needs_stored_copy(&self, sizes: &Sizes) -> bool {
         // The bytes that a resuming client got earlier can only be checked by comparing the stored
         // blob with its digest.
-        self.intent.keeps_copy || (self.has_digest && self.resumption(sizes).is_some())
+        self.intent.waits_for_slow_disk || (self.has_digest && self.resumption(sizes).is_some())
     }
 
     /// Returns whether the range is of a kind that an excerpt can serve.
@@ -351,7 +351,7 @@ impl Planner<'_> {
         let Self { read, known, sizes } = self;
         // Without a digest, a reread would have nothing to compare with.
         let has_unchecked_digest = read.has_digest && !known.has_whole_blob;
-        if read.intent.is_fresh && self.may_use_excerpt() && known.failed.is_empty() {
+        if read.intent.has_sent_no_cache && self.may_use_excerpt() && known.failed.is_empty() {
             let other = match form {
                 Form::Excerpt => read.whole_download_form(sizes),
                 _ => Form::Excerpt,

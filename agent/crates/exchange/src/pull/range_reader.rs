@@ -248,7 +248,7 @@ impl RangeReader {
         self.checksum = needs_checksum.then(crc32fast::Hasher::new);
         if self
             .request_if_responsible()
-            .is_some_and(|request| request.intent.keeps_copy)
+            .is_some_and(|request| request.intent.waits_for_slow_disk)
         {
             // This client reads in order to fill the cache. A transient copy frees each piece once
             // it has been read, so that copy has to end first.
@@ -457,7 +457,7 @@ impl RangeReader {
         let Ok(bytes) = uncached::open_without_rate_limit(&self.pulls, request, rest).await else {
             return Ok(None);
         };
-        if let Some(takeover) = &request.takeover {
+        if let Some(takeover) = &request.upstream_takeover {
             takeover.record_start();
         }
         self.supplier = Supplier::UpstreamTakeover;
@@ -516,7 +516,7 @@ impl RangeReader {
 
     fn takeover(&self) -> Option<&UpstreamTakeover> {
         match &self.consumer {
-            Consumer::Client(range) => range.blob.request.takeover.as_deref(),
+            Consumer::Client(range) => range.blob.request.upstream_takeover.as_deref(),
             _ => None,
         }
     }

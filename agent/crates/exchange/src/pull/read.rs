@@ -50,7 +50,7 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     if request.length > CONTENT_BYTES_MAX {
         return Err(PullError::unsuited("it is too long"));
     }
-    let further_ranges = std::mem::take(&mut request.further);
+    let further_ranges = std::mem::take(&mut request.further_ranges);
     let range = request.range.clone();
     // A *scan* is a series of requests for consecutive ranges. The plan depends on the length of
     // the scan that this range continues.
@@ -118,7 +118,7 @@ async fn open_several(
     // The response has begun by the time that any range but the first is read. Those reads are
     // therefore *committed*: the client can no longer be sent an error status.
     let mut committed = blob.clone();
-    Arc::make_mut(&mut committed.request).is_committed = true;
+    Arc::make_mut(&mut committed.request).is_response_committed = true;
     let blobs = once(blob.clone()).chain(std::iter::repeat(committed));
     let plans: Vec<_> = blobs
         .zip(ranges)
@@ -158,9 +158,9 @@ async fn fetch_ahead(
     ranges: &[PlannedRange],
 ) -> Option<impl Send + use<>> {
     let RequestedBlob { pulls, request } = blob;
-    // `is_fresh` means that the client has sent `no-cache`. Pieces that arrive before their range
-    // is opened would then count as cached, and be fetched again to compare them with the upstream.
-    if request.intent.is_fresh {
+    // If the client has sent `no-cache`, pieces that arrive before their range is opened would
+    // count as cached, and be fetched again to compare them with the upstream.
+    if request.intent.has_sent_no_cache {
         return None;
     }
     let missing: Vec<_> = ranges
@@ -276,7 +276,7 @@ impl OtherCopy {
         // has the members discard it if it is wrong.
         for is_fresh in [false, true] {
             let mut blob = self.blob.clone();
-            Arc::make_mut(&mut blob.request).intent.is_fresh = is_fresh;
+            Arc::make_mut(&mut blob.request).intent.has_sent_no_cache = is_fresh;
             let mut range = PlannedRange::new(blob, self.range.clone(), None)
                 .boxed()
                 .await;
@@ -316,7 +316,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         // waits for a failing upstream. If it gave up, the client's request would be forwarded,
         // and the client could complete its file unchecked.
         whole.intent = Intent::default();
-        whole.is_committed = true;
+        whole.is_response_committed = true;
         let whole = RequestedBlob::new(pulls.clone(), whole);
         let mut bytes = open_checked(PlannedRange::new(whole, 0..length, None).await).await?;
         while bytes.try_next().await?.is_some() {}

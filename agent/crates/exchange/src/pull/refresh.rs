@@ -42,10 +42,10 @@ impl NoCacheRequest {
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let read = RangeRead::new(request, request.range.clone());
         // A *long tail* is a long, open-ended range. The whole blob is pulled for it, so that the
-        // digest covers it. `is_fresh` says that the client has sent `no-cache`.
+        // digest covers it. `has_sent_no_cache` says that the client has sent `no-cache`.
         let is_checked_by_digest = read.has_digest
             && (request.is_whole() || read.is_long_open_ended_with_digest(pulls.sizes()));
-        if !request.intent.is_fresh || is_checked_by_digest {
+        if !request.intent.has_sent_no_cache || is_checked_by_digest {
             return None;
         }
         Some(Self {

@@ -71,7 +71,7 @@ pub(super) async fn open(
     let length = rest.end - rest.start;
     let bytes = match open_at_supplier(read.continued(rest)).await {
         // The supplier serves no ranges, so the client gets the rest from the read of the whole.
-        Err(PullError::NoRange) => return Ok(checked),
+        Err(PullError::UpstreamIgnoresRanges) => return Ok(checked),
         opened => compare_at_end(opened?, checked),
     };
     Ok(withhold_end(
@@ -99,7 +99,7 @@ fn compare_at_end(bytes: BlobStream, checked: BlobStream) -> BlobStream {
         if expected.finalize() == hasher.finalize() {
             Ok(None)
         } else {
-            Err(PullError::Damaged)
+            Err(PullError::UnsafeResume)
         }
     });
     chunks.boxed()
@@ -114,7 +114,7 @@ fn skip_delivered(mut bytes: BlobStream, delivered: Delivered) -> BlobStream {
         let mut bytes_to_skip = delivered.length;
         let mut chunk = Bytes::new();
         while bytes_to_skip > 0 {
-            chunk = bytes.try_next().await?.ok_or(PullError::Damaged)?;
+            chunk = bytes.try_next().await?.ok_or(PullError::UnsafeResume)?;
             let skipped = chunk.split_to(bytes_to_skip.min(chunk.len() as u64) as usize);
             checksum.update(&skipped);
             bytes_to_skip -= skipped.len() as u64;
@@ -123,7 +123,7 @@ fn skip_delivered(mut bytes: BlobStream, delivered: Delivered) -> BlobStream {
             .checksum
             .is_some_and(|expected| expected != checksum.finalize())
         {
-            return Err(PullError::Damaged);
+            return Err(PullError::UnsafeResume);
         }
         let rest_of_chunk = (!chunk.is_empty()).then_some(Ok(chunk));
         Ok(stream::iter(rest_of_chunk).chain(bytes))
@@ -143,7 +143,7 @@ mod tests {
         };
         for (checked, expected) in [
             (vec![Ok("abcd")], Ok("abcd")),
-            (vec![Ok("abXd")], Err(PullError::Damaged)),
+            (vec![Ok("abXd")], Err(PullError::UnsafeResume)),
             (
                 vec![Ok("abcd"), Err(PullError::Poisoned)],
                 Err(PullError::Poisoned),
@@ -164,8 +164,8 @@ mod tests {
             ("ab", Ok("cd")),
             ("abc", Ok("d")),
             ("abcd", Ok("")),
-            ("aXc", Err(PullError::Damaged)),
-            ("abcde", Err(PullError::Damaged)),
+            ("aXc", Err(PullError::UnsafeResume)),
+            ("abcde", Err(PullError::UnsafeResume)),
         ] {
             let delivered = Delivered {
                 length: had.len() as u64,

@@ -28,7 +28,8 @@ pub struct BlobRequest {
     /// The requested bytes, within `0..length`.
     pub range: Range<u64>,
     /// The ranges that the response has after `range`, if the client has requested several.
-    pub further: Vec<Range<u64>>,
+    #[serde(rename = "further")]
+    pub further_ranges: Vec<Range<u64>>,
     /// Whether the blob is a file, as opposed to a layer. A large file is shared in parts. A layer
     /// normally stays whole.
     #[serde(default)]
@@ -40,7 +41,7 @@ pub struct BlobRequest {
     /// committed read waits as long as the pull does. An uncommitted read gives up before the proxy
     /// has to send the response's headers.
     #[serde(rename = "holds_out")]
-    pub is_committed: bool,
+    pub is_response_committed: bool,
     /// Whether the client gets no byte until the whole range has been read and checked. Reading the
     /// first bytes then does not begin the response, so the read can still give up in time.
     #[serde(skip)]
@@ -50,7 +51,7 @@ pub struct BlobRequest {
     pub client: Option<ClientIdentity>,
     /// Set if the upstream may finish the response. It applies only to a request for one range.
     #[serde(skip)]
-    pub takeover: Option<Arc<UpstreamTakeover>>,
+    pub upstream_takeover: Option<Arc<UpstreamTakeover>>,
 }
 
 impl BlobRequest {
@@ -62,13 +63,13 @@ impl BlobRequest {
             length,
             upstream_request,
             range: 0..length,
-            further: Vec::new(),
+            further_ranges: Vec::new(),
             is_file: false,
             intent: Intent::default(),
-            is_committed: false,
+            is_response_committed: false,
             is_withheld_entirely: false,
             client: None,
-            takeover: None,
+            upstream_takeover: None,
         }
     }
 
@@ -139,13 +140,16 @@ pub struct Intent {
     pub may_resume: bool,
     /// Whether the client's program is known to resume a download with a closed range, such as
     /// `bytes=100-199`.
-    pub resumes_closed: bool,
+    #[serde(rename = "resumes_closed")]
+    pub resumes_with_closed_range: bool,
     /// Whether the client has sent `no-cache`. It then gets the upstream's bytes, unless the
     /// cluster's are verified by a digest.
-    pub is_fresh: bool,
+    #[serde(rename = "is_fresh")]
+    pub has_sent_no_cache: bool,
     /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
     /// disk than have the blob streamed without being stored.
-    pub keeps_copy: bool,
+    #[serde(rename = "keeps_copy")]
+    pub waits_for_slow_disk: bool,
 }
 
 /// The identity of a client, as far as it can be determined: a repository and a credential.

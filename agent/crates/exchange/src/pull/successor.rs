@@ -69,7 +69,7 @@ impl Successor {
             .send(&Request::Notify(task, member_count, notice))
             .await;
         // The protocol has no boolean reply, so this error stands for `true`.
-        matches!(reply, Err(PullError::Damaged))
+        matches!(reply, Err(PullError::UnsafeResume))
     }
 
     async fn send(&self, request: &Request) -> Result<BlobStream, PullError> {

@@ -131,7 +131,7 @@ impl PullIo {
             is_scattered: is_excerpt(blob.task()),
             parent_file_length: client
                 .and_then(|client| client.request.part)
-                .map(|part| part.of),
+                .map(|part| part.file_length),
             upstream: client.map(PullClient::server_key).unwrap_or_default(),
             upstream_and_credentials: client.map(PullClient::account_key).unwrap_or_default(),
             random_seed: rand::random(),

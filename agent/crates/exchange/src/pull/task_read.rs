@@ -75,7 +75,7 @@ impl TaskRead {
     /// Returns whether the client can no longer be sent an error status, so that the read outwaits
     /// a failing upstream for as long as the pull does. Only a [`Self::Blob`] records that.
     pub(super) fn is_response_committed(&self) -> bool {
-        matches!(self, Self::Blob(request) if request.is_committed)
+        matches!(self, Self::Blob(request) if request.is_response_committed)
     }
 
     /// Returns the read of `range` for a response that has begun. A file of unknown length can
@@ -84,7 +84,7 @@ impl TaskRead {
         match &mut self {
             Self::Blob(request) => {
                 request.range = range;
-                request.is_committed = true;
+                request.is_response_committed = true;
             }
             Self::FromPeers(_, _, current_range) => *current_range = range,
             Self::UnknownLength(..) => {}

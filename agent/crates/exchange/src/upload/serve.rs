@@ -182,8 +182,12 @@ impl Uploader {
                 stream.send_last(&reply).await
             }
             // The peer asks for a turn. `holds` is the number of pieces that it has.
-            OpeningFrame::RequestTurn { task, holds } => {
-                self.serve_turns(peer, task, holds, stream, transport).await
+            OpeningFrame::RequestTurn {
+                task,
+                stored_piece_count,
+            } => {
+                self.serve_turns(peer, task, stored_piece_count, stream, transport)
+                    .await
             }
             OpeningFrame::Piece {
                 task,

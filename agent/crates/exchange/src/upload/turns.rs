@@ -38,7 +38,7 @@ impl Uploader {
         &self,
         peer: NodeId,
         task: TaskId,
-        holds: u32,
+        stored_piece_count: u32,
         stream: PeerStream,
         transport: &Transport,
     ) -> Result<(), NetError> {
@@ -52,7 +52,7 @@ impl Uploader {
             receiver,
             recent: VecDeque::new(),
         };
-        let outcome = server.run(holds).await;
+        let outcome = server.run(stored_piece_count).await;
         for ticket in server.recent.drain(..) {
             self.node_queue.tell(PeerRequest::DeclineTurn(ticket)).await;
         }
@@ -63,11 +63,12 @@ impl Uploader {
 impl TurnServer<'_> {
     /// Offers one turn for each request. Each request updates `holds`, the number of pieces that
     /// the peer has.
-    async fn run(&mut self, mut holds: u32) -> Result<(), NetError> {
+    async fn run(&mut self, mut stored_piece_count: u32) -> Result<(), NetError> {
         let node = &self.uploader.node_queue;
         loop {
-            let asked =
-                node.ask(|reply| PeerRequest::RequestTurn(self.peer, self.task, holds, reply));
+            let asked = node.ask(|reply| {
+                PeerRequest::RequestTurn(self.peer, self.task, stored_piece_count, reply)
+            });
             let turn = match asked.await.unwrap_or(Err(None)) {
                 Ok(turn) => turn,
                 Err(refusal) => {
@@ -91,10 +92,12 @@ impl TurnServer<'_> {
                 return Ok(());
             };
             with_member_timeout(self.sender.send(&offer)).await?;
-            holds = loop {
+            stored_piece_count = loop {
                 // Close the stream if the peer sends no further frame within two seconds (`GONE`).
                 match timeout(times::GONE, self.receiver.receive()).await {
-                    Ok(Ok(Some(TurnFrame::RequestNextTurn { holds }))) => break holds,
+                    Ok(Ok(Some(TurnFrame::RequestNextTurn { stored_piece_count }))) => {
+                        break stored_piece_count;
+                    }
                     Ok(Ok(Some(TurnFrame::Pass))) => {
                         if let Some(ticket) = self.recent.pop_back() {
                             node.tell(PeerRequest::DeclineTurn(ticket)).await;

@@ -122,12 +122,12 @@ impl FactExchange {
         }
     }
 
-    /// Evicts facts if the table is full. `is_held` says whether this node has the content with a
-    /// digest.
+    /// Evicts facts if the table is full. `is_on_node` says whether this node has the content with
+    /// a digest.
     ///
     /// A request decides by the facts that it has just fetched, for example whether a hub's 404
     /// revokes a grant. Those facts must still be there when it reads them.
-    pub(super) fn evict_if_full(&self, is_held: impl Fn(&Digest) -> bool) {
+    pub(super) fn evict_if_full(&self, is_on_node: impl Fn(&Digest) -> bool) {
         let mut table = lock(&self.table);
         if !table.is_full() {
             return;
@@ -139,7 +139,9 @@ impl FactExchange {
                 in_use.extend(subjects.iter().map(|subject| (scope, subject)));
             }
         }
-        table.evict(is_held, |scope, subject| in_use.contains(&(scope, subject)));
+        table.evict(is_on_node, |scope, subject| {
+            in_use.contains(&(scope, subject))
+        });
         // A survey is reused only because its facts are in the table.
         lock(&self.surveys).clear();
     }

@@ -167,16 +167,18 @@ impl FactTable {
         self.bytes < before
     }
 
-    /// Removes old grants for images that this node does not have. `is_held` says whether this node
-    /// has the content with a digest.
+    /// Removes old grants for images that this node does not have. `is_on_node` says whether this
+    /// node has the content with a digest.
     pub(super) fn expire_grants_of_absent_images(
         &mut self,
-        is_held: impl Fn(&Digest) -> bool,
+        is_on_node: impl Fn(&Digest) -> bool,
         now: WallTime,
     ) {
         self.retain(|_, subject, fact| {
             now.since(fact.confirmed_at) < ABSENT_IMAGE_TTL
-                || subject.granted_image().is_none_or(|image| is_held(&image))
+                || subject
+                    .granted_image()
+                    .is_none_or(|image| is_on_node(&image))
         });
     }
 
@@ -187,7 +189,7 @@ impl FactTable {
     /// facts first. A fact that a request is about to read (`is_in_use`) goes after all others.
     pub(super) fn evict(
         &mut self,
-        is_held: impl Fn(&Digest) -> bool,
+        is_on_node: impl Fn(&Digest) -> bool,
         is_in_use: impl Fn(&Scope, &Subject) -> bool,
     ) {
         tracing::debug!(target: THRESHOLD_LOG_TARGET, "the table of facts is full");
@@ -203,7 +205,7 @@ impl FactTable {
             let has_content = facts
                 .iter()
                 .filter_map(digest)
-                .any(|digest| is_held(&digest));
+                .any(|digest| is_on_node(&digest));
             let has_images = facts
                 .keys()
                 .any(|subject| matches!(subject, Subject::Manifest(_)));
@@ -211,7 +213,7 @@ impl FactTable {
             for (subject, fact) in facts {
                 let digest = digest((subject, fact));
                 let is_needed = match digest {
-                    Some(digest) => is_held(&digest),
+                    Some(digest) => is_on_node(&digest),
                     None => is_server || (fact.last_value.is_some() && has_content),
                 };
                 let is_for_image = is_needed && (has_images || is_server);

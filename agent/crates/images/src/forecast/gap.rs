@@ -14,58 +14,69 @@ use super::Audience;
 #[serde(rename_all = "snake_case")]
 pub enum OfflineGap {
     /// The setting `when_registry_down` is `deny`.
-    Deny,
+    #[serde(rename = "deny")]
+    DenyPolicy,
     /// Its pulls bypass the swarm, because of the setting `direct`, or because none of the
     /// configured rules matches it.
-    Direct,
+    #[serde(rename = "direct")]
+    BypassesSwarm,
     /// It is private, and the setting `login_ttl` is zero, so no grant of credentials is valid in
     /// an outage.
-    LoginsOff,
+    #[serde(rename = "logins_off")]
+    LoginTtlZero,
     /// Only containerd has it, and its registry is not trusted, which means that the configuration
     /// does not list it.
-    Unnamed,
+    #[serde(rename = "unnamed")]
+    UntrustedRegistry,
     /// A blob is on none of the members that have replied, but another member may have it.
-    Untracked,
+    #[serde(rename = "untracked")]
+    BlobHoldersUnknown,
     /// Its registry has not served its tag or a manifest to any agent.
     Unconfirmed,
     /// Its registry has deleted or blocked its tag or a manifest.
     Withdrawn,
     /// Its tag now points to another image.
-    Moved,
+    #[serde(rename = "moved")]
+    TagMoved,
     /// No client has a valid grant for it.
-    NoReader,
+    #[serde(rename = "no_reader")]
+    NoValidGrant,
     /// It is on a member whose release cannot send its facts.
     EarlierRelease,
     /// One of its blobs or manifests is on no node.
     Incomplete,
     /// It is private, and only the short-lived passwords of a cloud have pulled it. A new node
     /// would get another password, which has no grant.
-    ShortLived,
+    #[serde(rename = "short_lived")]
+    OnlyShortLivedPasswords,
 }
 
 impl OfflineGap {
     /// Returns who gets an image that has this gap.
     pub(super) fn audience(self) -> Audience {
         match self {
-            Self::Untracked | Self::EarlierRelease => Audience::Unknown,
-            Self::ShortLived => Audience::Login,
+            Self::BlobHoldersUnknown | Self::EarlierRelease => Audience::Unknown,
+            Self::OnlyShortLivedPasswords => Audience::KnownCredentials,
             _ => Audience::Nobody,
         }
     }
 
     /// Returns whether the gap follows from a setting that the operator has chosen.
     pub(super) fn is_caused_by_setting(self) -> bool {
-        matches!(self, Self::Deny | Self::Direct | Self::LoginsOff)
+        matches!(
+            self,
+            Self::DenyPolicy | Self::BypassesSwarm | Self::LoginTtlZero
+        )
     }
 }
 
 impl From<NotServed> for OfflineGap {
     fn from(reason: NotServed) -> Self {
         match reason {
-            NotServed::DenyPolicy => Self::Deny,
+            NotServed::DenyPolicy => Self::DenyPolicy,
             NotServed::Unconfirmed => Self::Unconfirmed,
             NotServed::Withdrawn => Self::Withdrawn,
-            NotServed::NoGrant => Self::NoReader,
+            NotServed::NoGrant => Self::NoValidGrant,
         }
     }
 }
@@ -73,20 +84,20 @@ impl From<NotServed> for OfflineGap {
 impl fmt::Display for OfflineGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Deny => {
+            Self::DenyPolicy => {
                 "when_registry_down is deny. Set seen for the registry, and pull the image again"
             }
-            Self::Direct => {
+            Self::BypassesSwarm => {
                 "its pulls bypass the swarm. Remove `direct`, or add a rule that matches it, and \
                  pull the image again"
             }
-            Self::LoginsOff => {
+            Self::LoginTtlZero => {
                 "it needs a login, and login_ttl is 0. Remove that key, and pull the image again"
             }
-            Self::Unnamed => {
+            Self::UntrustedRegistry => {
                 "containerd's blobs are not served for its registry. Name that under `registries`"
             }
-            Self::Untracked => {
+            Self::BlobHoldersUnknown => {
                 "it may be incomplete, because a member did not answer or runs an earlier \
                  release. Check `darter status --cluster`, and upgrade that member"
             }
@@ -101,11 +112,11 @@ impl fmt::Display for OfflineGap {
                  refusal. `shared` for its repository would serve it to every client, even if it \
                  is blocked"
             }
-            Self::Moved => {
+            Self::TagMoved => {
                 "its tag now means another image. Name this one by its digest, or run \
                  `darter preheat IMAGE` for the other"
             }
-            Self::NoReader => {
+            Self::NoValidGrant => {
                 "no client has a right to it: the registry has refused its clients, login_ttl \
                  has passed, or they fetched their tokens without the agent. Run \
                  `darter preheat IMAGE` with the pods' login, set credential_provider on a \
@@ -121,7 +132,7 @@ impl fmt::Display for OfflineGap {
                  requested it because the runtime had it unpacked. Run `darter preheat IMAGE`, \
                  and set `keep` for its repository under `repositories` so that it stays"
             }
-            Self::ShortLived => {
+            Self::OnlyShortLivedPasswords => {
                 "only short-lived passwords have pulled it, and a new node gets another one from \
                  its cloud. It needs credential_provider (credentialProvider in the chart), a \
                  provider whose matchImages covers it, and a role that may read it. Then run \

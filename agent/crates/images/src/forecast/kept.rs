@@ -75,7 +75,7 @@ impl KeptImagesCheck<'_> {
         let mut gaps = BTreeMap::new();
         for image in images {
             let mut gap = unwanted_gap(forecaster, &facts, &image);
-            if gap == Some(OfflineGap::Moved) {
+            if gap == Some(OfflineGap::TagMoved) {
                 // The tag points to another image now. That is no gap if some node has that image.
                 for digest in forecaster.current_digests(&facts, &image) {
                     if self

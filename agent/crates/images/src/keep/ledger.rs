@@ -236,7 +236,7 @@ mod tests {
         let contents = contents.iter().map(|byte| ImageContent {
             digest: Digest::Sha256([*byte; 32]),
             length: 1,
-            manifest: None,
+            manifest_type: None,
         });
         let named_at = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
         KeepOrder {

@@ -100,7 +100,7 @@ mod tests {
                 ImageContent {
                     digest: Digest::Sha256([tag; 32]),
                     length: 1,
-                    manifest: None,
+                    manifest_type: None,
                 };
                 contents
             ],

@@ -131,7 +131,7 @@ impl Rollouts {
         let log = |error: &PlanError| log_skipped(&name, &error.to_string());
         // The field `manifest` is the type of a manifest, and `None` for a blob.
         let manifest = image_manifest(
-            manifest.manifest?,
+            manifest.manifest_type?,
             &content.read_manifest_or_config(manifest).await?,
         );
         let manifest = manifest.inspect_err(log).ok()?;
@@ -141,7 +141,7 @@ impl Rollouts {
         let config = ImageContent {
             digest,
             length,
-            manifest: None,
+            manifest_type: None,
         };
         self.wait_until_stored(config).await;
         let config = content.read_manifest_or_config(config).await?;

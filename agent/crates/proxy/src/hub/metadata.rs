@@ -64,7 +64,7 @@ impl HubFile {
     pub(super) fn version(&self) -> Option<FileVersion> {
         // At a commit, the file cannot change, so any entity tag identifies it.
         match self.headers.get(ETAG) {
-            Some(tag) if self.is_at_commit => Some(FileVersion::Fixed(tag.clone())),
+            Some(tag) if self.is_at_commit => Some(FileVersion::ImmutableUrl(tag.clone())),
             _ => FileVersion::from_response(&self.headers),
         }
     }

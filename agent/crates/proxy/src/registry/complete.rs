@@ -44,8 +44,8 @@ pub(super) fn spawn_missing_blob_downloads(
         let mut whole = BlobRequest::whole(task, blob.size, upstream_request);
         // No client waits for response headers, so the read may wait out the upstream's failures.
         // It also waits for a slow disk, because the purpose is to store the blob.
-        whole.is_committed = true;
-        whole.intent.keeps_copy = true;
+        whole.is_response_committed = true;
+        whole.intent.waits_for_slow_disk = true;
         Some((item, whole))
     };
     let wanted: Vec<_> = manifest.blobs.iter().filter_map(blob_request).collect();

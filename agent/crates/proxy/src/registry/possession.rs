@@ -154,7 +154,7 @@ impl Prover {
     /// Examines a manifest, or those platforms of an index that this node has.
     async fn examine_image(&self, root: ImageContent) {
         // An `ImageContent` has its media type in `manifest`, which is `None` for a blob.
-        if !root.manifest.is_some_and(|kind| kind.is_index()) {
+        if !root.manifest_type.is_some_and(|kind| kind.is_index()) {
             return self.examine_manifest(root).await;
         }
         let index = self.read_manifest(root).await.unwrap_or_default();
@@ -164,7 +164,10 @@ impl Prover {
     }
 
     async fn examine_manifest(&self, manifest: ImageContent) {
-        let Some((kind, bytes)) = manifest.manifest.zip(self.read_manifest(manifest).await) else {
+        let Some((kind, bytes)) = manifest
+            .manifest_type
+            .zip(self.read_manifest(manifest).await)
+        else {
             return;
         };
         if self.is_trusted {
@@ -398,7 +401,7 @@ impl Prover {
     /// Returns the client's request for some content, if the registry grants that.
     async fn authorized_request(&self, content: ImageContent) -> Option<UpstreamRequest> {
         let digest = content.digest;
-        let (resource, item) = match content.manifest {
+        let (resource, item) = match content.manifest_type {
             Some(_) => (
                 Resource::ManifestByDigest(digest),
                 RepositoryItem::manifest(digest),
@@ -486,8 +489,8 @@ impl Prover {
         let mut whole = BlobRequest::whole(task, content.length, request);
         // No client waits for a status, so the read waits as long as the pull does. The bytes are
         // read only to be stored, so they must not become stream-only.
-        whole.is_committed = true;
-        whole.intent.keeps_copy = true;
+        whole.is_response_committed = true;
+        whole.intent.waits_for_slow_disk = true;
         let chunks = self.blobs.clone().open(whole).try_flatten_stream();
         let result = chunks.try_for_each(async |_| Ok(())).await;
         result.inspect_err(|error| {

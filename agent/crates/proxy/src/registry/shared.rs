@@ -140,7 +140,7 @@ async fn serve(
     let Some(content) = content else {
         return Ok(None);
     };
-    let headers = match (request.path.is_manifest(), content.manifest) {
+    let headers = match (request.path.is_manifest(), content.manifest_type) {
         (true, Some(kind)) => default_manifest_headers(&content.digest, kind),
         // The client asks for a manifest, but the digest is that of a blob.
         (true, None) => return Ok(None),

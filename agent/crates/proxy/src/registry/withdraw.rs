@@ -359,7 +359,7 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
 }
 
 /// Finds out whether the denial is due to something unusual in the client's request, by sending an
-/// ordinary one with the same credentials. `refused_digest` is as for [`forget_item_and_grants`].
+/// ordinary one with the same credentials. `refused_digest` is as for [`forget`].
 ///
 /// CNCF Distribution, for example, sends 404 if `Accept` lacks the type of an OCI manifest:
 /// <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>

@@ -357,7 +357,7 @@ impl TestBlobs {
             return Ok(stream::iter([Ok(image.ok_or(PullError::Stopping)?.clone())]).boxed());
         }
         assert_eq!(request.length, BLOB_LENGTH);
-        let ranges = std::iter::once(&request.range).chain(&request.further);
+        let ranges = std::iter::once(&request.range).chain(&request.further_ranges);
         let bytes = ranges.flat_map(|it| blob_bytes()[it.start as usize..it.end as usize].to_vec());
         let bytes: Vec<u8> = bytes.collect();
         let items = match &self.swarm {

@@ -177,7 +177,7 @@ impl TagHomes for HomeConnection {
                     .look_up(self.agent, tag, accepts, age_max, now());
             match answer {
                 TagAnswer::Resolved { meaning, age } => return Some((meaning, age)),
-                TagAnswer::Ask => return None,
+                TagAnswer::AskRegistry => return None,
                 TagAnswer::Wait { retry_after } => tokio::time::sleep(retry_after).await,
             }
         }

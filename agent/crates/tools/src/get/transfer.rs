@@ -368,11 +368,11 @@ fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &F
     let Some((range, total)) = content_range(headers) else {
         return false;
     };
-    // `Fixed` is the version of a file whose URL is immutable, and matches every response. A 206
-    // response need not repeat the date of `Modified` (RFC 9110, 15.3.7).
+    // `ImmutableUrl` is the version of a file whose URL is immutable, and matches every response. A
+    // 206 response need not repeat the date of `LastModified` (RFC 9110, 15.3.7).
     let is_same_version = match version {
-        FileVersion::Tag(_) | FileVersion::Fixed(_) => version.matches(headers),
-        FileVersion::Modified(_) => {
+        FileVersion::ETag(_) | FileVersion::ImmutableUrl(_) => version.matches(headers),
+        FileVersion::LastModified(_) => {
             version.matches(headers) || !headers.contains_key(http::header::LAST_MODIFIED)
         }
     };

@@ -536,7 +536,7 @@ async fn storage_may_use_plain_http() {
     assert!(!format!("{:?}", storage.seen()).contains("s3cret"));
     // An on-path attacker could modify a file without a digest.
     let file = UpstreamRequest {
-        version: Some(FileVersion::Tag("\"e\"".parse().unwrap())),
+        version: Some(FileVersion::ETag("\"e\"".parse().unwrap())),
         ..from
     };
     let error = upstream.fetch(&file, 0..9, LENGTH).await.unwrap_err();
@@ -576,7 +576,10 @@ async fn parts_that_start_together_cost_the_source_one_request() {
     let source = ScriptedServer::start(move |_| redirect(&to)).await;
     let (upstream, _) = upstream();
     let read = async |start| {
-        let part = Some(FilePart { start, of: LENGTH });
+        let part = Some(FilePart {
+            start,
+            file_length: LENGTH,
+        });
         let from = UpstreamRequest {
             part,
             ..origin(&source.url("/b"), SECRETS)

@@ -212,8 +212,11 @@ fn a_hot_restart_carries_the_permission_to_sign_in() {
 #[test]
 fn a_hot_restart_carries_the_description_of_a_file() {
     let request = UpstreamRequest {
-        version: Some(FileVersion::Tag("v".parse().unwrap())),
-        part: Some(FilePart { start: 1, of: 2 }),
+        version: Some(FileVersion::ETag("v".parse().unwrap())),
+        part: Some(FilePart {
+            start: 1,
+            file_length: 2,
+        }),
         verbatim: Some(VerbatimHeaders::ExceptRange),
         namespace: Some(PullThroughNamespace {
             name: "docker.io".to_owned(),

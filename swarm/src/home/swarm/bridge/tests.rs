@@ -94,12 +94,16 @@ fn exchange([from, to]: [&mut Home; 2], now: Instant) {
     }
 }
 
-fn update(held: Bitmap, leased: Vec<PieceRange>, members: Vec<NodeId>) -> HomeUpdate {
+fn update(
+    stored_pieces: Bitmap,
+    leased_pieces: Vec<PieceRange>,
+    members: Vec<NodeId>,
+) -> HomeUpdate {
     HomeUpdate {
         task: task(),
         geometry: geometry(),
-        held,
-        leased,
+        stored_pieces,
+        leased_pieces,
         members,
         other_homes: Vec::new(),
     }
@@ -237,7 +241,7 @@ fn announcements_start_at_once_and_back_off() {
     register(&mut home, 1, start);
     assert_eq!(
         home.poll_updates_for_other_homes(start, rank).len(),
-        Tuning::DEFAULT.homes_told
+        Tuning::DEFAULT.notified_home_candidates
     );
     let mut told = 0;
     for step in 1..400u32 {
@@ -247,7 +251,9 @@ fn announcements_start_at_once_and_back_off() {
         told += home.poll_updates_for_other_homes(now, rank).len();
     }
     assert!(
-        (5 * Tuning::DEFAULT.homes_told..=9 * Tuning::DEFAULT.homes_told).contains(&told),
+        (5 * Tuning::DEFAULT.notified_home_candidates
+            ..=9 * Tuning::DEFAULT.notified_home_candidates)
+            .contains(&told),
         "{told} in four seconds"
     );
     let quiet = start + Duration::from_secs(4) + times::TIMEOUT;
@@ -320,7 +326,7 @@ fn a_home_without_the_task_or_its_layout_returns_no_news() {
             .exchange_updates(
                 first.me(),
                 HomeUpdate {
-                    leased: endless,
+                    leased_pieces: endless,
                     ..told
                 },
                 now

@@ -71,7 +71,8 @@ impl TagHomes for GossipTracker {
                     Reply::Tag(TagAnswer::Wait { retry_after }) => {
                         sleep(retry_after.min(RETRY_DELAY_MAX)).await
                     }
-                    // This includes `TagAnswer::Ask`, which means that the tag is not cached.
+                    // This includes `TagAnswer::AskRegistry`, which means that the tag is not
+                    // cached.
                     _ => return None,
                 }
             }

@@ -124,7 +124,7 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
         &copies
     };
     if let Some(resume_offset_max) = resume_offset_max {
-        let notice = DamageNotice::Served {
+        let notice = DamageNotice::WrongBytesServed {
             task,
             reach: resume_offset_max,
         };
@@ -161,7 +161,7 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
 /// Checks a client's request for `range` of a task that is `length` bytes long.
 ///
 /// # Errors
-/// [`PullError::Damaged`] if it resumes a download that may contain wrong bytes.
+/// [`PullError::UnsafeResume`] if it resumes a download that may contain wrong bytes.
 pub async fn check_resumption(
     pulls: &Pulls,
     task: TaskId,
@@ -170,7 +170,7 @@ pub async fn check_resumption(
     range: &Range<u64>,
 ) -> Result<(), PullError> {
     let ask_homes = |offset| {
-        let notice = DamageNotice::Resumes { task, offset };
+        let notice = DamageNotice::IsResumeRefused { task, offset };
         notify(pulls, &task, rendezvous::HOME_CANDIDATE_COUNT, notice)
     };
     let refuses = |offset| {
@@ -196,7 +196,7 @@ pub async fn check_resumption(
         None => false,
     };
     if is_refused {
-        Err(PullError::Damaged)
+        Err(PullError::UnsafeResume)
     } else {
         Ok(())
     }
@@ -245,7 +245,7 @@ async fn notify_others(
 /// resumption, or has discarded a copy.
 pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool {
     match notice {
-        DamageNotice::Served {
+        DamageNotice::WrongBytesServed {
             task,
             reach: resume_offset_max,
         } => {
@@ -258,12 +258,10 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
             }
             true
         }
-        DamageNotice::Resumes { task, offset } => {
-            pulls
-                .integrity
-                .damage
-                .refuses_resumption(*task, *offset, clock::now())
-        }
+        DamageNotice::IsResumeRefused { task, offset } => pulls
+            .integrity
+            .damage
+            .refuses_resumption(*task, *offset, clock::now()),
         DamageNotice::WrongPieces { task, pieces } => {
             let task = *task;
             let pieces = pieces.clone();

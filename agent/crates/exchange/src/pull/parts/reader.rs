@@ -103,7 +103,7 @@ impl PartsReader {
         let start_offset = request.range.start;
         request.range.start = end.offset;
         // The response has begun, so the client can no longer be sent an error status.
-        request.is_committed = true;
+        request.is_response_committed = true;
         // This lets an operator find and remove the parts by the file's digest.
         by_digest::record_parts_or_excerpt(&pulls, request.task, request.length, Form::Parts);
         let file = FileInParts::new(pulls, request);
@@ -130,9 +130,9 @@ impl PartsReader {
         let sees_all_bytes = hasher.is_some() || request.is_whole();
         let expected = request.task.content().filter(|_| sees_all_bytes);
         // If `is_hashed` is set, pieces from peers are hashed on arrival, so that
-        // `FileDigestVerifier` can skip them. With `no-cache` (`is_fresh`), `FileDigestVerifier`
-        // hashes all bytes itself.
-        let is_hashed = expected.is_some() && !request.intent.is_fresh;
+        // `FileDigestVerifier` can skip them. With `no-cache` (`has_sent_no_cache`),
+        // `FileDigestVerifier` hashes all bytes itself.
+        let is_hashed = expected.is_some() && !request.intent.has_sent_no_cache;
         download
             .hashes_pieces_on_arrival
             .store(is_hashed, Ordering::Relaxed);
@@ -308,7 +308,7 @@ impl PartsReader {
             Some(next) => next.job.await.unwrap_or(Err(PullError::Stopping)),
             None => self.file.open_part(self.next_offset, Duration::ZERO).await,
         };
-        if let Err(PullError::Full { .. }) = opened {
+        if let Err(PullError::CacheFull { .. }) = opened {
             // Later parts must not hold the space that this one needs.
             self.pending_parts.clear();
             self.pending_parts_max = 1;
@@ -317,7 +317,7 @@ impl PartsReader {
                 .open_part(self.next_offset, self.space_timeout)
                 .await;
         }
-        if let Err(PullError::Full { .. }) = opened {
+        if let Err(PullError::CacheFull { .. }) = opened {
             self.space_timeout = Duration::ZERO;
             let file = &self.file;
             let part = file.part_request(self.next_offset);
@@ -393,13 +393,13 @@ impl FileInParts {
         let mut upstream_request = file.upstream_request.clone();
         upstream_request.part = Some(FilePart {
             start,
-            of: file.length,
+            file_length: file.length,
         });
         BlobRequest {
             range: offset - start..file.range.end.min(end) - start,
             intent: file.intent,
             // The response has begun by the time that any part but the first is read.
-            is_committed: file.is_committed || offset != file.range.start,
+            is_response_committed: file.is_response_committed || offset != file.range.start,
             ..BlobRequest::whole(part_id(&file.task, start), end - start, upstream_request)
         }
     }
@@ -412,14 +412,14 @@ impl FileInParts {
         let bytes = loop {
             let consumer = Consumer::FileInParts(self.download.clone());
             match RangeReader::open(self.pulls.clone(), part.clone().into(), consumer).await {
-                Err(PullError::Full { .. }) if since.elapsed() < space_timeout => {
+                Err(PullError::CacheFull { .. }) if since.elapsed() < space_timeout => {
                     sleep(SPACE_RETRY_DELAY).await
                 }
                 opened => break opened?,
             }
         };
         // A client that sends `no-cache` may get the upstream's bytes in place of the copy's.
-        if self.request.intent.is_fresh {
+        if self.request.intent.has_sent_no_cache {
             return Ok((bytes, None));
         }
         let blob = self.pulls.context.store.find(&part.task);

@@ -78,14 +78,14 @@ pub(in crate::pull) enum Cause {
 impl From<&PullError> for Cause {
     fn from(error: &PullError) -> Self {
         match error {
-            PullError::Full { .. } => Self::CacheFull,
+            PullError::CacheFull { .. } => Self::CacheFull,
             PullError::Store { .. } => Self::CacheFailed,
             PullError::Stopping => Self::Stopping,
-            PullError::Poisoned | PullError::Damaged => Self::WrongBytes,
-            PullError::NoRange => Self::UpstreamIgnoresRanges,
+            PullError::Poisoned | PullError::UnsafeResume => Self::WrongBytes,
+            PullError::UpstreamIgnoresRanges => Self::UpstreamIgnoresRanges,
             PullError::Unavailable { .. } => Self::Unavailable,
-            PullError::Unsuited { .. }
-            | PullError::Replaced { .. }
+            PullError::UnsuitedForSwarm { .. }
+            | PullError::ContentReplaced { .. }
             | PullError::Refused
             | PullError::Abandoned => Self::Other,
         }

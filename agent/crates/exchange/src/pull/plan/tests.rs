@@ -147,14 +147,14 @@ fn the_end_of_a_download_waits_for_its_check() {
     let open = |read| with(closed(read), |it| it.intent.is_open_ended = true);
     let end = || layer(LAYER - MIB..LAYER);
     let checked = |form, reread| Serve(form, WithholdResumedEnd(reread));
-    let fresh = || with(layer(5000..6000), |it| it.intent.is_fresh = true);
+    let fresh = || with(layer(5000..6000), |it| it.intent.has_sent_no_cache = true);
     assert_plans([
         ("a long rest", open(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::Always)),
         ("a long rest with its end",
             closed(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::IfMemberMayHaveServedStart)),
         ("a short rest", open(end()), cold(|_| {}), checked(Whole, Reread::IfMemberMayHaveServedStart)),
         ("aria2's short rest",
-            with(closed(end()), |it| it.intent.resumes_closed = true), cold(|_| {}),
+            with(closed(end()), |it| it.intent.resumes_with_closed_range = true), cold(|_| {}),
             checked(Whole, Reread::IfMemberMayHaveServedStart)),
         ("after a known start",
             open(end()), cold(|it| it.member_may_have_served_start = true),

@@ -275,7 +275,7 @@ impl SegmentedFile {
             match pulls.create_blob(task, layout).await {
                 // The segments in `undelivered` can be evicted once the clients have received them,
                 // so space frees up as the clients read on.
-                Err(PullError::Full { .. }) if !lock(undelivered).is_empty() => {
+                Err(PullError::CacheFull { .. }) if !lock(undelivered).is_empty() => {
                     sleep(times::PULSE).await;
                 }
                 created => break created?,

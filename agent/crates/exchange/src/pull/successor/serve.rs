@@ -33,7 +33,7 @@ impl Pulls {
                 Request::Notify(task, member_count, notice) => {
                     if wrong_bytes::notify(&self, &task, member_count, notice).await {
                         // The protocol has no boolean reply, so this error stands for `true`.
-                        Err(PullError::Damaged)
+                        Err(PullError::UnsafeResume)
                     } else {
                         Ok(stream::empty().boxed())
                     }

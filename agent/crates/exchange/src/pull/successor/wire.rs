@@ -30,8 +30,8 @@ pub(super) enum Request {
     /// Asks for the bytes of a read that have not been delivered.
     Read(TaskRead, Delivered),
     /// The arguments of `wrong_bytes::notify`: a task, the number of members to tell, and a notice
-    /// about the task's wrong bytes. The reply [`PullError::Damaged`] means that some member has
-    /// recorded the damage, refuses a client's resumption, or has discarded its copy.
+    /// about the task's wrong bytes. The reply [`PullError::UnsafeResume`] means that some member
+    /// has recorded the damage, refuses a client's resumption, or has discarded its copy.
     Notify(TaskId, usize, DamageNotice),
 }
 

@@ -40,7 +40,7 @@ impl PullIo {
         let snapshot = self.snapshot(node, outcome.as_ref().err());
         let account = self.byte_account();
         let took = clock::since(self.status.started_at);
-        let names = [snapshot.what.clone(), snapshot.name.clone()];
+        let names = [snapshot.short_name.clone(), snapshot.name.clone()];
         let summary = account.summarize(names, snapshot.bytes, took);
         let pulls = &self.entry.pulls;
         ended::report(pulls, &self.id().task, summary, outcome, Some(snapshot));
@@ -64,12 +64,12 @@ impl PullIo {
             .map(|(node, offers)| piece_log.describe_holder(node, offers));
         PullSnapshot {
             task: blob.task().to_string(),
-            what: short,
+            short_name: short,
             name: image.unwrap_or(full),
             bytes: blob.geometry().length(),
             pieces: blob.geometry().pieces(),
             ms: clock::since(self.status.started_at).as_millis() as u64,
-            from_source: received.from_upstream,
+            from_upstream: received.from_upstream,
             from_peers: received.from_peers,
             holders: std::iter::once(me).chain(others).collect(),
             error: error.map(ToString::to_string),

@@ -340,9 +340,9 @@ fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumeP
     let value = HeaderValue::try_from(state.version).ok()?;
     // An entity tag is quoted, and a date is not.
     let version = if value.as_bytes().starts_with(b"\"") {
-        FileVersion::Tag(value)
+        FileVersion::ETag(value)
     } else {
-        FileVersion::Modified(value)
+        FileVersion::LastModified(value)
     };
     Some(ResumePoint {
         written_bytes,
@@ -381,7 +381,7 @@ mod tests {
     fn an_invocation_whose_partial_file_was_replaced_leaves_the_new_one_resumable() {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
-        let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
+        let version = FileVersion::ETag(HeaderValue::from_static("\"1\""));
         let (mut first, _) = PartialFile::open(&target, "first").unwrap();
         fs::remove_file(&first.path).unwrap();
         let (mut second, _) = PartialFile::open(&target, "second").unwrap();
@@ -403,7 +403,7 @@ mod tests {
     fn an_invocation_whose_partial_file_was_deleted_leaves_no_state() {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
-        let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
+        let version = FileVersion::ETag(HeaderValue::from_static("\"1\""));
         let (mut part, _) = PartialFile::open(&target, "u").unwrap();
         part.truncate_and_begin(Some(&version), Some(9)).unwrap();
         fs::remove_file(&part.path).unwrap();

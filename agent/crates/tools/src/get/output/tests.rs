@@ -7,7 +7,7 @@ use darter_upstream::FileVersion;
 use super::*;
 
 fn tag(text: &str) -> Option<FileVersion> {
-    Some(FileVersion::Tag(text.parse().unwrap()))
+    Some(FileVersion::ETag(text.parse().unwrap()))
 }
 
 fn names(folder: &Path) -> Vec<String> {
