@@ -112,12 +112,9 @@ impl<'a> PackagePath<'a> {
     /// Parses a path below [`PREFIX`]. Returns `None` if it is not that of a package.
     fn parse(path: &'a str) -> Option<Self> {
         let rest = path.strip_prefix(PACKAGES_FOLDER)?;
-        let (digest, mut rest) = match rest.split_once('/') {
-            Some((digest, rest)) if digest.len() == 64 && !digest.starts_with(PAGE_MARK) => {
-                (format!("sha256:{digest}").parse().ok(), rest)
-            }
-            _ => (None, rest),
-        };
+        let (first_segment, after_first) = rest.split_once('/')?;
+        let digest: Option<Digest> = format!("sha256:{first_segment}").parse().ok();
+        let mut rest = if digest.is_some() { after_first } else { rest };
         let mut page = String::new();
         while let Some((segment, after)) = rest
             .strip_prefix(PAGE_MARK)
@@ -211,6 +208,12 @@ mod tests {
                 format!("{hex}/~whl/~cu128/~a/~/f"),
                 "/a-1.whl",
                 "/whl/cu128/a/",
+            ),
+            // This server's name is as long as a digest.
+            (
+                format!("{}.example", "x".repeat(56)),
+                "/p/a-1.whl",
+                "/simple/a/",
             ),
             ("~links.html/f".to_owned(), "/a-1.whl", "/links.html"),
         ] {
