@@ -17,6 +17,7 @@ use super::desired::DesiredFile;
 use super::hosts::{AGENT_CERT_FILE, HOSTS_FILE, HostsConfig, hosts_in_order};
 use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, registry_name, same_registry};
 use super::problem::{LikelyCause, Problem};
+use super::proxy::is_in_network;
 use super::proxy::{self, is_intercepted};
 use super::read::read_certificate;
 use super::root::FsRoot;
@@ -135,10 +136,11 @@ fn is_loopback(entry: &str) -> bool {
 
 /// Returns whether a list of registries and networks names `host`.
 fn lists_host(listed: &[String], host: &HostPort) -> bool {
-    listed.iter().any(|entry| {
-        entry
+    listed.iter().any(|entry| match entry.split_once('/') {
+        Some((network, bits)) => is_in_network(&host.host, network, bits) == Some(true),
+        None => entry
             .parse()
-            .is_ok_and(|listed| same_registry(&listed, host))
+            .is_ok_and(|listed| same_registry(&listed, host)),
     })
 }
 

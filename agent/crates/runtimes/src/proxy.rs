@@ -229,7 +229,7 @@ fn covers(entry: &str, registry: &HostPort) -> bool {
 }
 
 /// Returns whether `host` lies in a network, or `None` unless both are addresses of one family.
-fn is_in_network(host: &str, network: &str, bits: &str) -> Option<bool> {
+pub(super) fn is_in_network(host: &str, network: &str, bits: &str) -> Option<bool> {
     let common_bits = match (host.parse().ok()?, network.parse().ok()?) {
         (IpAddr::V4(host), IpAddr::V4(network)) => {
             (host.to_bits() ^ network.to_bits()).leading_zeros()

@@ -288,6 +288,13 @@ fn registries_without_tls_go_through_the_agent_as_well() {
     stage.write("/etc/docker/daemon.json", remote);
     stage.run(RuntimeKind::Docker, CONFIG, &[]).unwrap();
     assert!(stage.read(drop_in).contains(plain));
+    // A listed network covers the registries in it, which then need no interception.
+    let network = r#"{"insecure-registries": ["10.0.0.0/8"]}"#;
+    stage.write("/etc/docker/daemon.json", network);
+    stage
+        .run(RuntimeKind::Docker, CONFIG, &["10.77.0.1:5000"])
+        .unwrap();
+    assert!(stage.read(drop_in).contains(plain));
     // They need no CA.
     let stage = NodeFixture::new();
     let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry \
