@@ -36,11 +36,11 @@ pub(crate) use self::cluster::{NodeCondition, NodeView};
 pub use self::degradations::{Degradation, Degradations};
 #[cfg(test)]
 pub(crate) use self::health::tests::example_report;
-pub(crate) use self::health::{NOT_CONNECTED_PREFIX, UNSHARED_DOWNLOADS_PREFIX};
+pub(crate) use self::health::{NOT_CONNECTED_MESSAGE_START, UNSHARED_DOWNLOADS_MESSAGE_START};
 pub use self::history::History;
 pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;
 pub(crate) use self::outages::{DownUpstreamView, OutagesView};
 pub use self::runtime::RuntimeProblems;
-pub use self::state::{AdminState, FeedPermits, Readiness};
+pub use self::state::{AdminState, OpenPagePermits, Readiness};
 pub(crate) use self::tasks::TaskView;

@@ -30,11 +30,11 @@ pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// The start of the message with which the check `tunnels` passes although it has found
 /// downloads that are not shared.
-pub(crate) const UNSHARED_DOWNLOADS_PREFIX: &str = "downloads from";
+pub(crate) const UNSHARED_DOWNLOADS_MESSAGE_START: &str = "downloads from";
 
 /// The start of the message with which the check `clients` passes although no runtime is connected.
 /// The web page looks for it too.
-pub(crate) const NOT_CONNECTED_PREFIX: &str = "not connected yet";
+pub(crate) const NOT_CONNECTED_MESSAGE_START: &str = "not connected yet";
 
 /// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
 /// notice.
@@ -573,7 +573,7 @@ impl NodeHealth {
             // The check still passes, because a node that only stores blobs for others (a seed) or
             // serves models needs no runtime.
             None => format!(
-                "{NOT_CONNECTED_PREFIX}: no container runtime of this host has used this agent. {}",
+                "{NOT_CONNECTED_MESSAGE_START}: no container runtime of this host has used this agent. {}",
                 advice::connect_a_runtime()
             ),
         })
@@ -628,7 +628,7 @@ impl NodeHealth {
         registries.retain(|(host, _)| self.should_be_shared(host));
         if registries.is_empty() {
             return Ok(format!(
-                "{UNSHARED_DOWNLOADS_PREFIX} {} are not shared, because hijack.hosts does not name them",
+                "{UNSHARED_DOWNLOADS_MESSAGE_START} {} are not shared, because hijack.hosts does not name them",
                 abbreviated_list(busy_hosts.iter().map(describe))
             ));
         }

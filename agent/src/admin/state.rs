@@ -109,7 +109,7 @@ pub struct AdminState {
     /// The access rules.
     pub access: AdminAccess,
     /// The slots for open web pages. Each page takes one for its *feed*, the stream of its updates.
-    pub feed_permits: FeedPermits,
+    pub feed_permits: OpenPagePermits,
     /// Cancelled when the agent stops accepting clients, because it is stopping or being replaced.
     pub stop_clients: CancellationToken,
     /// The name of the cluster.
@@ -131,16 +131,16 @@ pub struct AdminState {
 
 /// The slots for open pages.
 #[derive(Debug)]
-pub struct FeedPermits(Arc<Semaphore>);
+pub struct OpenPagePermits(Arc<Semaphore>);
 
-impl FeedPermits {
+impl OpenPagePermits {
     /// Takes a slot, or returns `None` if all are in use.
     pub(super) fn take(&self) -> Option<OwnedSemaphorePermit> {
         self.0.clone().try_acquire_owned().ok()
     }
 }
 
-impl Default for FeedPermits {
+impl Default for OpenPagePermits {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(PAGES_MAX)))
     }

@@ -11,8 +11,9 @@
 //! | | tells the service manager: `Retired` |
 //! | `Listening`, with its addresses | |
 //!
-//! The *inheritance* is what the successor takes over: the listening sockets, the key for clients'
-//! tokens, and the back channel, over which replaced agents reach the current one.
+//! The *inheritance* is what the successor takes over: the listening sockets, the key that seals
+//! the URLs given to clients, and the back channel, over which replaced agents reach the current
+//! one.
 //!
 //! The successor may send `Failed` instead of any of its messages. It accepts no client before the
 //! end of the protocol, so until then it can die without harm. Each message is JSON, preceded by
@@ -160,8 +161,13 @@ impl HotRestart {
     /// Waits briefly for a failed successor to exit, and otherwise kills it, because it may hold
     /// the lock on the cache. A successor in another container cannot be killed.
     pub(super) async fn kill_if_stuck(mut self) {
-        // The successor's exit closes the connection, which ends the read.
-        let ended = timeout(EXIT_TIMEOUT, self.stream.read_u8()).await;
+        // The successor's exit closes the connection. A late message before that is discarded.
+        let mut discarded = tokio::io::sink();
+        let ended = timeout(
+            EXIT_TIMEOUT,
+            tokio::io::copy(&mut self.stream, &mut discarded),
+        )
+        .await;
         if let (Err(_), Some(process)) = (ended, self.process) {
             // It may have ended just now.
             let _ = kill_process(process, Signal::KILL);

@@ -41,7 +41,7 @@ use super::running::{
     UPLOAD_DRAIN,
 };
 use super::{epoch, housekeeping, known_members, seed, taint, wiring, zone};
-use crate::admin::{AdminState, FeedPermits, History, Readiness, RuntimeProblems};
+use crate::admin::{AdminState, History, OpenPagePermits, Readiness, RuntimeProblems};
 use crate::hold::{self, HoldStatus};
 use crate::preheat::{PreheatContext, Preheats};
 use crate::rollout::{make_room, rollback};
@@ -465,7 +465,7 @@ impl Backend {
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),
             access: wiring::admin_access(config),
-            feed_permits: FeedPermits::default(),
+            feed_permits: OpenPagePermits::default(),
             stop_clients: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
             proxy_address: config.proxy.listen,

@@ -13,8 +13,9 @@ use futures_util::future::join_all;
 /// The most repetitions of a command. After them, its failure is final.
 const REPEATS_MAX: usize = 8;
 
-/// Has `members` fetch `tasks`, and replaces each member that restarts meanwhile with its successor
-/// in `members`. `on_done` is called for each member that has fetched them all.
+/// Has `members` fetch `tasks`, each given with its length in bytes, and replaces each member that
+/// restarts meanwhile with its successor in `members`. `on_done` is called for each member that has
+/// fetched them all.
 pub(super) async fn command_to_fetch(
     commander: &Commander,
     reports: Option<&MemberReports>,

@@ -6,8 +6,8 @@
 //! `nullable_value_or_default` and `field` also for a null or unset one. `non_null_at_path` only
 //! tests whether a key is present and not null.
 //!
-//! With `reader.offline`, the configuration is checked for another machine, so the files and
-//! addresses that it names are skipped.
+//! With `reader.is_for_another_machine`, the configuration is checked for another machine, so the
+//! files and addresses that it names are skipped.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -627,7 +627,9 @@ fn read_registry(
     }
     let via_credentials_file = reader.field(map, path, "credentials_file", scalar::file);
     let checked = match (&via_credentials_file, &via) {
-        (Some(_), None) => Err("needs `via`, the registry that the credentials are for".to_owned()),
+        (Some(_), None) if map.non_null_at_path("via").is_none() => {
+            Err("needs `via`, the registry that the credentials are for".to_owned())
+        }
         (Some(file), Some(via)) if !reader.skip_if_for_another_machine(file.display()) => {
             files::check_credentials(file, via)
         }

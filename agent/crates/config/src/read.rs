@@ -58,7 +58,8 @@ impl<'a> TreeReader<'a> {
         }
     }
 
-    /// Returns whether a file or address must be skipped in offline mode, and records it if so.
+    /// Returns whether a file or address must be skipped because the configuration is for another
+    /// machine, and records it if so.
     pub(super) fn skip_if_for_another_machine(&mut self, what: impl Display) -> bool {
         if self.is_for_another_machine {
             let what = what.to_string();

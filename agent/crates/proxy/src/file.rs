@@ -173,9 +173,10 @@ impl Adapter for FileAdapter<'_> {
                     |error| matches!(error, PullError::ContentReplaced { .. })
                 },
             };
-            // In both of these cases the task's name leaves out the client's credentials, so
-            // `access::describe` has already made a GET for this client. Otherwise it may only have
-            // made a HEAD, and `access::confirm_read_access` must prove the access.
+            // With `needs_get`, or with a public response, the task's name leaves out the client's
+            // credentials, so `access::describe` has already made a GET for this client. Otherwise
+            // it may only have made a HEAD, and `access::confirm_read_access` must prove the
+            // access.
             let is_access_proven =
                 needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {
@@ -220,8 +221,9 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
 /// client's own request.
 ///
 /// Credentials may sign the method and the headers. The check changes those, so its refusal may be
-/// due to the signature alone, and upstreams differ in the status for that. A password or a token
-/// is not tried twice, because some servers lock an account after a few failures.
+/// due to the signature alone, and upstreams differ in the status for that. After a 401, 404 or
+/// 410, a password or a token is not tried again, because some servers lock an account after a few
+/// failures.
 fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> bool {
     let is_unsigned = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
     matches!(status.as_u16(), 401 | 404 | 410)
@@ -249,8 +251,8 @@ fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
     is_text && has(headers, VARY, "accept-encoding") && has(client, ACCEPT_ENCODING, "gzip")
 }
 
-/// Returns whether the client's `If-Match` is absent or holds (RFC 9110, 13.1.1). The upstream
-/// reports a mismatch itself.
+/// Returns whether the client's `If-Match` is absent or lists the response's strong `ETag` (RFC
+/// 9110, 13.1.1). `*` is left to the upstream. The upstream reports a mismatch itself.
 pub(crate) fn if_match_holds(client: &HeaderMap, headers: &HeaderMap) -> bool {
     // `If-Match` compares strongly, so a weak tag (`W/"…"`) never matches.
     let tag = headers

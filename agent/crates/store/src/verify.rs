@@ -239,8 +239,8 @@ pub(super) fn read_piece(
     check_piece(files, piece, proof, bytes, began)
 }
 
-/// Reads a whole piece and always verifies it, for a copy into the cache or for midstates that
-/// peers rely on.
+/// Reads a whole piece and always verifies it, for copying a runtime blob into the cache or for
+/// midstates that peers rely on.
 pub(super) fn read_and_verify_piece(
     files: &BlobFiles,
     piece: PieceIndex,

@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use super::pods::{self, PodProblems};
 use super::{StatusArgs, StatusView, cross_zone_line, describe_savings};
 use crate::admin::pull_summary::PullSummary;
-use crate::admin::{MissView, NOT_CONNECTED_PREFIX, OutagesView, UNSHARED_DOWNLOADS_PREFIX};
+use crate::admin::{
+    MissView, NOT_CONNECTED_MESSAGE_START, OutagesView, UNSHARED_DOWNLOADS_MESSAGE_START,
+};
 use crate::cli::query::{fetch_misses, fetch_outages, parse_or_default};
 use crate::cli::words::{count_with_noun, format_duration_ms, short_name};
 
@@ -50,11 +52,11 @@ struct ReadinessCheck<'a> {
 impl ReadinessCheck<'_> {
     /// Returns whether the check says nothing of interest. The check `tunnels` passes even if it
     /// has found downloads that are not shared, and its message then begins with
-    /// `UNSHARED_DOWNLOADS_PREFIX`.
+    /// `UNSHARED_DOWNLOADS_MESSAGE_START`.
     fn is_quiet(&self) -> bool {
         self.ok
             && QUIET_CHECKS.contains(&self.name)
-            && !self.message.starts_with(UNSHARED_DOWNLOADS_PREFIX)
+            && !self.message.starts_with(UNSHARED_DOWNLOADS_MESSAGE_START)
     }
 }
 
@@ -106,10 +108,10 @@ impl NodeState {
         let mut checks = checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
         // The check `clients` passes even if no runtime is connected, and its message then begins
-        // with `NOT_CONNECTED_PREFIX`.
+        // with `NOT_CONNECTED_MESSAGE_START`.
         let lacks_runtime = checks
             .iter()
-            .any(|check| check.message.starts_with(NOT_CONNECTED_PREFIX));
+            .any(|check| check.message.starts_with(NOT_CONNECTED_MESSAGE_START));
         let summary = match failures {
             0 => format!("All checks pass on {node}"),
             1 => format!("1 check fails on {node}"),

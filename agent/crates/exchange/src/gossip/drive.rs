@@ -425,7 +425,7 @@ impl GossipLoop {
         }
         if roster_changed {
             let roster = self.membership.roster();
-            // `roster.members` does not include this node.
+            // `roster.other_members` does not include this node.
             let count = roster.other_members.len() + 1;
             self.announcer.set_member_count(count);
             self.metrics.members.set(count as i64);

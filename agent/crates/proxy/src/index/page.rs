@@ -117,8 +117,9 @@ impl IndexPage {
         if digest.is_some() || ARCHIVES.iter().any(|suffix| url.path().ends_with(suffix)) {
             self.hosts.servers.insert(server.to_owned(), ());
         }
-        // `folder()` gives the start of the package's path on the agent. It encodes the digest, the
-        // server, and this page, which the agent reads again if it has forgotten the server.
+        // `agent_path_prefix()` gives the start of the package's path on the agent. It encodes the
+        // digest, the server, and this page, which the agent reads again if it has forgotten the
+        // server.
         let package = PackagePath {
             digest,
             page: self.path.clone(),

@@ -40,11 +40,11 @@ const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024;
 
 /// Maximum number of streams that a client resets before they are accepted. Legitimate clients stay
-/// below it, so more close the connection (CVE-2023-44487).
+/// below it, so the agent closes a connection that exceeds it (CVE-2023-44487).
 const PENDING_RESETS_MAX: usize = 20;
 
-/// Maximum number of malformed streams that the agent has reset. More close the connection
-/// (CVE-2025-8671).
+/// Maximum number of malformed streams that the agent has reset. The agent closes a connection that
+/// exceeds it (CVE-2025-8671).
 const LOCAL_RESETS_MAX: usize = 20;
 
 /// Serves requests until the connection ends or is idle for too long. After `stop`, open requests
