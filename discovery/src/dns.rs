@@ -4,9 +4,9 @@
 //! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
 //! cluster. A *source* is one configured way to find such addresses.
 //!
-//! [`DnsQuery`] describes the lookup, `run` schedules it, and `lookup` performs it. A name is
-//! resolved again when its records expire. The last successful result is kept while the resolver is
-//! unavailable. An empty result counts as successful.
+//! [`DnsQuery`] describes the lookup, `run` schedules it, and the module `lookup` performs it. A
+//! name is resolved again when its records expire. The last successful result is kept while the
+//! resolver is unavailable. An empty result counts as successful.
 
 mod lookup;
 
@@ -25,8 +25,8 @@ use lookup::{DnsClient, LookupRound};
 /// the address queries after both SRV queries have timed out.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(16);
 
-/// The maximum retry delay. It is shorter than for other sources, because a query is a single
-/// packet and agents that start together with the cluster's DNS depend on quick retries.
+/// The maximum retry delay. It is shorter than for other sources, because a query costs only one
+/// packet. Agents that start at the same time as the cluster's DNS server also need quick retries.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The longest time for which an empty result is cached. Negative TTLs can be hours, but a new
@@ -37,9 +37,10 @@ const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsQuery {
     /// The name, always treated as fully qualified. The host's search list is not used. A name that
-    /// starts with an underscore, such as `_gossip._udp.darter.example.org`, has only SRV records.
+    /// starts with an underscore, such as `_gossip._udp.darter.example.org`, is queried only for
+    /// SRV records.
     pub name: String,
-    /// The port for addresses that come without one.
+    /// The gossip port for the addresses from A and AAAA records, if no SRV record gives a port.
     pub port: u16,
     /// The resolvers. If empty, the system's are used.
     pub servers: Vec<SocketAddr>,
@@ -51,7 +52,8 @@ pub type Query = DnsQuery;
 
 impl DnsQuery {
     /// The names to query for SRV records, best first. The name with `_gossip._udp.` comes first,
-    /// because a service with several named ports lists all of them under its plain name.
+    /// because a service with several named ports lists all of them under its name without that
+    /// prefix.
     fn srv_names(&self) -> Vec<String> {
         let plain = self.name.trim_end_matches('.');
         if plain.starts_with('_') {
@@ -76,7 +78,7 @@ impl DnsQuery {
         )
     }
 
-    /// The name to query for addresses, unless it is SRV-only.
+    /// The name to query for A and AAAA records, or `None` if it is only queried for SRV records.
     fn host_name(&self) -> Option<String> {
         let plain = self.name.trim_end_matches('.');
         (!plain.starts_with('_')).then(|| format!("{plain}."))
@@ -87,7 +89,7 @@ impl DnsQuery {
 pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender<SourceUpdate>) {
     let mut client = DnsClient::default();
     let mut backoff = Backoff::up_to(DELAY_MAX);
-    let mut failing = false;
+    let mut is_failing = false;
     loop {
         let answer = tokio::select! {
             answer = tokio::time::timeout(ROUND_TIMEOUT, client.resolve(&query)) => answer,
@@ -96,8 +98,7 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
         let wait = match answer.unwrap_or(Err(lookup::LookupError::Timeout)) {
             Ok(round) => {
                 let wait = round_delay(&round, &mut backoff, rand::random());
-                // A round is complete if all its A and AAAA queries were answered.
-                let was_failing = std::mem::replace(&mut failing, !round.all_queries_answered);
+                let was_failing = std::mem::replace(&mut is_failing, !round.all_queries_answered);
                 if was_failing && round.all_queries_answered {
                     tracing::info!(name = query.name, "the seed name resolves again");
                 }
@@ -112,9 +113,9 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
                 wait
             }
             Err(failure) => {
-                // Log only the first of consecutive failures. No update is sent, so `SeedIndex`
-                // keeps the previous addresses.
-                if !std::mem::replace(&mut failing, true) {
+                // Log only the first of consecutive failures. No update is sent, so the source's
+                // previous addresses stay in use.
+                if !std::mem::replace(&mut is_failing, true) {
                     tracing::warn!(
                         name = query.name,
                         %failure,
@@ -133,20 +134,21 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
     }
 }
 
-/// Returns the delay after a round. A round with an unanswered query is retried with backoff,
-/// unless its records expire sooner.
+/// Returns the delay until the next round, which is usually the records' TTL. After a round with an
+/// unanswered query, it is the backoff's delay if that is shorter. `jitter` is a random number from
+/// 0 to 1.
 fn round_delay(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Duration {
     let ttl = if round.seeds.is_empty() {
         round.ttl.min(NEGATIVE_TTL_MAX)
     } else {
         round.ttl
     };
-    let wait = refresh::after(ttl, jitter);
+    let until_refresh = refresh::after(ttl, jitter);
     if round.all_queries_answered {
         backoff.succeeded();
-        return wait;
+        return until_refresh;
     }
-    wait.min(backoff.failed(jitter))
+    until_refresh.min(backoff.failed(jitter))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The layout of held folders on disk. A *held folder* is a directory with the plain files of one
-//! entry of the configuration's section `hold`, for pods to mount. All functions here block.
+//! entry of the configuration's section `hold`, for pods to mount. All functions here do blocking
+//! IO.
 //!
 //! ```text
 //! NAME                                 a link to the entry's current revision
@@ -9,11 +10,11 @@
 //! .darter/entries/NAME/record          what the entry has fetched
 //! .darter/entries/NAME/staged/SLOT     the files of a revision that is being fetched
 //! .darter/entries/NAME/progress        those of its files that are complete
-//! .darter/entries/NAME/documents/KEY   the hub's listing and descriptions of the current revision
-//! .darter/entries/NAME/reserve         disk space for the files that have not begun
+//! .darter/entries/NAME/documents/KEY   the model hub's API responses for the current revision
+//! .darter/entries/NAME/reserve         reserves disk space for the files not yet staged
 //! .darter/entries/NAME/next            a temporary name for atomic renames
 //! .darter/entries/NAME/revisions/REV/  one revision of the folder
-//! .darter/entries/NAME/retired/REV     the ID of the boot in which it was replaced
+//! .darter/entries/NAME/retired/REV     the kernel's boot ID when REV was replaced
 //! .darter/entries/NAME/retention       the entry's settings for its old revisions
 //! .darter/entries/NAME/removed         marks an entry that this node no longer holds
 //! .darter/entries/NAME/trash           a revision that is being deleted
@@ -61,8 +62,8 @@ const SELINUX_ATTRIBUTE: &str = "security.selinux";
 /// The SELinux label of files that all containers may read.
 const CONTAINER_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
 
-/// The modes of files and directories. Pods read the public ones, so those are set whatever the
-/// umask. Only the agent reads the private ones.
+/// The modes of files and directories. Pods read what is public, so those modes are set regardless
+/// of the umask. Only the agent reads what is private.
 const PUBLIC_DIRECTORY_MODE: u32 = 0o755;
 const PUBLIC_FILE_MODE: u32 = 0o444;
 const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
@@ -71,27 +72,31 @@ const PRIVATE_FILE_MODE: u32 = 0o600;
 /// The reason that a folder cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiskError {
-    #[error("too little space: it needs {} more, and the disk has {} above cache.min_free", ByteSize(*bytes), ByteSize(*room))]
-    Space { bytes: u64, room: u64 },
+    #[error("too little space: it needs {} more, and the disk has {} above cache.min_free", ByteSize(*needed_bytes), ByteSize(*available_bytes))]
+    Space {
+        needed_bytes: u64,
+        available_bytes: u64,
+    },
     #[error("{} exists, and is not the agent's: move it away", .0.display())]
     NameTaken(PathBuf),
     #[error("cache.folders cannot be used: {0}")]
     Io(#[from] io::Error),
 }
 
-/// Asks the cache to evict blobs, so that a directory on the same disk gains that many bytes.
+/// Asks the cache to evict blobs, so that the given number of bytes becomes free for the given
+/// directory, if that is on the cache's disk.
 type EvictFor = Box<dyn Fn(&Path, u64) + Send + Sync>;
 
-/// The directory of all folders.
+/// The held folders under one root.
 pub(super) struct FolderDisk {
     root: PathBuf,
     min_free: DiskSpace,
     evict_for: EvictFor,
     mount_table: MountTable,
-    /// Held while a revision is published or deleted. It is taken before `links`.
+    /// Held while a revision is published or deleted. It is taken before `hard_links_lock`.
     revisions_lock: Mutex<()>,
     /// Held while hard links are made or counted, and while space is reserved.
-    links: Mutex<()>,
+    hard_links_lock: Mutex<()>,
 }
 
 impl FolderDisk {
@@ -107,7 +112,7 @@ impl FolderDisk {
             evict_for,
             mount_table,
             revisions_lock: Mutex::default(),
-            links: Mutex::default(),
+            hard_links_lock: Mutex::default(),
         }
     }
 
@@ -121,14 +126,12 @@ impl FolderDisk {
         self.root.join(AGENT_DIRECTORY).join("files")
     }
 
-    /// Returns the directory of the entries' own directories.
-    fn entries(&self) -> PathBuf {
+    fn entries_directory(&self) -> PathBuf {
         self.root.join(AGENT_DIRECTORY).join("entries")
     }
 
-    /// Returns an entry's own directory.
     fn entry_directory(&self, name: &str) -> PathBuf {
-        self.entries().join(name)
+        self.entries_directory().join(name)
     }
 
     /// Returns the path of the file that reserves disk space for an entry.
@@ -138,7 +141,7 @@ impl FolderDisk {
 
     /// Returns where a file of the revision that is being fetched is linked. `path` is its path in
     /// the folder.
-    fn staged(&self, name: &str, path: &str) -> PathBuf {
+    fn staged_path(&self, name: &str, path: &str) -> PathBuf {
         let slot = blake3::hash(path.as_bytes()).to_hex();
         self.entry_directory(name)
             .join("staged")
@@ -147,8 +150,8 @@ impl FolderDisk {
 
     /// Returns the names of the entries that have anything on the disk.
     pub(super) fn entry_names(&self) -> io::Result<Vec<String>> {
-        let names = list(&self.entries())?.into_iter();
-        Ok(names
+        let directories = list(&self.entries_directory())?.into_iter();
+        Ok(directories
             .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
             .collect())
     }
@@ -160,8 +163,8 @@ impl FolderDisk {
         })
     }
 
-    /// Returns the SHA-256 of each complete file that any entry's folder has, in hexadecimal, where
-    /// the file's hub lists one.
+    /// Returns the hexadecimal SHA-256 of each complete file in any entry's folder. A file is left
+    /// out if its model hub lists no SHA-256.
     pub(super) fn complete_file_sha256s(&self) -> io::Result<BTreeSet<String>> {
         let records = self
             .entry_names()?
@@ -176,7 +179,7 @@ impl FolderDisk {
 
     /// Returns the key of each complete file, by the BLAKE3 hash of its contents.
     pub(super) fn keys_by_hash(&self) -> io::Result<BTreeMap<Vec<u8>, String>> {
-        let with_hash = |path: PathBuf| {
+        let hash_and_key = |path: PathBuf| {
             path.extension()
                 .filter(|extension| *extension == HASH_EXTENSION)?;
             Some((
@@ -186,7 +189,7 @@ impl FolderDisk {
         };
         Ok(list(&self.stored_files_directory())?
             .into_iter()
-            .filter_map(with_hash)
+            .filter_map(hash_and_key)
             .collect())
     }
 
@@ -218,45 +221,49 @@ impl FolderDisk {
         if bytes > self.bytes_above_min_free()? {
             self.delete_unused_revisions()?;
         }
-        let _links = lock(&self.links);
-        let reserve = File::create(self.reserve(name))?;
+        let _hard_links = lock(&self.hard_links_lock);
+        let reservation = File::create(self.reserve(name))?;
         self.ensure_room(bytes)?;
-        Ok(allocate(&reserve, bytes)?)
+        Ok(allocate(&reservation, bytes)?)
     }
 
-    /// Returns the space that an earlier attempt has allocated for files that it has not finished.
-    fn unfinished_bytes(&self, staged: &Path) -> io::Result<u64> {
-        let staged = list(staged)?.into_iter();
-        let staged: BTreeSet<u64> = staged
+    /// Returns the space that an earlier attempt to fetch a revision has allocated for files that
+    /// it has not finished.
+    fn unfinished_bytes(&self, staged_directory: &Path) -> io::Result<u64> {
+        let staged_paths = list(staged_directory)?.into_iter();
+        let staged_inodes: BTreeSet<u64> = staged_paths
             .filter_map(|path| Some(path.metadata().ok()?.ino()))
             .collect();
         let files = list(&self.stored_files_directory())?.into_iter();
         Ok(files
             .filter(|path| !path.with_extension(HASH_EXTENSION).exists())
             .filter_map(|path| path.metadata().ok())
-            .filter(|metadata| staged.contains(&metadata.ino()))
+            .filter(|metadata| staged_inodes.contains(&metadata.ino()))
             .map(|metadata| metadata.len())
             .sum())
     }
 
-    /// Frees the reserved space and the temporary files of an attempt. The staged files stay for
-    /// the next attempt.
+    /// Frees the reserved space and the temporary files of an attempt to fetch a revision. The
+    /// staged files stay for the next attempt.
     pub(super) fn release_reservation(&self, name: &str) -> io::Result<()> {
         ignore_not_found(fs::remove_file(self.reserve(name)))?;
         remove_tree(&self.entry_directory(name).join("next"))?;
         self.remove_unreferenced_files()
     }
 
-    /// Fails unless the disk has `bytes` free beyond `cache.min_free`. If it does not, the cache is
-    /// asked to evict first.
-    pub(super) fn ensure_room(&self, bytes: u64) -> Result<(), DiskError> {
-        let mut room = self.bytes_above_min_free()?;
-        if bytes > room {
-            (self.evict_for)(&self.root, bytes - room);
-            room = self.bytes_above_min_free()?;
+    /// Ensures that the disk has `needed_bytes` free beyond `cache.min_free`. Asks the cache to
+    /// evict blobs if necessary, and fails if that frees too little.
+    pub(super) fn ensure_room(&self, needed_bytes: u64) -> Result<(), DiskError> {
+        let mut available_bytes = self.bytes_above_min_free()?;
+        if needed_bytes > available_bytes {
+            (self.evict_for)(&self.root, needed_bytes - available_bytes);
+            available_bytes = self.bytes_above_min_free()?;
         }
-        if bytes > room {
-            return Err(DiskError::Space { bytes, room });
+        if needed_bytes > available_bytes {
+            return Err(DiskError::Space {
+                needed_bytes,
+                available_bytes,
+            });
         }
         Ok(())
     }
@@ -279,9 +286,9 @@ impl FolderDisk {
         key: &str,
         length: u64,
     ) -> Result<Option<File>, DiskError> {
-        let _links = lock(&self.links);
+        let _hard_links = lock(&self.hard_links_lock);
         let stored = self.stored_file_path(key);
-        let staged = self.staged(name, path);
+        let staged = self.staged_path(name, path);
         let file = if self.is_complete(key) {
             None
         } else {
@@ -294,11 +301,11 @@ impl FolderDisk {
         fs::hard_link(&stored, &staged)?;
         if let Some(file) = &file {
             // The file's space moves from the entry's reservation to the file itself.
-            let bytes = length.saturating_sub(file.metadata()?.len());
-            let reserve = File::options().write(true).open(self.reserve(name))?;
-            let reserved = reserve.metadata()?.len();
-            self.ensure_room(bytes.saturating_sub(reserved))?;
-            reserve.set_len(reserved.saturating_sub(bytes))?;
+            let unallocated_bytes = length.saturating_sub(file.metadata()?.len());
+            let reservation = File::options().write(true).open(self.reserve(name))?;
+            let reserved_bytes = reservation.metadata()?.len();
+            self.ensure_room(unallocated_bytes.saturating_sub(reserved_bytes))?;
+            reservation.set_len(reserved_bytes.saturating_sub(unallocated_bytes))?;
             allocate(file, length)?;
         }
         Ok(file)
@@ -307,24 +314,24 @@ impl FolderDisk {
     /// Adds the file `key` to the next revision as `path` if it is complete, and returns whether it
     /// is.
     pub(super) fn stage_if_complete(&self, name: &str, path: &str, key: &str) -> io::Result<bool> {
-        let _links = lock(&self.links);
+        let _hard_links = lock(&self.hard_links_lock);
         if !self.is_complete(key) {
             return Ok(false);
         }
-        let staged = self.staged(name, path);
+        let staged = self.staged_path(name, path);
         ignore_not_found(fs::remove_file(&staged))?;
         fs::hard_link(self.stored_file_path(key), staged)?;
         Ok(true)
     }
 
-    /// Replaces an entry's documents, which are the model hub's listing and descriptions of its
-    /// revision. Returns the key of each.
+    /// Replaces an entry's documents, which are the model hub's API responses that list and
+    /// describe the entry's revision. Returns the key of each.
     pub(super) fn replace_documents(
         &self,
         name: &str,
         documents: &[impl AsRef<[u8]>],
     ) -> io::Result<Vec<String>> {
-        let _links = lock(&self.links);
+        let _hard_links = lock(&self.hard_links_lock);
         let directory = self.entry_directory(name).join("documents");
         remove_tree(&directory)?;
         let mut keys = Vec::new();
@@ -359,8 +366,8 @@ impl FolderDisk {
     }
 
     /// Gives a complete file, which is staged as `path`, its final key. The key may change because
-    /// the file's hash is known only once the file is written. If an intact file has that key
-    /// already, that one is staged instead, and the new one is deleted.
+    /// the file's hash is known only once the file is written. If an intact file has `new_key`
+    /// already, it is staged instead, and the file `key` is deleted.
     pub(super) fn assign_final_key(
         &self,
         name: &str,
@@ -368,10 +375,10 @@ impl FolderDisk {
         key: &str,
         new_key: &str,
     ) -> Result<(), DiskError> {
-        let _links = lock(&self.links);
+        let _hard_links = lock(&self.hard_links_lock);
         let old = self.stored_file_path(key);
         let new = self.stored_file_path(new_key);
-        let staged = self.staged(name, path);
+        let staged = self.staged_path(name, path);
         if key == new_key {
             return Ok(());
         }
@@ -399,9 +406,9 @@ impl FolderDisk {
         saved.is_ok_and(|saved| saved == hash.as_bytes())
     }
 
-    /// Removes a damaged file from `files`, so that it is fetched again. A revision that has a hard
-    /// link to the file still has the damaged bytes. Each entry with that file is therefore
-    /// unpublished, so that no new pod gets them.
+    /// Removes a damaged file from `.darter/files`, so that it is fetched again. A revision that
+    /// has a hard link to the file still has the damaged bytes. Each entry with that file is
+    /// therefore unpublished, so that no new pod gets those bytes.
     pub(super) fn discard_damaged(&self, key: &str) -> io::Result<()> {
         let _revisions = lock(&self.revisions_lock);
         for name in self.entry_names()? {
@@ -410,26 +417,26 @@ impl FolderDisk {
                 self.unpublish(&name)?;
             }
         }
-        let _links = lock(&self.links);
+        let _hard_links = lock(&self.hard_links_lock);
         remove_file_and_hash(&self.stored_file_path(key))
     }
 
     /// Makes the staged `files` the entry's current revision, with an atomic rename.
     pub(super) fn publish(&self, name: &str, files: &[HeldFile]) -> Result<(), DiskError> {
         let _revisions = lock(&self.revisions_lock);
-        // The ID includes the inodes, so a file that was fetched again after damage gives a new
-        // revision.
-        let mut id = blake3::Hasher::new();
+        // The revision's ID (REV) includes the inodes, so a file that was fetched again after
+        // damage gives a new revision.
+        let mut hasher = blake3::Hasher::new();
         for file in files {
-            let inode = self.staged(name, &file.path).metadata()?.ino();
-            id.update(format!("{:?} {} {inode}\n", file.path, file.key).as_bytes());
+            let inode = self.staged_path(name, &file.path).metadata()?.ino();
+            hasher.update(format!("{:?} {} {inode}\n", file.path, file.key).as_bytes());
         }
-        let entry = Path::new(AGENT_DIRECTORY).join("entries").join(name);
-        let id = &id.finalize().to_hex()[..32];
-        let revision = entry.join("revisions").join(id);
+        let relative_entry_directory = Path::new(AGENT_DIRECTORY).join("entries").join(name);
+        let id = &hasher.finalize().to_hex()[..32];
+        let revision = relative_entry_directory.join("revisions").join(id);
         let next = self.entry_directory(name).join("next");
         // The revision exists already if it is the current one, or an old one that has not been
-        // deleted yet. It then only gets the files that it has lost.
+        // deleted yet. In that case, only the files that are missing from it are linked again.
         if self.root.join(&revision).exists() {
             self.assemble(name, files, &self.root.join(&revision))?;
         } else {
@@ -458,7 +465,7 @@ impl FolderDisk {
     fn assemble(&self, name: &str, files: &[HeldFile], tree: &Path) -> io::Result<()> {
         let mut directories = BTreeSet::new();
         for file in files {
-            let staged = self.staged(name, &file.path);
+            let staged = self.staged_path(name, &file.path);
             let path = tree.join(&file.path);
             make_directory(path.parent().unwrap_or(tree), PUBLIC_DIRECTORY_MODE)?;
             label_for_containers(&staged);
@@ -494,14 +501,15 @@ impl FolderDisk {
     /// Returns whether the entry's folder has all of `files`, at their lengths. A file does not
     /// count once it has been found damaged, even if another entry has fetched it again.
     pub(super) fn has_complete_folder(&self, name: &str, files: &[HeldFile]) -> bool {
-        let has = |held: &HeldFile| {
-            let published = self.root.join(name).join(&held.path).metadata();
-            let stored = self.stored_file_path(&held.key).metadata();
+        let is_published = |held_file: &HeldFile| {
+            let published = self.root.join(name).join(&held_file.path).metadata();
+            let stored = self.stored_file_path(&held_file.key).metadata();
             published.is_ok_and(|file| {
-                file.len() == held.length && stored.is_ok_and(|stored| stored.ino() == file.ino())
+                file.len() == held_file.length
+                    && stored.is_ok_and(|stored| stored.ino() == file.ino())
             })
         };
-        matches!(self.current_revision_path(name), Ok(Some(_))) && files.iter().all(has)
+        matches!(self.current_revision_path(name), Ok(Some(_))) && files.iter().all(is_published)
     }
 
     /// Discards the staged files of the revision that was being fetched.
@@ -520,11 +528,12 @@ impl FolderDisk {
     }
 
     /// Returns the link through which the pods of a Kubernetes namespace mount an entry's folder.
-    fn volume(&self, entry: &HoldEntry, namespace: &str) -> PathBuf {
-        self.volumes().join(format!("{}.{namespace}", entry.name))
+    fn volume_link(&self, entry: &HoldEntry, namespace: &str) -> PathBuf {
+        self.volumes_directory()
+            .join(format!("{}.{namespace}", entry.name))
     }
 
-    fn volumes(&self) -> PathBuf {
+    fn volumes_directory(&self) -> PathBuf {
         self.root.join(AGENT_DIRECTORY).join("volumes")
     }
 
@@ -533,10 +542,10 @@ impl FolderDisk {
         let links = entry
             .namespaces
             .iter()
-            .map(|namespace| self.volume(entry, namespace));
+            .map(|namespace| self.volume_link(entry, namespace));
         for link in links {
             if !link.is_symlink() {
-                make_directory(&self.volumes(), PUBLIC_DIRECTORY_MODE)?;
+                make_directory(&self.volumes_directory(), PUBLIC_DIRECTORY_MODE)?;
                 symlink(Path::new("../..").join(&entry.name), link)?;
             }
         }
@@ -549,16 +558,16 @@ impl FolderDisk {
             entry
                 .namespaces
                 .iter()
-                .map(|namespace| self.volume(entry, namespace))
+                .map(|namespace| self.volume_link(entry, namespace))
         });
         let listed = BTreeSet::from_iter(listed);
-        let links = list(&self.volumes())?.into_iter();
+        let links = list(&self.volumes_directory())?.into_iter();
         links
             .filter(|link| link.is_symlink() && !listed.contains(link))
             .try_for_each(fs::remove_file)
     }
 
-    /// Moves everything that an entry has to `new_name`, which has nothing yet. Existing mounts
+    /// Gives an entry's directory the name `new_name`, which must not be in use. Existing mounts
     /// keep working. New pods get no folder until a revision is published under `new_name`.
     pub(super) fn rename_entry(&self, name: &str, new_name: &str) -> io::Result<()> {
         let _revisions = lock(&self.revisions_lock);
@@ -569,20 +578,21 @@ impl FolderDisk {
     /// Removes the files that have no other hard link: no revision has them, and they are neither
     /// staged nor an entry's documents.
     pub(super) fn remove_unreferenced_files(&self) -> io::Result<()> {
-        let _links = lock(&self.links);
-        // A file's hash has an extension, and is removed with the file.
-        let is_unlinked = |path: &PathBuf| {
+        let _hard_links = lock(&self.hard_links_lock);
+        // A path with an extension is a `KEY.blake3`, which is removed with its file.
+        let is_unreferenced = |path: &PathBuf| {
             path.extension().is_none()
                 && path.metadata().is_ok_and(|metadata| metadata.nlink() == 1)
         };
         let files = list(&self.stored_files_directory())?.into_iter();
         files
-            .filter(is_unlinked)
+            .filter(is_unreferenced)
             .try_for_each(|path| remove_file_and_hash(&path))
     }
 }
 
-/// Extends a file to `length` with space on the disk, if its file system can reserve any.
+/// Extends a file to `length`, and allocates its disk blocks. Does nothing if the file system does
+/// not support that.
 fn allocate(file: &File, length: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length) {
         // `fallocate` answers a length of 0 with `EINVAL`.

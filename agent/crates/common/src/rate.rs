@@ -1,9 +1,9 @@
 //! Rate limits for this node's swarm traffic, in bytes per second.
 //!
-//! Bytes are counted after they are transferred, and the next transfer waits until they fit the
-//! limit. A limit therefore holds on average over a second or more, whatever the chunk size. A
-//! transfer is one read from an upstream, or whole pieces between peers. It is never paused once it
-//! has begun, so a peer does not stall in the middle of a piece.
+//! Bytes are counted after they are transferred, and the next transfer waits until the limit has
+//! allowed that many bytes. A limit is therefore met on average over a second or more, whatever the
+//! chunk size. A transfer is one read from an upstream, or whole pieces between peers. A transfer
+//! is never paused once it has begun, so a peer does not stall in the middle of a piece.
 //!
 //! The limits do not apply to requests that bypass the swarm, or to clients that read the cache.
 
@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::lock::lock;
 
-/// A transfer may start this long before the previous bytes fit the limit. A timer can fire this
-/// late, which at a high rate is longer than a whole transfer takes. Without the slack, those
-/// delays would keep the rate below its limit.
+/// A transfer may start this much earlier than the limit allows. A timer can fire this late, and at
+/// a high rate a whole transfer takes less time than that. Without the slack, those delays would
+/// keep the rate below its limit.
 const TIMER_SLACK: Duration = Duration::from_millis(50);
 
 /// A changed limit reaches existing waiters within this time.
@@ -64,7 +64,7 @@ impl RateLimit {
         }
     }
 
-    /// Waits until all counted bytes fit the limit.
+    /// Waits until the limit has allowed all counted bytes, or will have within `TIMER_SLACK`.
     pub async fn wait_for_capacity(&self) {
         if self.rate().is_none() {
             return;
@@ -93,8 +93,8 @@ impl RateLimit {
         }
     }
 
-    /// Subtracts what `rate` has allowed since the last update, adds `bytes`, and returns the
-    /// excess.
+    /// Reduces the debt by what `rate` has allowed since the last update, and adds `bytes` to it.
+    /// Returns the new debt in bytes.
     fn update_debt(&self, rate: f64, bytes: u64) -> f64 {
         let mut debt = lock(&self.debt);
         let now = Instant::now();
@@ -123,7 +123,7 @@ pub struct RateLimits {
 #[derive(Debug)]
 pub struct TaskRateLimit {
     node: Arc<RateLimits>,
-    own: RateLimit,
+    task: RateLimit,
 }
 
 impl RateLimits {
@@ -149,7 +149,7 @@ impl RateLimits {
     pub fn new_task_limit(self: &Arc<Self>) -> TaskRateLimit {
         TaskRateLimit {
             node: self.clone(),
-            own: RateLimit::with_shared_rate(self.per_task.clone()),
+            task: RateLimit::with_shared_rate(self.per_task.clone()),
         }
     }
 }
@@ -157,23 +157,23 @@ impl RateLimits {
 impl TaskRateLimit {
     /// Returns whether the task or the node has a download limit, whether or not it is reached.
     pub fn is_set(&self) -> bool {
-        self.own.is_set() || self.node.download.is_set()
+        self.task.is_set() || self.node.download.is_set()
     }
 
     /// Returns whether a limit is slowing the download at this moment.
     pub fn is_exceeded(&self) -> bool {
-        self.own.is_exceeded() || self.node.download.is_exceeded()
+        self.task.is_exceeded() || self.node.download.is_exceeded()
     }
 
     /// Counts received bytes.
     pub fn record_bytes(&self, bytes: u64) {
-        self.own.record_bytes(bytes);
+        self.task.record_bytes(bytes);
         self.node.download.record_bytes(bytes);
     }
 
     /// Waits until more bytes may be received.
     pub async fn wait_for_capacity(&self) {
-        self.own.wait_for_capacity().await;
+        self.task.wait_for_capacity().await;
         self.node.download.wait_for_capacity().await;
     }
 }
@@ -185,22 +185,24 @@ mod tests {
 
     use super::*;
 
-    const CHUNK: u64 = 64 << 10;
+    const CHUNK_BYTES: u64 = 64 << 10;
+    const TRANSFER_SECONDS: u64 = 10;
+    const UNLIMITED: u64 = 0;
 
-    /// Transfers chunks for ten seconds and returns the number of bytes.
+    /// Transfers chunks for `TRANSFER_SECONDS` and returns the number of bytes.
     async fn transfer(limit: &TaskRateLimit) -> u64 {
-        let until = Instant::now() + Duration::from_secs(10);
+        let until = Instant::now() + Duration::from_secs(TRANSFER_SECONDS);
         let mut bytes = 0;
         while Instant::now() < until {
             limit.wait_for_capacity().await;
-            limit.record_bytes(CHUNK);
-            bytes += CHUNK;
+            limit.record_bytes(CHUNK_BYTES);
+            bytes += CHUNK_BYTES;
             tokio::task::yield_now().await;
         }
         bytes
     }
 
-    fn runtime() -> tokio::runtime::Runtime {
+    fn paused_runtime() -> tokio::runtime::Runtime {
         tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
@@ -213,30 +215,31 @@ mod tests {
 
         #[test]
         fn throughput_matches_the_limits(
-            node in 1u64..2000,
-            own in 1u64..2000,
-            tasks in 1usize..6
+            node_quarter_mib_per_second in 1u64..2000,
+            task_quarter_mib_per_second in 1u64..2000,
+            task_count in 1usize..6
         ) {
-            let node = node << 18;
-            let own = own << 18;
-            runtime().block_on(async {
-                let limits = RateLimits::new(node, 0, own);
+            let node_rate = node_quarter_mib_per_second << 18;
+            let task_rate = task_quarter_mib_per_second << 18;
+            paused_runtime().block_on(async {
+                let limits = RateLimits::new(node_rate, UNLIMITED, task_rate);
                 let tasks: Vec<TaskRateLimit> =
-                    std::iter::repeat_with(|| limits.new_task_limit()).take(tasks).collect();
+                    std::iter::repeat_with(|| limits.new_task_limit()).take(task_count).collect();
                 let transferred = join_all(tasks.iter().map(transfer)).await;
-                let all: u64 = transferred.iter().sum();
-                let expected = 10 * node.min(own * tasks.len() as u64);
+                let total: u64 = transferred.iter().sum();
+                let expected = TRANSFER_SECONDS * node_rate.min(task_rate * tasks.len() as u64);
                 // Within 5 %, plus one chunk in flight per task.
                 prop_assert!(
-                    all.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK,
+                    total.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK_BYTES,
                     "{} of {}",
-                    all,
+                    total,
                     expected
                 );
                 // No task gets more than its fair share while others are waiting.
-                let fair = 10 * own.min(node / tasks.len() as u64);
+                let fair = TRANSFER_SECONDS * task_rate.min(node_rate / tasks.len() as u64);
                 for bytes in transferred {
-                    prop_assert!(bytes.abs_diff(fair) <= fair / 4 + CHUNK, "{} of {}", bytes, fair);
+                    let tolerance = fair / 4 + CHUNK_BYTES;
+                    prop_assert!(bytes.abs_diff(fair) <= tolerance, "{} of {}", bytes, fair);
                 }
                 Ok(())
             })?;
@@ -245,8 +248,9 @@ mod tests {
 
     #[test]
     fn a_changed_limit_reaches_waiters() {
-        runtime().block_on(async {
-            let limits = RateLimits::new(1 << 20, 1 << 20, 0);
+        paused_runtime().block_on(async {
+            let (download, upload, per_task) = (1 << 20, 1 << 20, UNLIMITED);
+            let limits = RateLimits::new(download, upload, per_task);
             let task = limits.new_task_limit();
             let begin = Instant::now();
             assert!(task.is_set());
@@ -254,8 +258,11 @@ mod tests {
             limits.upload.record_bytes(100 << 20);
             let change = async {
                 sleep(Duration::from_secs(10)).await;
-                limits.set(0, 30 << 20, 0);
+                let (download, upload) = (UNLIMITED, 30 << 20);
+                limits.set(download, upload, per_task);
             };
+            // Each of these gives the time that a waiter has waited: one for the download limit,
+            // which is lifted, and one for the upload limit, which is raised.
             let lifted = async {
                 task.wait_for_capacity().await;
                 begin.elapsed()
@@ -273,7 +280,8 @@ mod tests {
                 Duration::from_secs(12) < raised && raised < Duration::from_secs(15),
                 "{raised:?}"
             );
-            assert!(!RateLimits::new(0, 0, 0).new_task_limit().is_set());
+            let no_limits = RateLimits::new(UNLIMITED, UNLIMITED, UNLIMITED);
+            assert!(!no_limits.new_task_limit().is_set());
         });
     }
 }

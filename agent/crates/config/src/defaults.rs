@@ -1,9 +1,9 @@
-//! The table of all keys, with their defaults and the reasons for them.
+//! The table of all configuration keys, with their defaults and the reasons for them.
 //!
 //! Defaults are written as an operator would write them and go through the same parsers. `darter
 //! config default` prints this table, so the printed defaults are always those in effect.
 
-/// A key that has a default.
+/// One configuration key.
 pub(super) struct KeyDefinition {
     /// The section and key, as in `proxy.listen`, or a top-level key.
     pub(super) path: &'static str,
@@ -13,7 +13,8 @@ pub(super) struct KeyDefinition {
     pub(super) description: &'static str,
     /// The lines of a sample value in YAML. Only lists and mappings have one.
     pub(super) example: &'static [&'static str],
-    /// Whether the value is a scalar. The environment can only override scalars.
+    /// Whether the value is a scalar, and not a list or a mapping. Environment variables can only
+    /// override scalars.
     pub(super) scalar: bool,
     /// Whether writing the default into a file is the same as omitting the key. If not, `darter
     /// config default` prints the key commented out.
@@ -597,7 +598,7 @@ pub(super) fn env_variable_name(path: &str) -> String {
     format!("DARTER_{}", path.to_ascii_uppercase().replace('.', "_"))
 }
 
-/// Splits a path into its section, if any, and its last name.
+/// Splits a key's path, such as `proxy.listen`, into its section, if any, and the key's name.
 pub(super) fn split(path: &str) -> (Option<&str>, &str) {
     match path.split_once('.') {
         Some((section, key)) => (Some(section), key),
@@ -605,7 +606,7 @@ pub(super) fn split(path: &str) -> (Option<&str>, &str) {
     }
 }
 
-/// Returns the top-level sections and keys in order.
+/// Returns the names of the sections, and of the keys outside any section, in printing order.
 pub(super) fn top_level_keys() -> Vec<&'static str> {
     let mut keys: Vec<_> = KEYS
         .iter()
@@ -618,7 +619,8 @@ pub(super) fn top_level_keys() -> Vec<&'static str> {
     keys
 }
 
-/// The column at which comments wrap, so that they fit into an editor that also shows a file tree.
+/// The column at which the printed YAML comments wrap, so that they fit into an editor that also
+/// shows a file tree.
 const COMMENT_WIDTH: usize = 100;
 
 /// Returns all defaults as YAML, with their reasons as comments. The result parses back to the

@@ -23,11 +23,11 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request that this crate sends to a member.
 ///
 /// It shares the stream type [`OpeningFrame::Images`] with the requests of the crate `images`. The
-/// receiver decodes it as the variant of the same name in that crate's `ImageRequest`, which also
-/// documents the replies.
+/// receiver decodes it as the variant of the same name in that crate's `ImageRequest`. The replies
+/// are documented there.
 #[derive(Debug)]
 pub enum MemberRequest {
-    /// Exchanges the facts about one repository, or about a server as a whole.
+    /// Exchanges the facts about one repository, or about an upstream as a whole.
     Facts(FactRequest),
     /// Requests all of the receiver's facts that pass the filter.
     SelectFacts(FactFilter),
@@ -39,16 +39,23 @@ pub enum MemberRequest {
 }
 
 impl Serialize for MemberRequest {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        // The numbers are the positions in `ImageRequest`. A test beside that enum compares them.
-        const NAME: &str = "ImageRequest";
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // The numbers are the indexes of the variants in `ImageRequest`. A test beside that enum
+        // checks that they match.
+        const ENUM_NAME: &str = "ImageRequest";
         match self {
-            Self::Facts(request) => to.serialize_newtype_variant(NAME, 5, "Facts", request),
-            Self::SelectFacts(filter) => {
-                to.serialize_newtype_variant(NAME, 11, "SelectFacts", filter)
+            Self::Facts(request) => {
+                serializer.serialize_newtype_variant(ENUM_NAME, 5, "Facts", request)
             }
-            Self::Probe(request) => to.serialize_newtype_variant(NAME, 12, "Probe", request),
-            Self::LoginKeys(keys) => to.serialize_newtype_variant(NAME, 13, "LoginKeys", keys),
+            Self::SelectFacts(filter) => {
+                serializer.serialize_newtype_variant(ENUM_NAME, 11, "SelectFacts", filter)
+            }
+            Self::Probe(request) => {
+                serializer.serialize_newtype_variant(ENUM_NAME, 12, "Probe", request)
+            }
+            Self::LoginKeys(keys) => {
+                serializer.serialize_newtype_variant(ENUM_NAME, 13, "LoginKeys", keys)
+            }
         }
     }
 }
@@ -66,25 +73,27 @@ pub struct ProbeRequest {
 /// members.
 #[derive(Clone)]
 pub struct MemberClient {
-    peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
+    transport_and_roster: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
 }
 
 impl MemberClient {
-    /// Creates a client. `peers` is `None` for an agent without a secret.
-    pub fn new(peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>) -> Self {
-        Self { peers }
+    /// Creates a client. `transport_and_roster` is `None` for an agent without a secret.
+    pub fn new(transport_and_roster: Option<(Transport, watch::Receiver<Arc<Roster>>)>) -> Self {
+        Self {
+            transport_and_roster,
+        }
     }
 
     /// Returns whether this node has left its cluster.
     pub fn has_left(&self) -> bool {
-        self.peers
+        self.transport_and_roster
             .as_ref()
             .is_some_and(|(transport, _)| transport.is_closed())
     }
 
     /// Returns the current members, or `None` for an agent without a secret.
     pub fn roster(&self) -> Option<Arc<Roster>> {
-        self.peers
+        self.transport_and_roster
             .as_ref()
             .map(|(_, roster)| roster.borrow().clone())
     }
@@ -96,9 +105,10 @@ impl MemberClient {
             .unwrap_or_default()
     }
 
-    /// Waits until this node knows `count` other members.
+    /// Waits until this node knows at least `count` other members. Returns at once if there is no
+    /// gossip.
     pub async fn wait_for_peer_count(&self, count: usize) {
-        if let Some((_, mut roster)) = self.peers.clone() {
+        if let Some((_, mut roster)) = self.transport_and_roster.clone() {
             // An error means that gossip has ended.
             let _ = roster
                 .wait_for(|roster| roster.other_members.len() >= count)
@@ -109,7 +119,7 @@ impl MemberClient {
     /// Waits until the roster, the list of members, meets a condition. Never returns if there is no
     /// gossip.
     pub async fn wait_until(&self, condition: impl Fn(&Roster) -> bool) {
-        if let Some((_, mut roster)) = self.peers.clone()
+        if let Some((_, mut roster)) = self.transport_and_roster.clone()
             && roster.wait_for(|roster| condition(roster)).await.is_ok()
         {
             return;
@@ -118,8 +128,8 @@ impl MemberClient {
     }
 
     /// Returns all members, in the order in which they rank as the home of `name` by rendezvous
-    /// hashing. `name` is any text, such as a repository. `None` is this node. The list is empty
-    /// for an agent without a secret.
+    /// hashing. `name` is any text, such as a repository's name. An element that is `None` stands
+    /// for this node. The list is empty for an agent without a secret.
     pub fn ranked_as_home_of(&self, name: &str) -> Vec<Option<Member>> {
         let Some(roster) = self.roster() else {
             return Vec::new();
@@ -127,9 +137,8 @@ impl MemberClient {
         let key = TaskId::blob(Digest::Sha256(blake3::hash(name.as_bytes()).into()));
         let all = roster.other_members.values().chain([&roster.me]);
         let ranked = rendezvous::rank_as_homes(&key, all.map(|member| (member.id, member.role)));
-        // `roster.members` has only the other members, so this node's own id gives `None`.
-        let member = |id| roster.other_members.get(id).copied();
-        ranked.iter().map(member).collect()
+        let other_member = |id| roster.other_members.get(id).copied();
+        ranked.iter().map(other_member).collect()
     }
 
     /// Queries all other members, and returns the replies that arrive within `wait_max`.
@@ -151,11 +160,11 @@ impl MemberClient {
     pub(crate) async fn exchange_facts(
         &self,
         member: Member,
-        build: impl FnOnce() -> FactRequest,
+        build_request: impl FnOnce() -> FactRequest,
     ) -> Option<FactReply> {
         let mut stream = self.open(member).await?;
         stream
-            .send_last(&MemberRequest::Facts(build()))
+            .send_last(&MemberRequest::Facts(build_request()))
             .await
             .ok()?;
         stream.receive().await.ok()?
@@ -178,7 +187,7 @@ impl MemberClient {
     }
 
     async fn open(&self, member: Member) -> Option<PeerStream> {
-        let (transport, _) = self.peers.as_ref()?;
+        let (transport, _) = self.transport_and_roster.as_ref()?;
         let opened = members::open(transport, member, &OpeningFrame::Images);
         timeout(OPEN_TIMEOUT, opened).await.ok()?.ok()
     }

@@ -20,67 +20,80 @@ use serde_json::Value;
 
 use crate::body::{self, ResponseBody};
 
-/// An entry is cut off at this length, and its rest passes unchanged. Most take under 2 KiB.
+/// Only this many bytes of an entry are buffered and edited. The rest of the entry passes
+/// unchanged. Most entries are shorter than 2 KiB.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
-/// The bytes of an uncompressed page that are rewritten into one frame of output. The frame is
-/// somewhat longer, because rewriting makes links longer.
+/// The limit on the input bytes that are rewritten into one frame of the response body, if the
+/// upstream has not compressed the page. The frame is somewhat longer, because rewriting makes
+/// links longer.
 const STEP_BYTES: usize = 16 * 1024;
 
 /// Finds the entries of a page.
 pub(crate) enum EntryScanner {
     /// An entry is an HTML tag with the text after it.
     Html,
-    /// An entry is a JSON object that is nested inside `depth` arrays and objects.
-    Json { depth: usize, state: JsonPosition },
+    /// An entry is a JSON object that is nested inside `entry_depth` arrays and objects.
+    Json {
+        entry_depth: usize,
+        position: JsonPosition,
+    },
 }
 
 /// A position in a JSON text.
 #[derive(Default)]
 pub(crate) struct JsonPosition {
+    /// The number of arrays and objects that are open.
     depth: usize,
     is_in_string: bool,
+    /// Whether a backslash has escaped the next byte.
     is_escaped: bool,
 }
 
 /// The relation of a byte to the entries around it.
 #[derive(PartialEq, Eq)]
 enum EntryEdge {
-    First,
-    Last,
+    FirstByte,
+    LastByte,
     Neither,
 }
 
 impl EntryScanner {
-    pub(crate) fn json(depth: usize) -> Self {
-        let state = JsonPosition::default();
-        Self::Json { depth, state }
+    pub(crate) fn json(entry_depth: usize) -> Self {
+        Self::Json {
+            entry_depth,
+            position: JsonPosition::default(),
+        }
     }
 
-    /// Advances by one byte, and returns whether that begins or ends an entry.
+    /// Advances by one byte, and returns whether that byte begins or ends an entry.
     fn scan(&mut self, byte: u8) -> EntryEdge {
-        let Self::Json { depth, state } = self else {
+        let Self::Json {
+            entry_depth,
+            position,
+        } = self
+        else {
             return if byte == b'<' {
-                EntryEdge::First
+                EntryEdge::FirstByte
             } else {
                 EntryEdge::Neither
             };
         };
         match byte {
-            _ if state.is_escaped => state.is_escaped = false,
-            b'\\' => state.is_escaped = state.is_in_string,
-            b'"' => state.is_in_string = !state.is_in_string,
-            _ if state.is_in_string => {}
+            _ if position.is_escaped => position.is_escaped = false,
+            b'\\' => position.is_escaped = position.is_in_string,
+            b'"' => position.is_in_string = !position.is_in_string,
+            _ if position.is_in_string => {}
             b'{' | b'[' => {
-                state.depth += 1;
-                if byte == b'{' && state.depth == *depth + 1 {
-                    return EntryEdge::First;
+                position.depth += 1;
+                if byte == b'{' && position.depth == *entry_depth + 1 {
+                    return EntryEdge::FirstByte;
                 }
             }
             b'}' | b']' => {
-                state.depth = state.depth.saturating_sub(1);
-                if byte == b'}' && state.depth == *depth {
-                    return EntryEdge::Last;
+                position.depth = position.depth.saturating_sub(1);
+                if byte == b'}' && position.depth == *entry_depth {
+                    return EntryEdge::LastByte;
                 }
             }
             _ => {}
@@ -103,7 +116,7 @@ impl<E: FnMut(&[u8]) -> Option<Vec<u8>>> PageRewriter<E> {
         let mut output = Vec::with_capacity(input.len());
         for &byte in input {
             let edge = self.scanner.scan(byte);
-            if edge == EntryEdge::First {
+            if edge == EntryEdge::FirstByte {
                 self.end_entry(&mut output);
                 self.entry = Some(Vec::with_capacity(512));
             }
@@ -112,7 +125,7 @@ impl<E: FnMut(&[u8]) -> Option<Vec<u8>>> PageRewriter<E> {
                 None => output.push(byte),
             }
             let is_too_long = |entry: &Vec<u8>| entry.len() >= ENTRY_BYTES_MAX;
-            if edge == EntryEdge::Last || self.entry.as_ref().is_some_and(is_too_long) {
+            if edge == EntryEdge::LastByte || self.entry.as_ref().is_some_and(is_too_long) {
                 self.end_entry(&mut output);
             }
         }
@@ -126,8 +139,8 @@ impl<E: FnMut(&[u8]) -> Option<Vec<u8>>> PageRewriter<E> {
     }
 }
 
-/// Makes a request ask for a response that [`entries`] can rewrite: whole, and either plain or
-/// gzip. Traffic to the upstream is the most expensive, so gzip is kept if the client accepts it.
+/// Makes a request ask for a response that this module can rewrite: whole, and either plain or
+/// gzip. It still asks for gzip if the client accepts that, to save traffic from the upstream.
 pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
     let accepts_gzip = list_elements(headers, &ACCEPT_ENCODING).any(|coding| coding == "gzip");
     let coding = if accepts_gzip { "gzip" } else { "identity" };
@@ -135,8 +148,9 @@ pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
     headers.remove(RANGE);
 }
 
-/// Applies `edit` to each entry of a response, and decompresses it. A rewritten entry depends only
-/// on the original entry, so the upstream's `ETag` and `Last-Modified` hold for the result.
+/// Decompresses a response, and applies `edit` to each of its entries. A rewritten entry depends
+/// only on the original entry, so the upstream's `ETag` and `Last-Modified` remain valid for the
+/// result.
 pub(crate) fn entries(
     mut response: Response<ResponseBody>,
     scanner: EntryScanner,
@@ -144,7 +158,8 @@ pub(crate) fn entries(
 ) -> Response<ResponseBody> {
     let is_gzip = list_elements(response.headers(), &CONTENT_ENCODING).eq(["gzip"]);
     if response.status() == StatusCode::NOT_MODIFIED {
-        // The client would add this header to its cached copy, which the agent has decompressed.
+        // A client applies the headers of a 304 to the page that it has cached. It got that page
+        // decompressed, so `Content-Encoding` would be wrong.
         response.headers_mut().remove(CONTENT_ENCODING);
     }
     if response.status() != StatusCode::OK || has_content_encoding(response.headers()) && !is_gzip {
@@ -168,7 +183,7 @@ pub(crate) fn entries(
             let Some((mut reader, mut rewriter)) = state else {
                 return Ok::<_, BoxError>(None);
             };
-            // A large page must not keep other tasks from this thread.
+            // A large page must not starve the other tokio tasks on this thread.
             tokio::task::yield_now().await;
             let Some(input) = reader.step().await? else {
                 let mut output = Vec::new();
@@ -185,7 +200,7 @@ pub(crate) fn entries(
 /// Reads and decompresses a page in small steps.
 struct PageReader {
     content: ResponseBody,
-    /// The bytes of the last frame that have not been consumed yet.
+    /// The unconsumed bytes of the latest frame of `content`.
     input: Bytes,
     decoder: Option<MultiGzDecoder<Vec<u8>>>,
 }
@@ -249,6 +264,7 @@ mod tests {
 
     #[test]
     fn entries_are_found_wherever_the_input_is_split() {
+        // These are the expected outputs. The inputs are the same without the parentheses.
         let json = r#"{"meta":{"a":1},"files":[({"a":"}\"{\\","b":{"c":[{}]}}), ({}),"{"]}"#;
         let html = "text (<a href='x'>a)(</a>)";
         for step in 1..80 {
@@ -260,11 +276,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_compressed_page_is_decoded_in_small_steps_and_checked() {
+    async fn a_compressed_page_is_decoded_in_small_steps_and_fails_if_truncated() {
         let page = "<a>".repeat(1 << 19);
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         encoder.write_all(page.as_bytes()).unwrap();
-        let whole = Bytes::from(encoder.finish().unwrap());
+        let compressed = Bytes::from(encoder.finish().unwrap());
         let read = async |bytes: Bytes| {
             let response = Response::builder().header(CONTENT_ENCODING, "gzip");
             let response = response.body(body::full(bytes)).unwrap();
@@ -277,8 +293,10 @@ mod tests {
             }
             Ok::<_, BoxError>(output)
         };
-        assert!(read(whole.clone()).await.unwrap() == page.as_bytes());
-        assert!(read(whole.slice(..whole.len() - 9)).await.is_err());
+        assert!(read(compressed.clone()).await.unwrap() == page.as_bytes());
+        // This cuts off gzip's trailer of 8 bytes, and one byte of the data.
+        let truncated = compressed.slice(..compressed.len() - 9);
+        assert!(read(truncated).await.is_err());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The names of registries and of the agent, as a runtime's configuration spells them.
+//! The names of registries and the address of the agent, as a runtime's configuration spells them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -31,7 +31,7 @@ pub(super) fn local_address(listen: SocketAddr) -> SocketAddr {
 }
 
 /// Returns a registry's name as used in image references. It is a safe directory name: it contains
-/// no slash and is not a dot.
+/// no slash, and is neither `.` nor `..`.
 pub(super) fn registry_name(host: &HostPort) -> String {
     let is_docker_hub = DOCKER_HUB_HOSTS.contains(&host.host.as_str());
     let is_ipv6 = host.host.contains(':');
@@ -44,18 +44,18 @@ pub(super) fn registry_name(host: &HostPort) -> String {
 
 /// Returns whether two names refer to the same registry.
 pub(super) fn same_registry(a: &HostPort, b: &HostPort) -> bool {
-    let name = |host: &HostPort| {
+    let name_without_default_port = |host: &HostPort| {
         registry_name(&HostPort {
             port: host.port.filter(|port| *port != 443),
             ..host.clone()
         })
     };
-    name(a) == name(b)
+    name_without_default_port(a) == name_without_default_port(b)
 }
 
 /// Returns the URL of a registry.
 pub(super) fn server_url(host: &HostPort, config: &Config) -> String {
-    let plain = config
+    let is_plain_http = config
         .registries
         .get(host)
         .is_some_and(|registry| registry.insecure_http);
@@ -63,5 +63,5 @@ pub(super) fn server_url(host: &HostPort, config: &Config) -> String {
         name if name == DOCKER_HUB_NAME => DOCKER_HUB_API_HOST.to_owned(),
         name => name,
     };
-    format!("{}://{name}", if plain { "http" } else { "https" })
+    format!("{}://{name}", if is_plain_http { "http" } else { "https" })
 }

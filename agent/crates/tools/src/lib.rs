@@ -1,13 +1,16 @@
-//! The commands that run outside the agent. [`get`] implements `darter get` and `dfget`, [`demo`]
-//! runs a cluster and a registry on one machine, and [`client`] simulates a container runtime.
+//! The commands that run outside the agent. [`get`] implements `darter get` and its imitation of
+//! Dragonfly's `dfget`, [`demo`] runs a cluster and a registry on one machine, and [`client`]
+//! simulates a container runtime.
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! The commands talk to an agent like any other client. [`hub`] decides which model hub a command
-//! asks. [`revision`] lists and selects the files of a model, for `get` and for the agent.
+//! The commands download through an agent as any other client does. [`hub`] decides which model hub
+//! a command asks. [`revision`] lists and selects the files of a model, for `get` and for the
+//! agent.
 //!
-//! [`keys`] implements `darter gen-ca` and `darter secret`. The commands share these helpers:
-//! [`admin_client`], [`advice`], [`atomic_file`] and [`listening`].
+//! [`keys`] implements `darter gen-ca` and `darter secret`. All commands can use [`admin_client`]
+//! for an agent's admin port, [`advice`] for the hints in error messages, [`atomic_file`] to write
+//! files, and [`listening`] to find out which user listens at an address.
 
 pub mod admin_client;
 pub mod advice;

@@ -1,5 +1,5 @@
-//! One live QUIC connection with its use count, called a *link*, and the index of all QUIC and TCP
-//! connections by peer.
+//! Tracks the live connections with peers. A *link* is one QUIC connection, with a count of the
+//! guards that keep it in use. `LiveConnections` indexes the QUIC and TCP connections by peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ pub(super) struct QuicLink {
 }
 
 /// The live connections by peer, with the counters that show whether a peer is alive. The
-/// connection pools of QUIC and of TCP keep it up to date.
+/// connection pools of QUIC and of TCP keep this index up to date.
 #[derive(Debug, Default)]
 pub(super) struct LiveConnections {
     quic: Mutex<BTreeMap<NodeId, Vec<quinn::Connection>>>,
@@ -33,8 +33,9 @@ pub(super) struct LiveConnections {
 struct TcpLiveness {
     /// The number of non-empty reads. It counts data from the peer's process, not packets from its
     /// kernel.
-    reads: Arc<AtomicU64>,
-    /// Whether a dial by this agent has succeeded.
+    read_count: Arc<AtomicU64>,
+    /// Whether this agent has connected to the peer. A connection that the peer has opened does not
+    /// count.
     reachable: bool,
 }
 
@@ -47,11 +48,11 @@ impl LiveConnections {
     }
 
     pub(super) fn remove_quic(&self, link: &QuicLink) {
-        let mut links = lock(&self.quic);
-        if let Some(peer_links) = links.get_mut(&link.peer) {
-            peer_links.retain(|connection| connection.stable_id() != link.connection.stable_id());
-            if peer_links.is_empty() {
-                links.remove(&link.peer);
+        let mut by_peer = lock(&self.quic);
+        if let Some(connections) = by_peer.get_mut(&link.peer) {
+            connections.retain(|connection| connection.stable_id() != link.connection.stable_id());
+            if connections.is_empty() {
+                by_peer.remove(&link.peer);
             }
         }
     }
@@ -65,7 +66,7 @@ impl LiveConnections {
     pub(super) fn packets_received(&self, peer: NodeId) -> u64 {
         let reads = lock(&self.tcp)
             .get(&peer)
-            .map_or(0, |tcp| tcp.reads.load(Ordering::Relaxed));
+            .map_or(0, |tcp| tcp.read_count.load(Ordering::Relaxed));
         reads + self.datagrams(peer, |stats| stats.udp_rx.datagrams)
     }
 
@@ -86,7 +87,11 @@ impl LiveConnections {
     /// Returns the counter of TCP reads for `peer`. It is part of `packets_received` until
     /// `remove_tcp` or `clear_tcp` removes the peer.
     pub(super) fn tcp_read_counter(&self, peer: NodeId) -> Arc<AtomicU64> {
-        lock(&self.tcp).entry(peer).or_default().reads.clone()
+        lock(&self.tcp)
+            .entry(peer)
+            .or_default()
+            .read_count
+            .clone()
     }
 
     /// Records that `peer` is reachable over TCP.
@@ -111,10 +116,9 @@ impl LiveConnections {
 
 #[derive(Debug)]
 struct LinkUsage {
-    /// The number of [`LinkGuard`]s.
-    count: usize,
-    /// The time at which `count` last became zero.
-    since: Instant,
+    guard_count: usize,
+    /// The time at which the link was created, or `guard_count` last became zero.
+    idle_since: Instant,
 }
 
 impl QuicLink {
@@ -124,8 +128,8 @@ impl QuicLink {
         idle_timeout: Duration,
     ) -> Arc<Self> {
         let usage = Mutex::new(LinkUsage {
-            count: 0,
-            since: Instant::now(),
+            guard_count: 0,
+            idle_since: Instant::now(),
         });
         Arc::new(Self {
             connection,
@@ -138,14 +142,14 @@ impl QuicLink {
     /// Marks the link as in use. It is not closed as idle until the guard and all its clones are
     /// dropped.
     pub(super) fn mark_in_use(self: &Arc<Self>) -> LinkGuard {
-        lock(&self.usage).count += 1;
+        lock(&self.usage).guard_count += 1;
         LinkGuard(self.clone())
     }
 
     /// Returns the time at which the link became idle, or `None` while it is in use.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         let usage = lock(&self.usage);
-        (usage.count == 0).then_some(usage.since)
+        (usage.guard_count == 0).then_some(usage.idle_since)
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -153,7 +157,8 @@ impl QuicLink {
     }
 }
 
-/// A guard that keeps a link in use. Each half of each stream holds one.
+/// A guard that keeps a link in use. The sending half and the receiving half of each stream have
+/// one each.
 #[derive(Debug)]
 pub(super) struct LinkGuard(Arc<QuicLink>);
 
@@ -172,9 +177,9 @@ impl Clone for LinkGuard {
 impl Drop for LinkGuard {
     fn drop(&mut self) {
         let mut usage = lock(&self.0.usage);
-        usage.count = usage.count.saturating_sub(1);
-        if usage.count == 0 {
-            usage.since = Instant::now();
+        usage.guard_count = usage.guard_count.saturating_sub(1);
+        if usage.guard_count == 0 {
+            usage.idle_since = Instant::now();
         }
     }
 }

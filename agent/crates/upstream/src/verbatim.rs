@@ -1,4 +1,5 @@
-//! Requests whose headers are signed, as those of S3 are. They are sent as their client wrote them.
+//! Requests whose headers are signed, as those of S3 are. Their signed headers are sent as the
+//! client wrote them.
 
 use std::ops::Range;
 
@@ -14,29 +15,29 @@ use super::redirect::{FollowedResponse, set_range};
 use super::request::{UpstreamRequest, VerbatimHeaders};
 
 impl Upstream {
-    /// Repeats a client's request for `bytes` of its file. No redirect is followed, because the
-    /// signature holds for one URL. `length` is the length of the whole file.
+    /// Sends a client's signed request, to fetch `range` of the file that it names. No redirect is
+    /// followed, because the signature is valid for only one URL.
     ///
     /// `verbatim` says whether the client's `Range` header must stay unchanged too. With
-    /// `VerbatimHeaders::WithRange` it must, so the caller must have checked that `bytes` is that
-    /// range.
+    /// `VerbatimHeaders::WithRange` it must, so the caller must have checked that `range` is the
+    /// one in that header.
     pub(crate) async fn send_verbatim(
         &self,
         request: &UpstreamRequest,
         verbatim: VerbatimHeaders,
-        bytes: &Range<u64>,
-        length: u64,
+        range: &Range<u64>,
+        file_length: u64,
     ) -> Result<FollowedResponse, UpstreamError> {
         let mut target = self.target(&request.url)?;
         target.is_verbatim = true;
         let mut headers = request.headers.clone();
         if verbatim == VerbatimHeaders::ExceptRange {
-            if *bytes == (0..length) {
+            if *range == (0..file_length) {
                 // S3 sends an object's checksum in its response headers only if the request has no
                 // range.
                 headers.remove(RANGE);
             } else {
-                set_range(&mut headers, std::slice::from_ref(bytes));
+                set_range(&mut headers, std::slice::from_ref(range));
             }
         }
         strip_hop_by_hop(&mut headers);
@@ -45,7 +46,8 @@ impl Upstream {
             target: &target,
             method: &Method::GET,
             headers: &headers,
-            // The agent adds none. The client's own `Authorization`, if any, is among `headers`.
+            // The agent adds no credentials. The client's own `Authorization`, if any, is among
+            // `headers`.
             authorization: None,
             client_certificate: request.auth.certificate,
         };

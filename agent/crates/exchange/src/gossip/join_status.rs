@@ -14,14 +14,15 @@ use darter_common::readable::abbreviated_list;
 /// with a slow discovery source.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The shortest interval between two warnings. It doubles each time, up to [`REPEAT_INTERVAL_MAX`].
+/// The first interval between two warnings. The interval doubles after each warning, up to
+/// [`REPEAT_INTERVAL_MAX`].
 const REPEAT_INTERVAL_MIN: Duration = Duration::from_secs(30 * 60);
 const REPEAT_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The state of a node that knows no other member. It displays as a sentence for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AloneStatus {
-    /// The time since which no other member is known to be alive.
+    /// The time at which this node started, or lost its last peer.
     pub since: Instant,
     /// The bootstrap addresses, which this node contacts to join the cluster. Gossip probes a few
     /// at a time.
@@ -33,8 +34,8 @@ pub struct AloneStatus {
 }
 
 impl AloneStatus {
-    /// Creates the status from the results of discovery, which calls the bootstrap addresses
-    /// `seeds`, and a source that yields none of them `silent`.
+    /// Creates the status from the results of discovery. In that crate, *seeds* are bootstrap
+    /// addresses, and a *silent* source is one that yields no address.
     pub(super) fn new(since: Instant, seeds: &Seeds, advertised: SocketAddr) -> Self {
         Self {
             since,
@@ -112,7 +113,7 @@ pub(super) struct AloneWarning {
     warn_at: Instant,
     repeat_interval: Duration,
     /// Whether a warning was logged since this node last knew a peer.
-    warned: bool,
+    has_warned: bool,
 }
 
 impl AloneWarning {
@@ -122,7 +123,7 @@ impl AloneWarning {
             since: Some(now),
             warn_at: now + WARN_AFTER,
             repeat_interval: REPEAT_INTERVAL_MIN,
-            warned: false,
+            has_warned: false,
         }
     }
 
@@ -130,7 +131,7 @@ impl AloneWarning {
     /// logged in that time.
     pub(super) fn record_joined(&mut self, now: Instant) -> Option<Duration> {
         let since = self.since.take()?;
-        let was_logged = std::mem::take(&mut self.warned);
+        let was_logged = std::mem::take(&mut self.has_warned);
         was_logged.then(|| now.saturating_duration_since(since))
     }
 
@@ -154,11 +155,11 @@ impl AloneWarning {
         self.due().is_some_and(|due| due <= now)
     }
 
-    /// Records that the caller has checked whether a due warning is needed, and schedules the next
-    /// check. `warned` is false if it has logged none, because no members are expected.
-    pub(super) fn record_check(&mut self, now: Instant, warned: bool) {
-        if warned {
-            self.warned = true;
+    /// Records that the caller has handled a due warning, and schedules the next one. `was_logged`
+    /// is false if the caller has skipped the warning because it expects no members.
+    pub(super) fn record_check(&mut self, now: Instant, was_logged: bool) {
+        if was_logged {
+            self.has_warned = true;
             self.warn_at = now + self.repeat_interval;
             self.repeat_interval = (self.repeat_interval * 2).min(REPEAT_INTERVAL_MAX);
         } else {
@@ -176,16 +177,17 @@ mod tests {
     fn warns_after_ten_seconds_then_backs_off() {
         let begin = Instant::now();
         let mut alone_warning = AloneWarning::new(begin);
-        let mut warned = Vec::new();
+        let mut warned_at_minutes = Vec::new();
+        let was_logged = true;
         for _ in 0..5 {
             let now = alone_warning.due().unwrap();
             assert!(
                 alone_warning.is_due(now) && !alone_warning.is_due(now - Duration::from_millis(1))
             );
-            alone_warning.record_check(now, true);
-            warned.push((now - begin).as_secs() / 60);
+            alone_warning.record_check(now, was_logged);
+            warned_at_minutes.push((now - begin).as_secs() / 60);
         }
-        assert_eq!(warned, [0, 30, 90, 210, 450]);
+        assert_eq!(warned_at_minutes, [0, 30, 90, 210, 450]);
     }
 
     #[test]
@@ -200,7 +202,8 @@ mod tests {
         );
         alone_warning.record_alone(now);
         assert_eq!(alone_warning.due(), Some(now + WARN_AFTER));
-        alone_warning.record_check(now + WARN_AFTER, true);
+        let was_logged = true;
+        alone_warning.record_check(now + WARN_AFTER, was_logged);
         assert_eq!(
             alone_warning.record_joined(now + 2 * WARN_AFTER),
             Some(2 * WARN_AFTER)
@@ -217,6 +220,7 @@ mod tests {
     fn advertises_the_address_that_reaches_the_bootstrap_addresses() {
         let [wan, lan, other] = [10, 20, 30].map(|net| IpAddr::from([10, net, 0, 1]));
         assert_eq!(better_address(wan, [lan, other, lan]), Some(lan));
+        // Some bootstrap address is reached from the current address, so that one stays.
         assert_eq!(
             better_address(wan, [lan, wan]),
             None,
@@ -227,21 +231,21 @@ mod tests {
 
     #[test]
     fn message_lists_bootstrap_addresses_and_hints() {
-        let asked = |count: u8| {
+        let addresses = |count: u8| {
             (1..=count)
-                .map(|last| SocketAddr::from(([10, 78, 0, last], 8002)))
+                .map(|octet| SocketAddr::from(([10, 78, 0, octet], 8002)))
                 .collect()
         };
         let mut alone = AloneStatus {
             since: Instant::now(),
-            bootstrap_addresses: asked(2),
+            bootstrap_addresses: addresses(2),
             empty_sources: Vec::new(),
             advertised: ([10, 0, 2, 15], 8002).into(),
         };
         let text = alone.to_string();
-        let begin = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002; this node \
+        let prefix = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002; this node \
             pulls alone. ";
-        assert!(text.starts_with(begin), "{text}");
+        assert!(text.starts_with(prefix), "{text}");
         assert!(
             [
                 "10.0.2.15",
@@ -251,16 +255,16 @@ mod tests {
                 "node.cluster"
             ]
             .iter()
-            .all(|what| text.contains(what)),
+            .all(|hint| text.contains(hint)),
             "{text}"
         );
-        alone.bootstrap_addresses = asked(200);
+        alone.bootstrap_addresses = addresses(200);
         assert!(
             alone.to_string().contains("10.78.0.8:8002 and 192 more"),
             "{alone}"
         );
         alone = AloneStatus {
-            bootstrap_addresses: asked(0),
+            bootstrap_addresses: addresses(0),
             empty_sources: vec!["the file /etc/darter/peers".to_owned()],
             ..alone
         };

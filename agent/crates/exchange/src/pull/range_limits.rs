@@ -9,13 +9,15 @@ use darter_upstream::UpstreamRequest;
 
 use super::clients::authority;
 
-/// The number of servers whose limit is remembered. A forgotten server is sent many ranges again.
+/// The number of servers whose limit is remembered. A server whose limit is forgotten may again get
+/// `scatter::RUNS_MAX` ranges in one request.
 const SERVERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// How long a limit is remembered.
 const LIMIT_TTL: Duration = Duration::from_secs(600);
 
-/// The limits of the servers that have rejected a request for having too many ranges.
+/// The limits of the servers that have rejected a request for having too many ranges, or have sent
+/// a malformed multipart response.
 pub(super) struct RangeCountLimits {
     by_server: Expiring<String, usize>,
 }

@@ -1,6 +1,7 @@
-//! Fetches data from peers only: pieces that are corrupt on disk, the tasks of commands, kept
-//! images and seeds, and the segments of a file that another member has fetched. It also *scrubs*
-//! the cache, which means reading and verifying the stored blobs to find corrupt pieces.
+//! Fetches data from peers only. This repairs pieces that are corrupt on disk. It also gets the
+//! tasks that an operator's command names, the blobs of kept images, the blobs that a seed stores,
+//! and the segments of a file that another member has fetched. The module also *scrubs* the cache,
+//! which means reading and verifying the stored blobs to find corrupt pieces.
 //!
 //! A repair does not use the upstream, because no client has supplied credentials. Pieces that no
 //! peer has are fetched when the next client requests the blob.
@@ -20,11 +21,11 @@ use super::prefetch::{BackgroundPullGuard, PULLS_MAX_FOR_BACKGROUND};
 use super::pulls::Pulls;
 use super::running::{self, Demand};
 
-/// The scrub rate in bytes per second. It covers a full cache of the usual size within an hour, at
-/// a hundredth of a CPU core.
+/// The scrub rate in bytes per second. It covers a full cache of the default size, 20 GiB, within
+/// an hour, at a hundredth of a CPU core.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// The delay between two pulls of a task from peers.
+/// The delay before a failed pull from peers is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often to check for blobs to scrub or repair.
@@ -41,11 +42,11 @@ pub async fn run(pulls: Arc<Pulls>, scrub_interval: Option<Duration>) {
                 tracing::debug!(%task, %error, "fetching a task from peers failed");
             }
         }
-        let scrubbed = match scrub_interval {
+        let has_scrubbed = match scrub_interval {
             Some(scrub_interval) => store.scrub(scrub_interval, &limit).await,
             None => false,
         };
-        if !scrubbed {
+        if !has_scrubbed {
             sleep(scrub_interval.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
         }
     }
@@ -59,7 +60,9 @@ impl Pulls {
         task: TaskId,
         length: u64,
     ) -> Result<bool, PullError> {
-        self.fetch_from_peers_for_file(task, length, None).await
+        let whole_file_download = None;
+        self.fetch_from_peers_for_file(task, length, whole_file_download)
+            .await
     }
 
     /// Like [`Self::fetch_from_peers`], but makes up to `attempts` pulls.
@@ -81,17 +84,18 @@ impl Pulls {
     }
 
     /// Fetches a task from peers only. If the task is a segment of a file of unknown length, its
-    /// bytes are counted towards that `file`.
+    /// bytes are counted towards `whole_file_download`.
     pub(super) async fn fetch_from_peers_for_file(
         self: &Arc<Self>,
         task: TaskId,
         length: u64,
-        file: Option<Arc<Download>>,
+        whole_file_download: Option<Arc<Download>>,
     ) -> Result<bool, PullError> {
-        // A layer that only container runtimes have requested may be left out of the cache. A
-        // request without a client rules that out.
-        self.reads.record_client_kind(task, None);
-        let is_segment = file.is_some();
+        // A layer that only container runtimes have requested may be left out of the cache. This
+        // records a request that is not from a runtime, so that the layer is stored.
+        let client = None;
+        self.reads.record_client_kind(task, client);
+        let is_segment = whole_file_download.is_some();
         if self.find_complete(&task).is_some() {
             return Ok(true);
         }
@@ -104,18 +108,18 @@ impl Pulls {
             length,
             ranges: from_ref(whole),
             client: None,
-            whole_file_download: file,
+            whole_file_download,
             // Like a prefetch, this starts only while fewer than half of the allowed pulls are
             // running. The rest is reserved for clients' requests.
             pulls_max: PULLS_MAX_FOR_BACKGROUND,
         };
         let handle = running::join_or_start(self, demand).await?;
         if !is_segment {
-            // The purpose is the stored copy, so the blob must not become stream-only.
+            // The caller wants the blob in the cache, so it must not become stream-only.
             self.context.store.require_cached(&task);
         }
         let _keeps_running = BackgroundPullGuard::new(handle.clone());
-        // `wait_for_end` returns the pull's error, if it has one.
-        Ok(handle.wait_for_end().await.is_none() && self.find_complete(&task).is_some())
+        let error = handle.wait_for_end().await;
+        Ok(error.is_none() && self.find_complete(&task).is_some())
     }
 }

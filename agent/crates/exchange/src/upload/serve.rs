@@ -21,21 +21,25 @@ use crate::member_names::MemberNames;
 use crate::pull::Pulls;
 use crate::{command, members};
 
-/// The limit on the streams that are served at a time. Further streams wait in the transport. A
-/// stream costs a few kilobytes, and the node bounds the number of piece buffers.
+/// The limit on the streams that are served at a time. Further streams wait in the transport. The
+/// limit can be high, because a stream costs a few kilobytes, and the number of piece buffers has a
+/// separate limit.
 const STREAMS_MAX: usize = 4096;
 
-/// Serves a stream that began with [`OpeningFrame::Images`].
+/// Serves a peer's stream that began with [`OpeningFrame::Images`]. Such streams carry the requests
+/// of the crates `images` and `facts`.
 pub type ServeImages =
     Box<dyn Fn(NodeId, PeerStream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
 
 /// Returns the response to [`OpeningFrame::RequestNodeReport`].
 pub type BuildNodeReport = Box<dyn Fn() -> NodeReport + Send + Sync>;
 
-/// Returns the response to [`OpeningFrame::Hold`].
+/// Returns the response to [`OpeningFrame::Hold`]: this node's progress with the given entries of
+/// the `hold` list.
 pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldReport> + Send + Sync>;
 
-/// Returns the response to [`OpeningFrame::Why`].
+/// Returns the response to [`OpeningFrame::Why`]. It takes the name of an image, a file or a model,
+/// and returns what this node has recorded about it, as JSON for `darter why`.
 pub type AnswerWhy = Box<dyn Fn(String) -> BoxFuture<'static, String> + Send + Sync>;
 
 /// The functions that answer the requests which concern other parts of the agent.
@@ -44,7 +48,8 @@ pub struct Responders {
     pub images: ServeImages,
     /// Answers [`OpeningFrame::RequestNodeReport`].
     pub report: BuildNodeReport,
-    /// Answers [`OpeningFrame::CrossZoneBytes`].
+    /// Answers [`OpeningFrame::CrossZoneBytes`] with the number of bytes that this node has
+    /// received from peers in other zones.
     pub cross_zone_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Answers [`OpeningFrame::Hold`].
     pub hold: ReportHold,
@@ -52,11 +57,11 @@ pub struct Responders {
     pub why: AnswerWhy,
 }
 
-/// Serves peers.
+/// Serves all streams that peers open, including those that upload nothing.
 pub struct Uploader {
     pub(super) pulls: Arc<Pulls>,
+    /// Carries the peers' requests to the node's loop.
     pub(super) node_queue: PeerRequests,
-
     /// Tracks the uploads that are sending or waiting to send, so that a shutdown can wait for
     /// them.
     pub(super) active_uploads: TaskTracker,
@@ -82,12 +87,13 @@ impl Uploader {
         })
     }
 
-    /// Serves until `stopping`, then gives uploads up to `drain` to finish.
+    /// Serves until `stopping` is cancelled, and then waits at most `drain_timeout` for the uploads
+    /// to finish.
     pub fn run(
         self: Arc<Self>,
         transport: Transport,
         stopping: CancellationToken,
-        drain: Duration,
+        drain_timeout: Duration,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut streams = JoinSet::new();
@@ -117,7 +123,7 @@ impl Uploader {
             }
             // Wait only for uploads, because a peer can keep a session open indefinitely.
             self.active_uploads.close();
-            let _ = tokio::time::timeout(drain, self.active_uploads.wait()).await;
+            let _ = tokio::time::timeout(drain_timeout, self.active_uploads.wait()).await;
             streams.shutdown().await;
         })
     }
@@ -131,18 +137,21 @@ impl Uploader {
         let IncomingStream {
             peer, mut stream, ..
         } = incoming;
-        let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<OpeningFrame>()).await
+        let Ok(received) =
+            tokio::time::timeout(times::TIMEOUT, stream.receive::<OpeningFrame>()).await
         else {
             return Ok(());
         };
-        let Some(open) = open? else { return Ok(()) };
-        match open {
+        let Some(opening_frame) = received? else {
+            return Ok(());
+        };
+        match opening_frame {
             OpeningFrame::Call(call) => {
                 stream
                     .send_last(&self.node_queue.call(peer, call).await)
                     .await
             }
-            OpeningFrame::Session(offer) => self.session(peer, offer, stream).await,
+            OpeningFrame::Session(offer) => self.serve_session(peer, offer, stream).await,
             OpeningFrame::Command(command) => {
                 tracing::info!(
                     %peer,
@@ -164,9 +173,10 @@ impl Uploader {
                     .send_last(&(self.responders.cross_zone_bytes)())
                     .await
             }
-            OpeningFrame::Note(name, text) => {
+            // A note is a short text that this node stores for the cluster, as the home of `key`.
+            OpeningFrame::Note(key, new_text) => {
                 stream
-                    .send_last(&self.pulls.notes.read_or_write(name, text))
+                    .send_last(&self.pulls.notes.read_or_write(key, new_text))
                     .await
             }
             OpeningFrame::Hold(queries) => {
@@ -174,14 +184,14 @@ impl Uploader {
                     .send_last(&(self.responders.hold)(queries).await)
                     .await
             }
-            OpeningFrame::Why(what) => stream.send_last(&(self.responders.why)(what).await).await,
+            OpeningFrame::Why(name) => stream.send_last(&(self.responders.why)(name).await).await,
             OpeningFrame::Images => (self.responders.images)(peer, stream).await,
-            // The peer sends a notice about wrong bytes.
+            // The peer reports or asks about bytes that have not matched their digest.
             OpeningFrame::WrongBytesNotice(notice) => {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
             }
-            // The peer asks for a turn. `holds` is the number of pieces that it has.
+            // `stored_piece_count` is the number of the task's pieces that the peer has.
             OpeningFrame::RequestTurn {
                 task,
                 stored_piece_count,
@@ -194,9 +204,11 @@ impl Uploader {
                 piece,
                 ticket,
             } => {
-                // This request cannot ask for midstates or vouchers, hence the `None`.
+                let ticket = TurnTicket(ticket);
                 let pieces = batch::single(piece);
-                self.serve_pieces(peer, task, TurnTicket(ticket), pieces, None, stream)
+                // Only `Batch` can ask for midstates or vouchers.
+                let with_midstates = None;
+                self.serve_pieces(peer, task, ticket, pieces, with_midstates, stream)
                     .await
             }
             OpeningFrame::Batch {
@@ -219,30 +231,30 @@ impl Uploader {
         }
     }
 
-    /// Serves a session that a peer has opened. A running pull takes the stream over, or declines
-    /// the session. Otherwise this node only offers its stored pieces.
-    async fn session(
+    /// Serves a session that a peer has opened. If this node is pulling the task, the pull takes
+    /// the stream over, or declines the session. If it is not, it only offers its stored pieces.
+    async fn serve_session(
         &self,
         peer: NodeId,
-        offer: Offer,
+        peer_offer: Offer,
         stream: PeerStream,
     ) -> Result<(), NetError> {
-        let session = |reply| PeerRequest::Session(peer, Box::new((offer, stream)), reply);
-        let Some((ours, stream)) = self.node_queue.ask(session).await.flatten() else {
+        let request = |reply| PeerRequest::Session(peer, Box::new((peer_offer, stream)), reply);
+        let Some((our_offer, stream)) = self.node_queue.ask(request).await.flatten() else {
             return Ok(());
         };
         // This node is not pulling the task, so it gets no further pieces, and the list in its
         // offer is final.
         let (mut sender, mut receiver) = stream.split();
-        let has_pieces = ours.have.is_some();
-        sender.send(&SessionFrame::Offer(ours)).await?;
+        let has_pieces = our_offer.have.is_some();
+        sender.send(&SessionFrame::Offer(our_offer)).await?;
         // `Finished` tells the peer that this node still serves the offered pieces.
         if has_pieces {
             sender.send(&SessionFrame::Finished).await?;
         }
         sender.finish();
         // The stream stays open until the peer finishes, or sends no frame for 30 seconds
-        // (`FORGET_AFTER`). Its other frames are ignored.
+        // (`FORGET_AFTER`). All frames but `Finished` are ignored.
         while let Ok(frame) =
             tokio::time::timeout(times::FORGET_AFTER, receiver.receive::<SessionFrame>()).await
         {

@@ -18,12 +18,12 @@ use super::principal::{OutageIdentity, Principal};
 /// A repository of one registry.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Repository {
-    /// The server that is asked for it.
+    /// The server that the agent asks for the repository, which may be a pull-through cache.
     pub(crate) registry: Server,
     /// The name between `/v2/` and `/blobs/`, such as `library/alpine`. If a pull-through cache
     /// serves two registries under one URL, [`UpstreamRequest::repository_name_suffix`] is appended
-    /// to tell them apart. If the path does not begin with `/v2/`, the name includes the path's
-    /// start. An empty name stands for the registry as a whole.
+    /// to tell them apart. If the URL's path has a prefix before `/v2/`, the name is
+    /// `<prefix>/v2/<name>`. An empty name stands for the registry as a whole.
     pub(crate) name: String,
     /// The value of `when_registry_down` for this server.
     pub(crate) when_registry_down: WhenRegistryDown,
@@ -49,14 +49,15 @@ impl Repository {
         }
     }
 
-    /// Returns the repository of a URL, with its path.
+    /// Returns the repository that a request reads, and the request's parsed path.
     pub(crate) fn from_request(
         request: &UpstreamRequest,
-        policy: WhenRegistryDown,
+        when_registry_down: WhenRegistryDown,
     ) -> Option<(Self, RegistryPath)> {
         let path = RegistryPath::parse(request.url.path())?;
         let registry = Server::from_url(&request.url).ok()?;
-        Some((Self::from_path(request, registry, &path, policy), path))
+        let repository = Self::from_path(request, registry, &path, when_registry_down);
+        Some((repository, path))
     }
 
     /// Returns the registry as a whole.
@@ -68,17 +69,17 @@ impl Repository {
     }
 
     /// Returns this repository once for each scheme and host under which its registry is known.
-    /// Docker Hub has several hosts, and a mirror's clients name a registry with `https` even if
-    /// the setting `insecure_http` makes the agent reach it without TLS.
+    /// Docker Hub has several hosts. Clients that use the agent as a mirror name a registry with
+    /// `https`, even if the setting `insecure_http` makes the agent reach it without TLS.
     pub(crate) fn aliases(&self, upstream: &Upstream) -> Vec<Self> {
-        let reached = |server: &Server| upstream.server_of(&server.url("/")?).ok();
-        let server = |scheme: &str, host: &str| format!("{scheme}://{host}").parse().ok();
+        let actual_server = |server: &Server| upstream.server_of(&server.url("/")?).ok();
+        let parse_server = |scheme: &str, host: &str| format!("{scheme}://{host}").parse().ok();
         let authority = self.registry.authority();
-        let is_same = |alias: Server| reached(&alias) == reached(&self.registry);
+        let is_same_server = |alias: Server| actual_server(&alias) == actual_server(&self.registry);
         ["https", "http"]
             .into_iter()
-            .filter(|scheme| server(scheme, &authority).is_some_and(is_same))
-            .flat_map(|scheme| api_hosts(&authority).filter_map(|host| server(scheme, host)))
+            .filter(|scheme| parse_server(scheme, &authority).is_some_and(is_same_server))
+            .flat_map(|scheme| api_hosts(&authority).filter_map(|host| parse_server(scheme, host)))
             .map(|registry| Self {
                 registry,
                 ..self.clone()
@@ -86,15 +87,16 @@ impl Repository {
             .collect()
     }
 
-    /// Returns whether the cluster may serve stale responses for it.
+    /// Returns whether the cluster may serve stale responses for this repository.
     pub(crate) fn allows_stale(&self) -> bool {
         self.when_registry_down != WhenRegistryDown::Deny
     }
 
-    /// Returns this repository's task for a digest. No other repository shares that task. `context`
-    /// is the hash's domain separator. Returns `None` for a SHA-512 digest.
-    pub(crate) fn task(&self, context: &str, digest: Digest) -> Option<TaskId> {
-        repository_task_in_domain(context, &self.fact_scope(), digest)
+    /// Returns this repository's task for a digest. No other repository shares that task, because
+    /// its ID is a hash of the repository and the digest. `domain` is that hash's domain separator.
+    /// Returns `None` for a SHA-512 digest.
+    pub(crate) fn task(&self, domain: &str, digest: Digest) -> Option<TaskId> {
+        repository_task_in_domain(domain, &self.fact_scope(), digest)
     }
 
     /// Returns the key under which the repository's facts are stored.
@@ -128,7 +130,7 @@ impl RepositoryItem {
         }
     }
 
-    /// Returns the subject of the fact that the repository has it.
+    /// Returns the subject of the fact that a repository has this item.
     pub(crate) fn fact_subject(self) -> Subject {
         if self.is_manifest {
             Subject::Manifest(self.digest)
@@ -138,16 +140,17 @@ impl RepositoryItem {
     }
 }
 
-/// The result of an authorization check. For a file, its upstream takes the registry's place. Only
-/// tests can print it, since its headers may be secret.
+/// The result of an authorization check. If a file is checked, "the registry" below means the
+/// file's upstream. The type implements `Debug` only in tests, because its headers may be secret.
 #[derive(Clone)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) enum AccessResult {
     /// The client may read the blob, manifest or file.
     Granted {
-        /// The length in bytes, never zero. Unverified until the registry's first ranged response.
+        /// The length in bytes, never zero. It is unverified until the registry first responds to a
+        /// range request.
         length: u64,
-        /// The response headers that the registry would send, without a length.
+        /// The response headers that the registry would send, without `Content-Length`.
         headers: HeaderMap,
     },
     /// The client may read the file, but its upstream reports no length.
@@ -165,12 +168,14 @@ pub(crate) enum AccessResult {
 }
 
 impl AccessResult {
-    /// Returns whether this is a registry's grant. `UnknownLength` occurs only for files.
+    /// Returns whether a registry has granted a blob or manifest. `UnknownLength` does not count,
+    /// because it occurs only for files.
     pub(super) fn is_grant(&self) -> bool {
         matches!(self, Self::Granted { .. })
     }
 
-    /// Returns whether the registry objects to the form of one request, and not to its credentials.
+    /// Returns whether the refusal concerns only this request, for example its `Range` header, and
+    /// says nothing about what the credentials may read.
     pub(super) fn refuses_only_this_request(&self) -> bool {
         let Self::Refused(response) = self else {
             return false;

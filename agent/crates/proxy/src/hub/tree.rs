@@ -1,5 +1,6 @@
-//! Finds files and folders in the saved recursive listing of a commit, one page at a time. During
-//! an outage, this one listing answers requests for any path of the commit.
+//! Finds files and folders in a model hub's recursive listing of a commit, which the agent has
+//! saved. The listing is read one page at a time. During an outage, this one listing answers
+//! requests for any path of the commit.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 use super::resource::canonical_query;
 use crate::documents::DOCUMENT_BYTES_MAX;
 
-/// The query of the listing's first page.
+/// The URL query of the listing's first page.
 pub(super) const FIRST_PAGE_QUERY: &str = "recursive=true";
 
 /// What follows a page.
@@ -20,8 +21,8 @@ pub(super) enum NextPage {
     End,
     /// The next page has this query.
     Query(String),
-    /// There is a next page, but it is not saved. Its link has no query, or one with an unknown
-    /// parameter, which may be a credential.
+    /// There is a next page, but the agent must not save it. Its link has no query, or one with an
+    /// unknown parameter, which may be a credential.
     UnsafeToSave,
 }
 
@@ -41,7 +42,7 @@ impl NextPage {
     }
 }
 
-/// What a search looks for at its path.
+/// What a `TreeSearch` looks for at its path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SearchKind {
     File,
@@ -76,51 +77,52 @@ pub(super) struct TreeSearch<'a> {
     file: Option<ListedFile>,
     /// The matching entries, as JSON.
     entries: Vec<String>,
-    /// The memory that the search holds, which [`DOCUMENT_BYTES_MAX`] bounds.
-    bytes: usize,
-    /// The path itself, the folders above it and those directly in it.
+    /// The approximate size of `entries` and `folders`, which [`DOCUMENT_BYTES_MAX`] bounds.
+    memory_bytes: usize,
+    /// The folders that matter to the search: `path` itself if it is one, its ancestors and its
+    /// children.
     folders: BTreeMap<String, FolderEvidence>,
 }
 
 /// What the listing has shown about one folder.
 #[derive(Default)]
 struct FolderEvidence {
-    /// Whether the folder has an entry of its own.
-    is_listed: bool,
-    /// Whether any entry lies below the folder.
-    has_entries: bool,
+    has_own_entry: bool,
+    has_entries_below: bool,
 }
 
 impl<'a> TreeSearch<'a> {
-    /// `path` begins with a slash, or is empty for the root. Returns `None` if it has an empty
-    /// segment, `.` or `..`, which only the hub can interpret.
+    /// `path` begins with a slash, or is empty for the root. Returns `None` if a component of the
+    /// path is empty, `.` or `..`, which only the hub can interpret.
     pub(super) fn new(path: &'a str, search_kind: SearchKind) -> Option<Self> {
         let path = match search_kind {
             SearchKind::File => path,
             _ => path.strip_suffix('/').unwrap_or(path),
         };
-        let mut segments = path.split('/').skip(1);
-        let is_plain = segments.all(|segment| !["", ".", ".."].contains(&segment));
-        is_plain.then(|| Self {
+        let mut components = path.split('/').skip(1);
+        let is_normalized = components.all(|component| !["", ".", ".."].contains(&component));
+        is_normalized.then(|| Self {
             path: path.trim_start_matches('/'),
             search_kind,
             file: None,
             entries: Vec::new(),
-            bytes: 0,
+            memory_bytes: 0,
             folders: BTreeMap::new(),
         })
     }
 
-    /// Reads a page. Returns `None` if that is malformed, or the result grows too long.
+    /// Reads a page. Returns `None` if the page is malformed, or the search exceeds its memory
+    /// limit.
     pub(super) fn scan_page(&mut self, page: &[u8]) -> Option<()> {
         for entry in serde_json::from_slice::<Vec<Value>>(page).ok()? {
             let path = entry["path"].as_str()?;
             for (end, _) in path.match_indices('/') {
-                self.update_folder(&path[..end], |folder| folder.has_entries = true);
+                self.update_folder(&path[..end], |folder| folder.has_entries_below = true);
             }
             if entry["type"] == "directory" {
-                self.update_folder(path, |folder| folder.is_listed = true);
+                self.update_folder(path, |folder| folder.has_own_entry = true);
             } else if self.search_kind == SearchKind::File && path == self.path {
+                // `oid` is an object ID: a SHA-256 for a file in Git LFS, and otherwise Git's own.
                 let sha256 = entry["lfs"]["oid"].as_str();
                 self.file = Some(ListedFile {
                     etag: sha256.or(entry["oid"].as_str())?.to_owned(),
@@ -135,10 +137,10 @@ impl<'a> TreeSearch<'a> {
             };
             if is_match {
                 let text = entry.to_string();
-                self.bytes += text.len();
+                self.memory_bytes += text.len();
                 self.entries.push(text);
             }
-            if self.bytes > DOCUMENT_BYTES_MAX {
+            if self.memory_bytes > DOCUMENT_BYTES_MAX {
                 return None;
             }
         }
@@ -152,14 +154,14 @@ impl<'a> TreeSearch<'a> {
         }
         for (path, folder) in &self.folders {
             // Git has no empty folders. So if nothing is listed below a folder, the listing is not
-            // recursive, and may lack the path.
-            if !folder.has_entries {
+            // recursive, and may lack the path that is searched for.
+            if !folder.has_entries_below {
                 return None;
             }
-            // A third-party copy of the hub may list only files, so the entries for its folders are
+            // Another server with the hub's API may list only files, so the entries for folders are
             // made up here.
             if self.search_kind == SearchKind::Children
-                && !folder.is_listed
+                && !folder.has_own_entry
                 && is_child(self.path, path)
             {
                 let oid = "0".repeat(40);
@@ -181,7 +183,7 @@ impl<'a> TreeSearch<'a> {
             return;
         }
         if !self.folders.contains_key(folder) {
-            self.bytes += size_of::<String>() + folder.len();
+            self.memory_bytes += size_of::<String>() + folder.len();
         }
         edit(self.folders.entry(folder.to_owned()).or_default());
     }
@@ -191,7 +193,7 @@ fn is_child(folder: &str, path: &str) -> bool {
     relative_to(folder, path).is_some_and(|rest| !rest.contains('/'))
 }
 
-/// Returns `path` relative to `folder`, if it lies below that. The root is the empty string.
+/// Returns `path` relative to `folder`, if it lies below `folder`. The root is the empty string.
 fn relative_to<'a>(folder: &str, path: &'a str) -> Option<&'a str> {
     match folder {
         "" => Some(path),

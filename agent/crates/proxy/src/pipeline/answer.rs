@@ -1,9 +1,9 @@
 //! Gets the outcome of a request: the authoritative response (the upstream's own, including a
 //! refusal) if there is one, or else a stale one.
 //!
-//! `driver` runs the state machine of `outage::failover`. On its behalf, `attempt` asks the
-//! upstream, and `stale` asks the cluster. This file opens the content that the upstream has
-//! described.
+//! `driver` runs the state machine of `outage::failover`. For the driver, `attempt` asks the
+//! upstream, and `stale` asks the cluster. An *attempt* is one try to have the upstream describe
+//! the requested item. This file opens the content that the upstream has described.
 
 mod attempt;
 mod driver;
@@ -31,20 +31,20 @@ use crate::open;
 use crate::outage::gateway;
 use crate::outcome::{Failure, Outcome};
 
-/// The number of attempts that may go on after their clients have got a stale response. A further
-/// one is cancelled.
+/// The limit on *late attempts*: those that go on after their clients have got a stale response.
+/// Any further late attempt is cancelled.
 const LATE_ATTEMPTS_MAX: usize = 1024;
 
-/// How long such an attempt may go on.
+/// How long a late attempt may go on.
 const LATE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// In this time, one line in the log stands for all stale content of one image or model. A stale
-/// response for a tag or branch is always logged.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The stale responses for one image, model or host are logged at most once in this interval,
+/// except that each one for a tag or branch is logged.
+const STALE_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of images and models whose last log line is remembered. A name that is evicted is
-/// logged again.
-const LOGGED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// The number of images, models and hosts that are remembered as recently logged. One that is
+/// evicted may be logged again within the interval.
+const LOGGED_NAMES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// An outcome, and the request that has led to it.
 pub(super) type RequestAndOutcome = (Arc<ClientRequest>, Outcome);
@@ -65,27 +65,29 @@ impl OutcomeResolver {
             adapters: Arc::new(adapters),
             member_reports: OnceLock::new(),
             late_attempts: BackgroundTasks::new(LATE_ATTEMPTS_MAX),
-            recently_logged_stale: Expiring::new(LOGGED_MAX, LOG_INTERVAL),
+            recently_logged_stale: Expiring::new(LOGGED_NAMES_MAX, STALE_LOG_INTERVAL),
         }
     }
 
-    /// Answers the request `own`, which goes to the server that the client has asked for. `via` is
-    /// the same request to a pull-through cache. The client never sees that cache's failures.
+    /// Answers `direct_request`, which goes to the server that the client has asked for.
+    /// `via_cache` is the same request, addressed to a pull-through cache. If that cache refuses or
+    /// fails, the client gets the outcome of `direct_request`.
     pub(super) async fn answer(
         &self,
-        own: &Arc<ClientRequest>,
-        via: Option<Arc<ClientRequest>>,
+        direct_request: &Arc<ClientRequest>,
+        via_cache: Option<Arc<ClientRequest>>,
     ) -> RequestAndOutcome {
         let upstream = &self.adapters.services.upstream;
-        let requests = via.iter().chain([own]);
+        let requests = via_cache.iter().chain([direct_request]);
         // If the agent signs in for the client, it uses one token for all of the client's requests
         // for an image. These guards keep that token in use until the response has ended.
-        let pull_guards: Vec<_> = requests
+        let token_guards: Vec<_> = requests
             .filter_map(|request| upstream.retain_token_for_image_pull(&request.upstream_request))
             .collect();
 
-        let (mut request, mut outcome) = self.run_failover(own, via).await;
-        // After a refusal, the adapter may try once more with a new password, or without one.
+        let (mut request, mut outcome) = self.run_failover(direct_request, via_cache).await;
+        // After a refusal, the adapter may try once more with a new password, or without any
+        // password.
         let alternative = match &outcome {
             Err(failure) => self
                 .adapters
@@ -93,27 +95,27 @@ impl OutcomeResolver {
                 .alternative_request(failure),
             Ok(_) => None,
         };
-        if let Some(second) = alternative {
-            let second = attempt::send(self.adapters.clone(), second.into()).await;
-            request = second.request;
-            match self.open(&request, second.result).await {
+        if let Some(alternative) = alternative {
+            let retry = attempt::send(self.adapters.clone(), alternative.into()).await;
+            request = retry.request;
+            match self.open(&request, retry.result).await {
                 // Only a success or a challenge is of more use than the first failure.
                 Err(failure) if failure.challenge().is_none() => {}
                 better => outcome = better,
             }
         }
-        // The adapter adjusts the outcome to the client's request. For example, it may point a
-        // challenge at the agent.
+        // The adapter adjusts the outcome to the client's request. For example, it may make the
+        // agent the realm of a challenge.
         self.adapters
             .for_request(&request)
-            .finish(own, &mut outcome)
+            .finish(direct_request, &mut outcome)
             .await;
 
         if let Ok(reply) = &mut outcome
-            && !pull_guards.is_empty()
+            && !token_guards.is_empty()
         {
             // The closure holds the guards for as long as the body lasts.
-            let body = take(reply.response.body_mut()).inspect_err(move |_| _ = &pull_guards);
+            let body = take(reply.response.body_mut()).inspect_err(move |_| _ = &token_guards);
             *reply.response.body_mut() = body.boxed_unsync();
         }
         (request, outcome)
@@ -123,11 +125,15 @@ impl OutcomeResolver {
     /// refused or failed the request.
     async fn run_failover(
         &self,
-        own: &Arc<ClientRequest>,
-        mut via: Option<Arc<ClientRequest>>,
+        direct_request: &Arc<ClientRequest>,
+        mut via_cache: Option<Arc<ClientRequest>>,
     ) -> RequestAndOutcome {
         loop {
-            let Attempt { request, result } = match self.driver(own, via.take()).run().await {
+            let Attempt { request, result } = match self
+                .driver(direct_request, via_cache.take())
+                .run()
+                .await
+            {
                 FailoverResult::Upstream(attempt) => attempt,
                 FailoverResult::Stale {
                     request,
@@ -141,12 +147,16 @@ impl OutcomeResolver {
                 }
             };
             match self.open(&request, result).await {
-                Err(failure) if Arc::ptr_eq(&request, own) => {
-                    let outcome = self.adapters.for_request(own).recover(own, failure).await;
+                Err(failure) if Arc::ptr_eq(&request, direct_request) => {
+                    let outcome = self
+                        .adapters
+                        .for_request(direct_request)
+                        .recover(direct_request, failure)
+                        .await;
                     return (request, outcome);
                 }
-                // The pull-through cache has failed. `via` is taken, so the next round asks the
-                // upstream.
+                // The pull-through cache has failed. `via_cache` is now `None`, so the next
+                // iteration asks the upstream directly.
                 Err(failure) if failure.stems_from_upstream() => {}
                 outcome => return (request, outcome),
             }
@@ -178,7 +188,8 @@ impl OutcomeResolver {
             .spawn(timeout(LATE_ATTEMPT_TIMEOUT, finished).map(drop));
     }
 
-    /// Opens what an upstream has described. The adapter learns of any failure.
+    /// Opens what an upstream has described. After a failure, the adapter's `learn` updates grants
+    /// and facts.
     async fn open(
         &self,
         request: &ClientRequest,
@@ -193,8 +204,8 @@ impl OutcomeResolver {
                     Ok(reply) => return Ok(reply),
                     Err(failure) => failure,
                 };
-                // A refusal counts as an outage if it is that of a gateway, such as a load
-                // balancer, whose upstream is gone.
+                // A refusal counts as an outage if it comes from a gateway, such as a load
+                // balancer, that has lost the server behind it.
                 match self.adapters.for_request(request).route_info() {
                     Some(route) => {
                         gateway::reclassify_refusal_as_outage(&services.monitor, &route, failure)

@@ -1,8 +1,8 @@
-//! Lets one member do a piece of background work that every member would otherwise repeat.
+//! Lets one member do a background job that every member would otherwise repeat.
 //!
-//! It reuses the resolution of tags, where a home lets only one member ask the registry and gives
-//! its result to the others. A job is a made-up tag, and any result for that tag means that a
-//! member has begun the job.
+//! It reuses the protocol for resolving tags, in which a tag's home lets one member ask the
+//! registry, and gives that member's result to the others. A job is a made-up tag, and any result
+//! for that tag means that a member has begun the job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,8 @@ pub(super) struct ClusterJob {
 }
 
 impl ClusterJob {
-    /// Names a job. `name` must begin with a parenthesis, so that no real tag has it.
+    /// Creates a job without claiming it. `name` must begin with a parenthesis, so that no real tag
+    /// has it.
     pub(super) fn new(homes: Arc<dyn TagHomes>, repository: &Repository, name: &str) -> Self {
         Self {
             homes,
@@ -36,8 +37,8 @@ impl ClusterJob {
         }
     }
 
-    /// Returns whether this node must do the work, because no member has begun it within
-    /// `interval`.
+    /// Returns whether this node must do the work, because no member is known to have begun it in
+    /// the last `interval`. If so, tells the job's homes that the work has begun.
     pub(super) async fn try_claim(&self, interval: Duration) -> bool {
         let TagQuery {
             tag, accept_hash, ..

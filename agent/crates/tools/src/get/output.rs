@@ -1,9 +1,13 @@
-//! The output file. It is written under a temporary name until it is complete and verified. That
-//! *partial file* is kept for resuming if the command ends early and the file's version is known.
+//! The output file of `darter get`. It is written under a temporary name until it is complete and
+//! verified. That *partial file* is kept for resuming if the command ends early and the file's
+//! version is known.
 //!
-//! `NAME.darter-part` holds the bytes so far, and `NAME.darter-state` their *version*: the
-//! upstream's entity tag or modification date. A separate thread writes and hashes, because disk
-//! I/O blocks.
+//! For an output file NAME, `NAME.darter-part` has the bytes so far, and `NAME.darter-state` their
+//! *version*: the upstream's entity tag or modification date. A separate thread writes and hashes,
+//! because disk I/O blocks.
+//!
+//! The module `part` manages these two files. The module `own` opens files safely in a directory
+//! that other users can write to, where a file may not be the user's own.
 
 mod own;
 mod part;
@@ -20,11 +24,12 @@ use tokio::task::JoinHandle;
 use super::check::{ChecksumMismatch, ChecksumVerifier, ExpectedChecksum};
 use part::{PartialFile, ResumePoint};
 
-/// The most chunks queued for the disk, about 64 KiB each. A full queue blocks the sender.
+/// The limit on the chunks that are queued for the disk. Each has about 64 KiB. A full queue blocks
+/// the sender.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
-/// The file could not be written. Nothing new exists under its final name, unless only the last
-/// step failed, which syncs the directory after the rename.
+/// The file could not be written. Nothing new exists under its final name, unless the rename has
+/// succeeded and only the sync of the directory has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutputError {
     /// The path is unusable, for the given reason.
@@ -109,7 +114,7 @@ fn parent_directory(path: &Path) -> &Path {
 
 /// A command for the writer thread.
 enum WriteCommand {
-    /// Start from the first byte, with this version and length.
+    /// Start from the first byte. The fields are the file's version and total length, if known.
     Begin(Option<FileVersion>, Option<u64>),
     /// Resume after this many bytes.
     Resume(u64),
@@ -123,23 +128,23 @@ enum WriteCommand {
 pub(super) struct FileSink {
     commands: mpsc::Sender<WriteCommand>,
     writer: JoinHandle<Result<(), OutputError>>,
-    /// The bytes that the writer has been sent so far, and their version.
+    /// The file's length so far, including the bytes that are still queued, and their version.
     resume_point: ResumePoint,
 }
 
 impl FileSink {
-    /// Opens the partial file of `target`, which an earlier invocation with the same `identity`
-    /// may have left. That is the URL without the query parameters of `--filter`, followed by
-    /// `--identifier`.
+    /// Opens the partial file of `target`. The bytes that an earlier invocation has left there can
+    /// be reused if it had the same `resume_key`. That key is the URL without the query parameters
+    /// that `--filter` names, followed by the value of `--identifier`.
     pub(super) fn open(
         target: &OutputPath,
-        identity: &str,
+        resume_key: &str,
         expected: &[ExpectedChecksum],
     ) -> Result<Self, OutputError> {
-        let (partial, resume_point) = PartialFile::open(target, identity)?;
+        let (partial, resume_point) = PartialFile::open(target, resume_key)?;
         let (commands, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let verifier = ChecksumVerifier::new(expected.iter().copied());
-        let writer = tokio::task::spawn_blocking(move || write(partial, verifier, receiver));
+        let writer = tokio::task::spawn_blocking(move || run_writer(partial, verifier, receiver));
         Ok(Self {
             commands,
             writer,
@@ -147,7 +152,7 @@ impl FileSink {
         })
     }
 
-    /// Returns the number of bytes accepted.
+    /// Returns the offset of the next byte to write.
     pub(super) fn position(&self) -> u64 {
         self.resume_point.written_bytes
     }
@@ -156,11 +161,11 @@ impl FileSink {
     /// be resumed. For a complete file the last byte is requested again, because the upstream has
     /// to confirm the version, and a range cannot be empty.
     pub(super) fn resume_offset_and_version(&self) -> Option<(u64, &FileVersion)> {
-        let last = self
+        let last_byte_offset = self
             .resume_point
             .total_length
             .map_or(u64::MAX, |length| length.saturating_sub(1));
-        let position = self.resume_point.written_bytes.min(last);
+        let position = self.resume_point.written_bytes.min(last_byte_offset);
         let version = self.resume_point.version.as_ref()?;
         (position > 0).then_some((position, version))
     }
@@ -213,7 +218,7 @@ impl FileSink {
         if self.commands.send(command).await.is_ok() {
             return Ok(());
         }
-        // The writer only exits early on an error.
+        // The writer has exited before `Publish`, which it does only after an error.
         writer_result((&mut self.writer).await)
     }
 }
@@ -231,7 +236,7 @@ fn writer_result(
 }
 
 /// Executes commands until the channel closes.
-fn write(
+fn run_writer(
     mut partial: PartialFile,
     mut verifier: ChecksumVerifier,
     mut commands: mpsc::Receiver<WriteCommand>,
