@@ -7,12 +7,14 @@
 //! - `api` sends requests and classifies their failures, and `types` describes the responses.
 //! - `follow` runs the list-and-watch loop, and `objects` holds the addresses that it has found.
 //! - `node` reads the labels of the agent's own node, and removes its startup taint.
-//! - `rollout` waits for a DaemonSet whose pods do a job once on each node, and then deletes it.
+//! - `rollout` waits for a DaemonSet whose pods do a job once on each node, and then deletes the
+//!   DaemonSet.
 //! - `namespace` reads objects in the namespace of the agent's own pod, and `pod` interprets a
 //!   pod's status.
 //!
-//! kube's client provides configuration, credentials and TLS. Responses are read here, because the
-//! lists and watches of kube 5.0 buffer them without a size limit:
+//! The client of the `kube` crate provides configuration, credentials and TLS. This module reads
+//! the responses itself, because the lists and watches of `kube` 5.0 buffer them without a size
+//! limit:
 //! <https://github.com/kube-rs/kube/blob/54a3128acbd5/kube-client/src/client/mod.rs>
 
 mod api;
@@ -51,7 +53,7 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// endpoints, takes about 20 to 50 KiB.
 const PAGE_OBJECTS: u32 = 100;
 
-/// Maximum page size: three times that of a hundred large objects.
+/// The size limit of a list page. It is about three times the size of a page of 50 KiB objects.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The objects to watch and the way to reach the API server.
@@ -59,7 +61,8 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 pub struct KubernetesQuery {
     /// The objects to watch.
     pub what: WatchedKind,
-    /// The port for nodes, and for endpoints whose slice has no gossip port.
+    /// The gossip port to use for nodes, and for endpoints whose slice has no port named
+    /// `PORT_NAME`.
     pub port: u16,
     /// The kubeconfig file. `None` uses the defaults of `kubectl`, or else the in-cluster
     /// configuration.
@@ -106,8 +109,8 @@ pub use self::WatchedKind as Watched;
 /// The name of the gossip port in a service.
 pub const PORT_NAME: &str = "gossip";
 
-/// Follows the objects until `updates` is closed. It watches them only until the agent has `joined`
-/// a cluster, and then lists them periodically.
+/// Follows the objects until `updates` is closed. It watches them only until `joined` says that
+/// the agent has joined a cluster, and then lists them periodically.
 pub(crate) async fn run(
     source: SourceId,
     query: KubernetesQuery,
@@ -124,23 +127,23 @@ pub(crate) async fn run(
 
 /// An object that provides bootstrap addresses.
 trait SeedObject: ApiObject {
-    /// Returns the object's addresses. `port` is used if the object names no gossip port.
-    fn seeds(&self, port: u16) -> BTreeSet<SocketAddr>;
+    /// Returns the object's addresses. `default_port` is used if the object names no gossip port.
+    fn seeds(&self, default_port: u16) -> BTreeSet<SocketAddr>;
 }
 
 impl SeedObject for EndpointSlice {
-    fn seeds(&self, port: u16) -> BTreeSet<SocketAddr> {
-        let named = self
+    fn seeds(&self, default_port: u16) -> BTreeSet<SocketAddr> {
+        let gossip_entry = self
             .ports
             .iter()
             .flatten()
             .find(|port| port.name.as_deref() == Some(PORT_NAME));
-        let named = named
-            .and_then(|named| named.port)
+        let gossip_port = gossip_entry
+            .and_then(|entry| entry.port)
             .and_then(|port| u16::try_from(port).ok());
-        let port = named.unwrap_or(port);
+        let port = gossip_port.unwrap_or(default_port);
         // An endpoint is skipped only if its pod is terminating and has stopped serving.
-        let leaving = |endpoint: &&SliceEndpoint| {
+        let is_leaving = |endpoint: &&SliceEndpoint| {
             let conditions = endpoint.conditions.as_ref();
             conditions.is_some_and(|state| {
                 state.serving == Some(false) && state.terminating == Some(true)
@@ -150,7 +153,7 @@ impl SeedObject for EndpointSlice {
             .endpoints
             .iter()
             .flatten()
-            .filter(|endpoint| !leaving(endpoint));
+            .filter(|endpoint| !is_leaving(endpoint));
         // Skip the host names in slices of type FQDN.
         let ips = staying
             .flat_map(|endpoint| &endpoint.addresses)
@@ -160,7 +163,7 @@ impl SeedObject for EndpointSlice {
 }
 
 impl SeedObject for KubernetesNode {
-    fn seeds(&self, port: u16) -> BTreeSet<SocketAddr> {
+    fn seeds(&self, default_port: u16) -> BTreeSet<SocketAddr> {
         let addresses = self
             .status
             .iter()
@@ -168,15 +171,16 @@ impl SeedObject for KubernetesNode {
         let ips = addresses
             .filter(|address| address.kind == "InternalIP")
             .filter_map(|address| address.address.parse().ok());
-        ips.map(|ip: IpAddr| SocketAddr::new(ip, port)).collect()
+        ips.map(|ip: IpAddr| SocketAddr::new(ip, default_port))
+            .collect()
     }
 }
 
 /// An API client for one kind of object.
 struct ApiServer<K> {
     query: KubernetesQuery,
-    /// Created for the first request. It is dropped after a failure that may lie in the connection
-    /// or the credentials, so that the next request reads the credentials again.
+    /// Created for the first request. It is dropped after a failure that the connection or the
+    /// credentials may have caused, so that the next request reads the credentials again.
     client: Option<Client>,
     kind: std::marker::PhantomData<fn() -> K>,
 }
@@ -196,28 +200,29 @@ impl<K: SeedObject> ApiServer<K> {
         let (client, request, label_selector) = self.prepare_request().await?;
         // The request names no resource version, so that it gets the latest state. A response from
         // the API server's cache would not honour the page limit.
-        let list = ListParams {
+        let params = ListParams {
             label_selector,
             continue_token: token,
             ..Default::default()
         }
         .limit(PAGE_OBJECTS);
-        read_json_body(send(&client, request.list(&list)).await?, PAGE_BYTES_MAX).await
+        read_json_body(send(&client, request.list(&params)).await?, PAGE_BYTES_MAX).await
     }
 
     /// Starts a watch from the resource version `version`. The server ends it after `duration`.
     async fn watch(&mut self, version: &str, duration: Duration) -> Result<Body, RequestError> {
         let (client, request, label_selector) = self.prepare_request().await?;
         let seconds = u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
-        let watch = WatchParams {
+        let params = WatchParams {
             label_selector,
             ..Default::default()
         }
         .timeout(seconds);
-        send(&client, request.watch(&watch, version)).await
+        send(&client, request.watch(&params, version)).await
     }
 
-    /// Returns the client, the resource path and the label selector for a list or watch.
+    /// Returns what a list or watch needs: the client, a request builder for the resource path, and
+    /// the label selector.
     async fn prepare_request(&mut self) -> Result<(Client, Request, Option<String>), RequestError> {
         let client = match &self.client {
             Some(client) => client.clone(),
@@ -226,7 +231,7 @@ impl<K: SeedObject> ApiServer<K> {
                 .insert(connect(self.query.kubeconfig.as_deref()).await?)
                 .clone(),
         };
-        let (path, label) = match &self.query.what {
+        let (path, label_selector) = match &self.query.what {
             WatchedKind::Service { namespace, service } => {
                 let namespace = namespace.as_deref().unwrap_or(client.default_namespace());
                 (
@@ -236,7 +241,7 @@ impl<K: SeedObject> ApiServer<K> {
             }
             WatchedKind::Nodes => (K::Kind::url_path(&(), None), None),
         };
-        Ok((client, Request::new(path), label))
+        Ok((client, Request::new(path), label_selector))
     }
 }
 

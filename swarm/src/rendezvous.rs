@@ -1,5 +1,5 @@
-//! Picks the home of a task by highest-random-weight hashing over the live members, with seeds
-//! first. A *seed* here is an agent with the role `Seed`, and not a bootstrap address.
+//! Picks the home of a task by rendezvous (highest-random-weight) hashing over the live members,
+//! with seeds first. A *seed* here is an agent with the role `Seed`, and not a bootstrap address.
 //!
 //! All members compute the same order from gossip. A member's death moves only the tasks that it
 //! was home for.
@@ -21,12 +21,13 @@ pub fn rank_as_homes(
     ranked.into_iter().map(|(_, _, node)| node).collect()
 }
 
-/// The number of top-ranked members that a node uses: the home, and those that it fails over to. If
-/// three of ten nodes freeze, they are the top three once in a hundred times.
+/// The number of top-ranked members that a node uses: the home, and those that the node fails over
+/// to. Three would be too few: if three of ten nodes freeze, they are the top three for about one
+/// task in a hundred.
 pub const HOME_CANDIDATE_COUNT: usize = 5;
 
-/// Returns the homes for `me` to try, best first. `ranked` lists the responsive members. A node is
-/// its own last resort.
+/// Returns the homes for `me` to try, best first. `ranked` lists the responsive members in the
+/// order of `rank_as_homes`. If `me` is not among the top ones, it is appended as the last resort.
 #[must_use]
 pub fn homes(me: NodeId, ranked: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
     let mut homes: Vec<NodeId> = ranked.into_iter().take(HOME_CANDIDATE_COUNT).collect();
@@ -62,18 +63,19 @@ mod tests {
     proptest! {
         #[test]
         fn a_death_keeps_the_order_of_the_rest(
-            task in any::<[u8; 32]>(),
-            count in 2..40u8,
-            dead in any::<prop::sample::Index>(),
+            digest in any::<[u8; 32]>(),
+            member_count in 2..40u8,
+            dead_index in any::<prop::sample::Index>(),
         ) {
-            let task = TaskId::blob(Digest::Sha256(task));
-            let members: Vec<_> = (0..count)
+            let task = TaskId::blob(Digest::Sha256(digest));
+            let members: Vec<_> = (0..member_count)
                 .map(|n| (node(n), if n % 9 == 8 { Role::Seed } else { Role::Node }))
                 .collect();
             let before = rank_as_homes(&task, members.clone());
-            let gone = members[dead.index(members.len())].0;
-            let after = rank_as_homes(&task, members.iter().copied().filter(|(n, _)| *n != gone).rev());
-            let expected: Vec<_> = before.into_iter().filter(|n| *n != gone).collect();
+            let dead_node = members[dead_index.index(members.len())].0;
+            let survivors = members.iter().copied().filter(|(n, _)| *n != dead_node);
+            let after = rank_as_homes(&task, survivors.rev());
+            let expected: Vec<_> = before.into_iter().filter(|n| *n != dead_node).collect();
             prop_assert_eq!(after, expected);
         }
     }
@@ -81,16 +83,19 @@ mod tests {
     #[test]
     fn homes_are_spread_and_seeds_come_first() {
         let members: Vec<_> = (0..20).map(|n| (node(n), Role::Node)).collect();
-        let mut homes = std::collections::BTreeMap::new();
+        let mut task_count_by_home = std::collections::BTreeMap::new();
         for byte in 0..200u8 {
             let task = TaskId::blob(Digest::Sha256([byte; 32]));
-            *homes
+            *task_count_by_home
                 .entry(rank_as_homes(&task, members.clone())[0])
                 .or_insert(0) += 1;
             let with_seed = members.iter().copied().chain([(node(77), Role::Seed)]);
             assert_eq!(rank_as_homes(&task, with_seed)[0], node(77));
         }
-        assert!(homes.len() >= 18, "{homes:?}");
-        assert!(homes.values().all(|count| *count <= 25), "{homes:?}");
+        assert!(task_count_by_home.len() >= 18, "{task_count_by_home:?}");
+        assert!(
+            task_count_by_home.values().all(|count| *count <= 25),
+            "{task_count_by_home:?}"
+        );
     }
 }

@@ -1,17 +1,19 @@
-//! The process's arguments, environment and version, at the same paths as in Dragonfly v1, another
-//! peer-to-peer distributor.
+//! The process's arguments, environment and version. The admin port serves them at `/args`, `/env`
+//! and `/debug/version`, as does Dragonfly v1, another peer-to-peer distributor.
 //!
 //! An environment can contain anything, so values are only shown for variables that are not meant
-//! to hold a secret. Other variables are listed by name (security rule S16). There is no profiler:
-//! Dragonfly's `/debug/pprof` came with Go's standard library.
+//! to hold a secret. Other variables are listed by name (security rule S16).
+//!
+//! Dragonfly's profiler, `/debug/pprof`, has no counterpart here. It is part of Go's standard
+//! library.
 
 use std::ffi::OsString;
 
 use darter_common::url::{REDACTED, redact};
 use serde::Serialize;
 
-/// The variables besides darter's own that are safe to show. Proxy variables are excluded, because
-/// their URLs can contain a password.
+/// The variables besides darter's own that are safe to show. `HTTPS_PROXY` and the like are
+/// excluded, because their URLs can contain a password.
 const SAFE_VARIABLES: [&str; 11] = [
     "HOME",
     "HOSTNAME",
@@ -32,8 +34,8 @@ pub(super) struct BuildInfo {
     version: &'static str,
     arch: &'static str,
     os: &'static str,
-    /// Serialized as the commit ID. That is only known at run time, so the field itself is empty,
-    /// and the struct can be a constant.
+    /// Serialized as the commit ID. That ID is known only at run time, so the field stores nothing,
+    /// which lets `VERSION` be a constant.
     #[serde(serialize_with = "commit")]
     commit: (),
 }
@@ -46,32 +48,33 @@ pub(super) const VERSION: BuildInfo = BuildInfo {
     commit: (),
 };
 
-/// Serializes the commit, which this crate only learns at run time.
-fn commit<S: serde::Serializer>((): &(), to: S) -> Result<S::Ok, S::Error> {
-    darter_common::version::commit().serialize(to)
+/// Serializes the ID of the commit that this program was built from.
+fn commit<S: serde::Serializer>((): &(), serializer: S) -> Result<S::Ok, S::Error> {
+    darter_common::version::commit().serialize(serializer)
 }
 
 /// Returns the command line, one argument per line.
 pub(super) fn args() -> String {
-    lines(std::env::args_os().map(|argument| redact(argument.display())))
+    join_as_lines(std::env::args_os().map(|argument| redact(argument.display())))
 }
 
 /// Returns the environment as sorted `NAME=value` lines.
 pub(super) fn env() -> String {
-    lines(redacted(std::env::vars_os()).into_iter())
+    join_as_lines(redact_variables(std::env::vars_os()).into_iter())
 }
 
 /// Returns sorted `NAME=value` lines, in which the values of unsafe variables are hidden.
-fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
+fn redact_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String> {
     let mut redacted: Vec<String> = variables
         .map(|(name, value)| {
             let name = name.to_string_lossy();
             // No setting is a secret, because secrets and keys come from files. But an unknown
-            // variable such as `DARTER_SECRET` may be one, and pass-through mode runs despite it.
-            // An operator may also have given a secret in place of its file's path.
-            let is_setting = darter_config::is_known_variable(&name)
+            // variable such as `DARTER_SECRET` may hold a secret, and the agent can run with such a
+            // variable, in pass-through mode. An operator may also have put a secret into a setting
+            // that expects the path of the secret's file.
+            let is_harmless_setting = darter_config::is_known_variable(&name)
                 && !darter_config::looks_like_secret(&value.to_string_lossy());
-            let is_safe = is_setting || SAFE_VARIABLES.contains(&&*name);
+            let is_safe = is_harmless_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
                 // The value may be a URL. `redact` hides only its user info, query and tokens.
                 redact(value.display())
@@ -86,7 +89,7 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
 }
 
 /// Puts each text on one line, escaping embedded newlines.
-fn lines(texts: impl Iterator<Item = String>) -> String {
+fn join_as_lines(texts: impl Iterator<Item = String>) -> String {
     texts
         .map(|text| text.escape_debug().to_string() + "\n")
         .collect()
@@ -96,7 +99,7 @@ fn lines(texts: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    // Security rule S16: secrets do not print.
+    // Security rule S16: secrets are not printed.
     #[test]
     fn only_safe_variables_are_shown() {
         let given = [
@@ -115,8 +118,8 @@ mod tests {
             ("PATH", "/bin:/sbin"),
             ("TZ", "UTC\nPATH=/forged"),
         ];
-        let text = lines(
-            redacted(
+        let text = join_as_lines(
+            redact_variables(
                 given
                     .map(|(name, value)| (name.into(), value.into()))
                     .into_iter(),
@@ -133,7 +136,7 @@ mod tests {
             "TZ=UTC\\nPATH=/forged",
         ] {
             assert!(
-                text.lines().any(|redacted| redacted == line),
+                text.lines().any(|shown| shown == line),
                 "{line} in {text}"
             );
         }

@@ -1,9 +1,12 @@
-//! Member identities, in SWIM's wire form and in the form that the rest of the agent uses.
+//! Member identities: `SwimIdentity` for the gossip protocol SWIM, which the `foca` crate
+//! implements, and `Member` for the rest of the agent.
 //!
-//! A [`SwimIdentity`] takes about 35 bytes in postcard. The number of identities that fit in a
-//! packet determines how fast a cluster converges, so names and zone labels are exchanged only when
-//! peers first talk. Gossip accepts any identity from a sender that has the cluster's secret. A
-//! member proves that it owns the key behind its id only when peers connect.
+//! A [`SwimIdentity`] takes about 35 bytes in the postcard encoding. The number of identities that
+//! fit in a packet determines how fast a cluster converges. So an identity has neither the node's
+//! name nor its zone's label, which peers exchange directly.
+//!
+//! Gossip accepts any identity from a sender that has the cluster's secret. A member proves that it
+//! owns the key behind its id only when it connects to a peer, or a peer connects to it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -51,6 +54,7 @@ pub(super) struct SwimIdentity {
     pub(super) node: NodeId,
 }
 
+/// The fields of `SwimIdentity`, in the same order.
 type WireIdentity = (IpAddr, u16, u16, u64, Role, u16, NodeId);
 
 impl SwimIdentity {
@@ -66,15 +70,15 @@ impl SwimIdentity {
         }
     }
 
-    /// Returns a placeholder for the unknown member at `gossip`, to which this member sends its
-    /// request to join.
-    pub(super) fn address_only(gossip: SocketAddr) -> Self {
-        // The id is all zeros. No member has it, since an id is the hash of a public key.
-        let ip = gossip.ip().to_canonical();
+    /// Returns a placeholder for the unknown member at `gossip_address`, to which this member sends
+    /// its request to join.
+    pub(super) fn address_only(gossip_address: SocketAddr) -> Self {
+        let ip = gossip_address.ip().to_canonical();
+        // No member has this id, since an id is the hash of a public key.
         let node = NodeId::from_bytes([0; NodeId::BYTES]);
         Self {
             ip,
-            gossip_port: gossip.port(),
+            gossip_port: gossip_address.port(),
             peer_port: 0,
             epoch: 0,
             role: Role::Node,
@@ -83,7 +87,7 @@ impl SwimIdentity {
         }
     }
 
-    /// Whether this identifies only an address.
+    /// Whether this is a placeholder from `address_only`.
     pub(super) fn is_address_only(&self) -> bool {
         self.node == NodeId::from_bytes([0; NodeId::BYTES])
     }
@@ -103,8 +107,9 @@ impl SwimIdentity {
 impl foca::Identity for SwimIdentity {
     type Addr = SocketAddr;
 
-    /// Always `None`. [`super::Membership`] chooses the next epoch itself, because it tracks the
-    /// epochs seen, and how often this member has recently changed its own.
+    /// `foca` asks for a new identity with which to rejoin after this member was declared down. It
+    /// gets none. [`super::Membership`] chooses the next epoch itself, because it tracks the epochs
+    /// that it has seen, and how often this member has recently changed its epoch.
     fn renew(&self) -> Option<Self> {
         None
     }
@@ -114,7 +119,7 @@ impl foca::Identity for SwimIdentity {
     }
 
     /// The higher epoch wins. The other fields only break ties, so that all members agree.
-    fn win_addr_conflict(&self, adversary: &Self) -> bool {
+    fn win_addr_conflict(&self, other: &Self) -> bool {
         let rank = |identity: &Self| {
             (
                 identity.epoch,
@@ -124,14 +129,14 @@ impl foca::Identity for SwimIdentity {
                 identity.role,
             )
         };
-        rank(self) > rank(adversary)
+        rank(self) > rank(other)
     }
 }
 
 impl TryFrom<WireIdentity> for SwimIdentity {
     type Error = &'static str;
 
-    /// Rejects addresses that do not belong to a single host.
+    /// Rejects an IP address that does not belong to a single host, and the gossip port 0.
     fn try_from(
         (ip, gossip_port, peer_port, epoch, role, zone, node): WireIdentity,
     ) -> Result<Self, Self::Error> {
@@ -206,13 +211,14 @@ mod tests {
             "ff02::1",
             "::ffff:0.0.0.0",
         ] {
+            let (gossip_port, peer_port, epoch, zone) = (1, 1, 1, 0);
             let wire: WireIdentity = (
                 ip.parse().unwrap(),
-                1,
-                1,
-                1,
+                gossip_port,
+                peer_port,
+                epoch,
                 Role::Node,
-                0,
+                zone,
                 NodeId::from_bytes([0; 16]),
             );
             let bytes = postcard::to_stdvec(&wire).unwrap();
@@ -224,18 +230,22 @@ mod tests {
     }
 
     #[test]
-    fn exactly_one_of_two_wins_an_address() {
+    fn exactly_one_of_two_identities_wins_an_address() {
         let old = SwimIdentity::from_member(&member());
         let new = SwimIdentity {
             epoch: old.epoch + 1,
             node: NodeId::from_bytes([0; 16]),
             ..old
         };
-        let twin = SwimIdentity {
+        let same_epoch_higher_id = SwimIdentity {
             node: NodeId::from_bytes([8; 16]),
             ..old
         };
-        for (winner, loser) in [(new, old), (twin, old), (new, twin)] {
+        for (winner, loser) in [
+            (new, old),
+            (same_epoch_higher_id, old),
+            (new, same_epoch_higher_id),
+        ] {
             assert!(winner.win_addr_conflict(&loser) && !loser.win_addr_conflict(&winner));
         }
         assert!(!old.win_addr_conflict(&old));

@@ -2,9 +2,9 @@
 //! are pull-through caches that do not have the blob yet.
 //!
 //! One member reads that response, and the others get their pieces from that member. The home picks
-//! the member that reads it. A member that has a lease and discovers the restriction registers
-//! again and requests the whole blob, which also ends its unusable lease. [`Mark::Whole`] is the
-//! flag for that in a `Register` call's list of runs.
+//! the member that reads it. If a member with a lease finds that the upstream ignores ranges, it
+//! registers again, which ends that lease. In that `Register` call it requests a lease for the
+//! whole blob, by putting the flag [`Mark::Whole`] on its list of runs.
 
 use std::time::Instant;
 
@@ -13,7 +13,8 @@ use darter_tracker::{Lease, Mark, PieceIndex, PieceRange};
 use super::Downloader;
 
 impl Downloader {
-    /// Requests a lease for the whole blob, unless this node is already reading it.
+    /// Requests a lease for the whole blob, unless this node is already reading the whole blob
+    /// from the upstream.
     pub(super) fn request_whole_blob_lease(&mut self) {
         if self.upstream.has_whole_blob_run() {
             return;
@@ -22,9 +23,9 @@ impl Downloader {
         self.link.register_again();
     }
 
-    /// Starts the whole-blob run if this node has requested it, and the home has granted it. A
-    /// lease that starts at the first piece shows that. A home refuses if another member is reading
-    /// the blob.
+    /// Starts the whole-blob run if this node has requested a lease for it, and the home has
+    /// granted one. Any lease that starts at the first piece counts as that lease. A home refuses
+    /// if another member is reading the blob from the upstream.
     pub(super) fn start_whole_if_leased(&mut self, leases: &[Lease], now: Instant) {
         let was_requested = std::mem::take(&mut self.upstream.wants_whole_lease);
         if was_requested
@@ -37,15 +38,15 @@ impl Downloader {
         }
     }
 
-    /// The runs to list in a Register, so that the home leases them to this node. To request the
-    /// whole blob, the node lists a run that it has not started yet.
+    /// The runs to list in a `Register` call, so that the home leases them to this node. To request
+    /// the whole blob, the node lists a run that it has not started yet.
     pub(super) fn runs_to_register(&self) -> Vec<PieceRange> {
-        let all = PieceRange {
+        let all_pieces = PieceRange {
             first: PieceIndex(0),
             count: self.geometry.pieces(),
         };
         let mut runs = if self.upstream.wants_whole_lease {
-            vec![all]
+            vec![all_pieces]
         } else {
             self.upstream.outstanding_ranges()
         };

@@ -5,20 +5,21 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// Asks the agent to serve a request from the swarm, whatever the configuration's `rules` say.
 /// `darter get` sends it, as does a preheat of a file. The value is a URL-encoded form with
 /// optional fields: the file's `digest`, an `identifier` that distinguishes files with the same
-/// URL, and a `filter` that lists query parameters to ignore. The agent does not forward it.
+/// URL, and a `filter` that lists query parameters to ignore. The agent does not forward the
+/// header.
 pub const FILE_REQUEST_HEADER: HeaderName = HeaderName::from_static("darter-file");
 
 /// The URL at which a client that has sent [`FILE_REQUEST_HEADER`] can poll the progress of its
 /// download.
 pub const PROGRESS_URL_HEADER: HeaderName = HeaderName::from_static("darter-progress");
 
-/// The URL of the upstream behind an agent's endpoint `/hf`. An agent sends it in response to an
-/// `OPTIONS *` that has this header, with any value.
+/// The URL of the upstream behind an agent's endpoint `/hf`. To ask for it, a client sends an
+/// `OPTIONS *` request that has this same header, with any value.
 pub const HUB_URL_HEADER: HeaderName = HeaderName::from_static("darter-hub");
 
-/// Marks a stale response. The value says why it was served: the upstream is `down`, or is
-/// `limiting` this client's rate. For content, `; age=` follows, with the seconds since the
-/// upstream last confirmed it.
+/// Marks a stale response. The value is `down` if the upstream is down, or `limiting` if it
+/// rate-limits this client. Unless the response is a challenge or a token, `; age=` follows, with
+/// the seconds since the upstream last confirmed the response.
 pub const STALE_RESPONSE_HEADER: HeaderName = HeaderName::from_static("darter-stand-in");
 
 /// Returns the elements of a comma-separated header, from all of its lines and in lower case.
@@ -50,8 +51,8 @@ const ENTRY_BYTES_MAX: usize = 4096;
 /// cached with a grant or a refusal.
 #[must_use]
 pub fn fit_in_cache_entry(headers: &HeaderMap, other_bytes: usize) -> bool {
-    let fields = headers
+    let field_sizes = headers
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len());
-    other_bytes + fields.sum::<usize>() <= ENTRY_BYTES_MAX
+    other_bytes + field_sizes.sum::<usize>() <= ENTRY_BYTES_MAX
 }

@@ -1,12 +1,13 @@
-//! Configuration problems with their positions. They are collected so that a file can be fixed in
-//! one pass.
+//! Configuration problems with their positions. All problems are reported together, so that the
+//! operator can fix a file in one pass.
 
 use std::fmt;
 
-/// The position of a value. Problems are reported in this order.
+/// The position of a value. Problems are sorted by it, so the order of the variants is the order of
+/// the report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConfigLocation {
-    /// No position: a default, or the whole file.
+    /// The value is a default, or the problem concerns the whole file.
     #[default]
     NoPosition,
     /// In the file.
@@ -25,7 +26,7 @@ pub enum ConfigLocation {
 pub struct Problem {
     /// The position of the value.
     pub location: ConfigLocation,
-    /// The affected key, such as `proxy.listen`. Empty for the whole file.
+    /// The affected key, such as `proxy.listen`. It is empty if no single key is affected.
     pub key: String,
     /// The description, which never contains a secret.
     pub message: String,
@@ -50,23 +51,23 @@ impl Problem {
 /// All problems of one configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems {
-    file: String,
+    file_name: String,
     problems: Vec<Problem>,
 }
 
 impl Problems {
-    /// Collects the problems of `file`, sorted by position.
+    /// Collects the problems of one file, sorted by position.
     #[must_use]
-    pub fn new(file: impl Into<String>, mut problems: Vec<Problem>) -> Self {
+    pub fn new(file_name: impl Into<String>, mut problems: Vec<Problem>) -> Self {
         problems.sort();
         problems.dedup();
         Self {
-            file: file.into(),
+            file_name: file_name.into(),
             problems,
         }
     }
 
-    /// Returns the problems. There is at least one.
+    /// Returns the problems, sorted by position.
     #[must_use]
     pub fn list(&self) -> &[Problem] {
         &self.problems
@@ -74,8 +75,8 @@ impl Problems {
 }
 
 impl fmt::Display for Problems {
-    /// Writes one `FILE:LINE:COLUMN: KEY: MESSAGE` line each, like a compiler, without a final
-    /// newline.
+    /// Writes one line per problem, such as `FILE:LINE:COLUMN: KEY: MESSAGE`, like a compiler. The
+    /// last line has no newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, problem) in self.problems.iter().enumerate() {
             let Problem {
@@ -87,9 +88,9 @@ impl fmt::Display for Problems {
                 f.write_str("\n")?;
             }
             match location {
-                ConfigLocation::NoPosition => write!(f, "{}: ", self.file)?,
+                ConfigLocation::NoPosition => write!(f, "{}: ", self.file_name)?,
                 ConfigLocation::File { line, column } => {
-                    write!(f, "{}:{line}:{column}: ", self.file)?
+                    write!(f, "{}:{line}:{column}: ", self.file_name)?
                 }
                 ConfigLocation::Environment(variable) => write!(f, "{variable}: ")?,
             }

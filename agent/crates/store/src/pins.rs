@@ -1,8 +1,10 @@
 //! Pins blobs on behalf of *owners*, so that they stay in the cache. The *kept images*, which the
 //! cluster keeps on a number of nodes (see `images::keep`), are together one owner. Each entry of
 //! the configuration's `hold` list, which names the content that a node must always have, is
-//! another. An intact pinned blob is evicted only on request (`Store::remove_unless_in_use`), or if
-//! evicting all unpinned blobs would not restore the cache's limits, as when other data fills the
+//! another owner.
+//!
+//! An intact pinned blob is evicted only on request (`Store::remove_unless_in_use`), or if evicting
+//! all unpinned blobs would not bring the cache within its limits, as when other data fills the
 //! disk.
 
 use std::collections::BTreeSet;
@@ -12,7 +14,8 @@ use darter_tracker::TaskId;
 
 use super::context::Store;
 
-/// The owner of the kept images. No entry of the `hold` list has an empty name.
+/// The owner of the kept images. The other owners are the names of the entries of the `hold` list,
+/// which are not empty.
 const KEPT_IMAGES_OWNER: &str = "";
 
 impl Store {
@@ -28,7 +31,7 @@ impl Store {
         *lock(&self.pinned) = pins.values().flatten().copied().collect();
     }
 
-    /// Returns whether any owner has pinned a blob.
+    /// Returns whether any owner has pinned this blob.
     #[must_use]
     pub fn is_pinned(&self, task: &TaskId) -> bool {
         lock(&self.pinned).contains(task)
@@ -47,28 +50,29 @@ impl Store {
     }
 
     /// Returns the bytes that one owner may pin in total, including what it has pinned already. All
-    /// owners together may use half of the cache, and none of the space that must stay free.
+    /// owners together may use half of the cache's size limit, but none of the disk space that must
+    /// stay free.
     #[must_use]
     pub fn pin_quota_bytes(&self, owner: &str) -> u64 {
         let (limits, free_bytes) = self.limits_and_free_bytes();
-        let own = lock(&self.pins_by_owner)
+        let owner_pins = lock(&self.pins_by_owner)
             .get(owner)
             .cloned()
             .unwrap_or_default();
         let mut cached_bytes = 0;
-        let mut pinned_by_others = 0;
+        let mut bytes_pinned_by_others = 0;
         for (task, blob) in &*lock(&self.index) {
             let bytes = blob.allocated_bytes();
             cached_bytes += bytes;
-            if self.is_pinned(task) && !own.contains(task) {
-                pinned_by_others += bytes;
+            if self.is_pinned(task) && !owner_pins.contains(task) {
+                bytes_pinned_by_others += bytes;
             }
         }
-        let disk_limit = free_bytes
+        let usable_disk_bytes = free_bytes
             .saturating_add(cached_bytes)
             .saturating_sub(limits.min_free_bytes);
-        disk_limit
+        usable_disk_bytes
             .min(limits.max_bytes / 2)
-            .saturating_sub(pinned_by_others)
+            .saturating_sub(bytes_pinned_by_others)
     }
 }

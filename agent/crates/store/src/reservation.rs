@@ -2,34 +2,33 @@
 
 use darter_tracker::{Bitmap, Geometry, PieceIndex};
 
-/// A reservation grows in multiples of this, because each growth may scan the whole cache for blobs
-/// to evict.
+/// A reservation grows in steps of this size, and not piece by piece, because each step may scan
+/// the whole cache for blobs to evict.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// The space that a blob has and needs.
 pub(super) struct Reservation {
     geometry: Geometry,
-    /// The *plan*: the pieces that are stored or wanted. `None` means the whole blob.
+    /// The pieces that are stored or wanted. `None` means the whole blob.
     planned: Option<Box<Bitmap>>,
-    /// The reserved bytes.
-    bytes: u64,
+    reserved_bytes: u64,
 }
 
 impl Reservation {
-    /// Returns the reservation of a blob that takes only the space of its stored pieces, `held`.
-    pub(super) fn for_stored_pieces(geometry: Geometry, held: &Bitmap) -> Self {
-        let mut this = Self {
+    /// Returns the reservation of a blob that takes only the space of its stored pieces.
+    pub(super) fn for_stored_pieces(geometry: Geometry, stored: &Bitmap) -> Self {
+        let mut reservation = Self {
             geometry,
-            planned: (!held.is_full()).then(|| Box::new(held.clone())),
-            bytes: 0,
+            planned: (!stored.is_full()).then(|| Box::new(stored.clone())),
+            reserved_bytes: 0,
         };
-        this.bytes = this.planned_bytes();
-        this
+        reservation.reserved_bytes = reservation.planned_bytes();
+        reservation
     }
 
     /// Returns the reserved bytes.
     pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+        self.reserved_bytes
     }
 
     /// Returns whether the whole blob is wanted.
@@ -52,21 +51,22 @@ impl Reservation {
         }
     }
 
-    /// Returns the bytes by which the reservation must grow for the plan.
+    /// Returns the bytes by which the reservation must grow to cover the planned pieces, rounded up
+    /// to the next step.
     pub(super) fn missing_bytes(&self) -> u64 {
         match self.planned_bytes() {
-            planned if planned <= self.bytes => 0,
-            planned => self.rounded(planned) - self.bytes,
+            planned if planned <= self.reserved_bytes => 0,
+            planned => self.rounded(planned) - self.reserved_bytes,
         }
     }
 
     pub(super) fn grow(&mut self, bytes: u64) {
-        self.bytes = (self.bytes + bytes).min(self.geometry.length());
+        self.reserved_bytes = (self.reserved_bytes + bytes).min(self.geometry.length());
     }
 
-    /// Returns whether space is reserved or planned for more than the stored pieces, `held`.
-    pub(super) fn exceeds(&self, held: &Bitmap) -> bool {
-        self.bytes.max(self.planned_bytes()) > self.bytes_of(held)
+    /// Returns whether space is reserved or planned for more than the `stored` pieces.
+    pub(super) fn exceeds(&self, stored: &Bitmap) -> bool {
+        self.reserved_bytes.max(self.planned_bytes()) > self.bytes_of(stored)
     }
 
     fn planned_bytes(&self) -> u64 {

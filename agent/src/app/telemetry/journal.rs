@@ -9,8 +9,10 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The journal's priority for errors.
-const ERROR: u8 = 3;
+const ERROR_PRIORITY: u8 = 3;
+const WARNING_PRIORITY: u8 = 4;
+const INFO_PRIORITY: u8 = 6;
+const DEBUG_PRIORITY: u8 = 7;
 
 /// Returns whether stderr goes to the journal. The presence of `JOURNAL_STREAM` alone does not show
 /// that, because processes with a redirected stderr inherit the variable.
@@ -20,12 +22,12 @@ pub fn receives_stderr() -> bool {
     let stderr = rustix::fs::fstat(io::stderr()).ok();
     stream
         .zip(stderr)
-        .is_some_and(|(stream, stderr)| is_stream(&stream, stderr.st_dev, stderr.st_ino))
+        .is_some_and(|(stream, stderr)| names_file(&stream, stderr.st_dev, stderr.st_ino))
 }
 
-/// Returns whether `named`, the value of `JOURNAL_STREAM`, is this device and inode.
-fn is_stream(named: &str, device: u64, inode: u64) -> bool {
-    let Some((named_device, named_inode)) = named.split_once(':') else {
+/// Returns whether `journal_stream`, the value of `JOURNAL_STREAM`, is `<device>:<inode>`.
+fn names_file(journal_stream: &str, device: u64, inode: u64) -> bool {
+    let Some((named_device, named_inode)) = journal_stream.split_once(':') else {
         return false;
     };
     named_device.parse() == Ok(device) && named_inode.parse() == Ok(inode)
@@ -35,7 +37,7 @@ fn is_stream(named: &str, device: u64, inode: u64) -> bool {
 #[must_use]
 pub fn format_fatal(text: &str) -> String {
     if receives_stderr() {
-        with_priority(text, ERROR)
+        with_priority(text, ERROR_PRIORITY)
     } else {
         text.to_owned()
     }
@@ -65,10 +67,10 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let priority = match *event.metadata().level() {
-            Level::ERROR => ERROR,
-            Level::WARN => 4,
-            Level::INFO => 6,
-            Level::DEBUG | Level::TRACE => 7,
+            Level::ERROR => ERROR_PRIORITY,
+            Level::WARN => WARNING_PRIORITY,
+            Level::INFO => INFO_PRIORITY,
+            Level::DEBUG | Level::TRACE => DEBUG_PRIORITY,
         };
         write!(writer, "<{priority}>")?;
         let Self(format) = self;
@@ -82,7 +84,8 @@ mod tests {
 
     #[test]
     fn only_the_named_stream_is_the_journal() {
-        for (named, is) in [
+        let (device, inode) = (8, 22);
+        for (stream, expected) in [
             ("8:22", true),
             ("8:23", false),
             ("9:22", false),
@@ -91,14 +94,14 @@ mod tests {
             ("8:22:1", false),
             (":", false),
         ] {
-            assert_eq!(is_stream(named, 8, 22), is, "{named}");
+            assert_eq!(names_file(stream, device, inode), expected, "{stream}");
         }
     }
 
     #[test]
     fn every_line_of_an_error_gets_the_priority() {
         assert_eq!(
-            with_priority("two problems:\n  a\n  b", 3),
+            with_priority("two problems:\n  a\n  b", ERROR_PRIORITY),
             "<3>two problems:\n<3>  a\n<3>  b"
         );
     }

@@ -1,4 +1,4 @@
-//! Places each member of a task in its zone.
+//! Records the zone of each member of a task's swarm.
 
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use rand::{Rng, RngExt as _};
@@ -7,8 +7,9 @@ use super::{MemberState, Swarm};
 use crate::home::introductions::Zone;
 
 impl Swarm {
-    /// Adds `node` to the members of `zone`, and ends its imports. Its pieces must not be in any
-    /// zone's holder counts at this point.
+    /// Moves `node` into `zone`, adding it to the swarm if it is new, and cancels the imports that
+    /// are assigned to it. Each zone counts the holders of each piece, and the caller must ensure
+    /// that no zone counts `node` at this point.
     pub(super) fn add_to_zone(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
         let member = self.members.entry(node).or_default();
         self.zones.remove_member(node, member.zone);
@@ -17,8 +18,8 @@ impl Swarm {
         member
     }
 
-    /// Moves a member with its pieces to `zone`. A new node may register before gossip has told the
-    /// home its zone.
+    /// Moves a member with its pieces to `zone`. This is needed because a new node may register
+    /// before the home has learnt the node's zone from gossip.
     pub(in crate::home) fn update_zone(&mut self, node: NodeId, zone: Zone, rng: &mut impl Rng) {
         let Some(member) = self.members.get(&node).filter(|member| member.zone != zone) else {
             return;
@@ -34,7 +35,7 @@ impl Swarm {
         }
         // Neighbours share a zone, so the member starts again without any.
         self.introductions.remove(node);
-        // The key is the member's place in the random order from which neighbours are drawn.
+        // `sort_key` is the member's place in the random order from which neighbours are drawn.
         let sort_key = rng.random();
         self.introductions.insert(node, zone, sort_key);
     }

@@ -1,5 +1,5 @@
 //! Records the upstreams that are down and the stale responses that this agent has served, for
-//! `darter status` and `darter why`. The decisions themselves are the proxy's.
+//! `darter status` and `darter why`. The proxy decides that an upstream is down, and what to serve.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -18,24 +18,25 @@ use super::register;
 use crate::clock::WallTime;
 use crate::lock::lock;
 
-/// The number of outages to record. Clients choose the upstreams, so beyond this the outage with
-/// the oldest update is evicted.
+/// The most upstreams that are recorded as down. A limit is needed because clients can name any
+/// upstream. Beyond it, the least recently updated entry is evicted.
 const UPSTREAMS_MAX: usize = 32;
-/// The number of [`StaleResponseRecord`]s. Clients choose the names, so beyond this the least
-/// recently used record is evicted.
+/// The most [`StaleResponseRecord`]s. A limit is needed because clients can name any image or file.
+/// Beyond it, the least recently updated record is evicted.
 const STALE_RECORDS_MAX: usize = 1024;
 
-/// Longer names and causes are truncated, so that the list of upstreams fits into one frame between
-/// members.
+/// The most characters of a recorded name or cause. A longer text is truncated, so that a member
+/// can send its list of the upstreams that are down in one frame.
 const TEXT_CHARS_MAX: usize = 400;
 
-/// Upper bounds of the buckets: a minute, an hour, a day, a week and 30 days.
+/// Upper bounds of the histogram of stale responses' ages: a minute, an hour, a day, a week and 30
+/// days.
 const AGE_BUCKET_SECONDS: [f64; 5] = [60.0, 3600.0, 86_400.0, 604_800.0, 2_592_000.0];
 
 /// An upstream that is down. Members send this type to each other, so its fields never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownUpstream {
-    /// The upstream's host and port. For a token service, its path follows.
+    /// The upstream's host and port. For a token service, the service's path is appended.
     pub source: String,
     /// The start of the outage.
     pub since: WallTime,
@@ -62,17 +63,17 @@ struct StaleLabel {
 pub struct StaleResponseRecord {
     /// The upstream's host and port.
     pub host: String,
-    /// The image or file with its host; empty if the response was a registry's challenge (a 401) or
-    /// a token.
+    /// The name of the image or file, including its host. It is empty if the response was a
+    /// registry's challenge (a 401) or a token.
     pub name: String,
-    /// The reason.
+    /// Why the responses were served.
     pub reason: StaleReason,
-    /// The number of requests.
+    /// The number of requests that got such a response.
     pub requests: u64,
     /// The time of the latest request.
     pub last_at: WallTime,
     /// The greatest age that one of these responses had when it was served. The age is the time
-    /// since the upstream last confirmed the response. A challenge or a token has none.
+    /// since the upstream last confirmed the response. A challenge or a token has no age.
     pub oldest_response_age: Option<Duration>,
 }
 
@@ -83,7 +84,7 @@ pub struct OutageLog {
     down_count: Gauge,
     stale_records: Mutex<VecDeque<StaleResponseRecord>>,
     stale_counts: Family<StaleLabel, Counter>,
-    ages: Histogram,
+    stale_ages: Histogram,
 }
 
 impl OutageLog {
@@ -97,10 +98,10 @@ impl OutageLog {
                 "stand_ins",
                 "Requests that the cluster answered in the place of a source, by reason",
             ),
-            ages: Histogram::new(AGE_BUCKET_SECONDS),
+            stale_ages: Histogram::new(AGE_BUCKET_SECONDS),
         };
         let help = "Age of the answers that the cluster repeated in the place of a source";
-        registry.register_with_unit("stand_in_age", help, Unit::Seconds, log.ages.clone());
+        registry.register_with_unit("stand_in_age", help, Unit::Seconds, log.stale_ages.clone());
         // Create each series up front, so that its first increment shows as an increase.
         for reason in [StaleReason::Down, StaleReason::Limiting] {
             drop(log.stale_counts.get_or_create(&StaleLabel { reason }));
@@ -108,8 +109,9 @@ impl OutageLog {
         log
     }
 
-    /// Records a stale response. Its upstream either `is_down`, or limits this client's rate. `age`
-    /// is the time since the upstream last confirmed the response. A challenge or a token has none.
+    /// Records a stale response. If `is_down` is false, the upstream rate-limits this client. `age`
+    /// is the time since the upstream last confirmed the response. It is `None` for a challenge or
+    /// a token.
     pub fn record_stale_response(
         &self,
         item: &RequestedItem,
@@ -125,7 +127,7 @@ impl OutageLog {
             .get_or_create(&StaleLabel { reason })
             .inc();
         if let Some(age) = age {
-            self.ages.observe(age.as_secs_f64());
+            self.stale_ages.observe(age.as_secs_f64());
         }
         let mut record = StaleResponseRecord {
             host: truncate(&item.host),
@@ -194,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_keeps_its_start_until_it_ends() {
+    fn an_outage_keeps_its_start_time_until_it_ends() {
         let log = OutageLog::new(&mut Registry::default());
         log.record_down("a", WallTime::default(), "503");
         for other in 0..2 * UPSTREAMS_MAX {
@@ -218,15 +220,23 @@ mod tests {
             name: name.to_owned(),
             ..RequestedItem::default()
         };
-        let oldest = Some(Duration::from_secs(9));
-        log.record_stale_response(&item("a"), true, oldest);
+        let record_while_down = |name: &str, age: Option<Duration>| {
+            let is_down = true;
+            log.record_stale_response(&item(name), is_down, age);
+        };
+        let record_while_rate_limited = |name: &str| {
+            let (is_down, age) = (false, None);
+            log.record_stale_response(&item(name), is_down, age);
+        };
+        let oldest_age = Some(Duration::from_secs(9));
+        record_while_down("a", oldest_age);
         for other in 0..STALE_RECORDS_MAX {
-            log.record_stale_response(&item(&other.to_string()), false, None);
-            log.record_stale_response(&item("a"), true, Some(Duration::ZERO));
+            record_while_rate_limited(&other.to_string());
+            record_while_down("a", Some(Duration::ZERO));
         }
         let all = log.stale_response_records();
         assert_eq!(all.len(), STALE_RECORDS_MAX);
         assert_eq!(all[0].requests, STALE_RECORDS_MAX as u64 + 1);
-        assert_eq!(all[0].oldest_response_age, oldest);
+        assert_eq!(all[0].oldest_response_age, oldest_age);
     }
 }

@@ -1,9 +1,9 @@
 //! Records grants and refusals as facts, and gathers what `darter_facts::access` needs to judge a
 //! client in an outage.
 //!
-//! Facts identify credentials only by slow, keyed hashes, their *names* (see `grantee_names`). They
-//! have one name under each of the cluster's secrets. Much of this file deals with the time that
-//! such a hash takes.
+//! Facts identify credentials only by slow, keyed hashes, their *names* (see `grantee_names`).
+//! One set of credentials has one name under each of the cluster's secrets. Because the hash is
+//! slow, a grant or refusal may have to wait in the background until its names are known.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -35,19 +35,20 @@ use crate::background::BackgroundTasks;
 /// recorded until the client's next request.
 const WAITING_GRANTS_MAX: usize = 64;
 
-/// The same for refusals. A further one is recorded only if its client stays until the hash is
-/// done.
+/// The number of refusals that may wait in the background for the slow hash of their credentials. A
+/// further one is recorded only if its client is still waiting when the hash is done.
 const WAITING_REFUSALS_MAX: usize = 16384;
 
-/// How long a client waits for the slow hash of its credentials, which queues behind others. After
-/// that it is treated as anonymous.
+/// How long a client waits for the slow hash of its credentials, which queues behind other hashes.
+/// After this time, the client is treated as anonymous.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of blobs and manifests whose parent, the manifest or index that lists them, is
-/// remembered. For any other, the client must request the parent again.
+/// remembered. Once a parent is forgotten, a grant for the image does not cover what the parent
+/// lists until the client requests the parent again.
 const PARENTS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
-/// The most entries of one manifest that are remembered.
+/// The most blobs or manifests for which one manifest or index is remembered as the parent.
 const CHILDREN_MAX: usize = 1024;
 
 /// The levels of an image: a blob, the manifest that lists the blob, and the index that lists the
@@ -68,12 +69,12 @@ pub(crate) struct StaleTerms {
 
 /// The decision on whether a client may have a registry's content in an outage.
 pub(crate) enum StaleAccess {
-    /// The client may have it. The fact is the registry's last description of the content. For the
-    /// empty blob, the fact is empty.
+    /// The client may have the content. The fact is the registry's last description of it. For the
+    /// blob of zero bytes, the fact has no value.
     Granted(Fact),
-    /// The outage policy (`when_registry_down`) does not give it to this client.
+    /// The outage policy (`when_registry_down`) does not give the content to this client.
     Denied,
-    /// The registry has never confirmed it, or has deleted or blocked it.
+    /// The registry has never confirmed the content, or has deleted or blocked it.
     UnconfirmedOrWithdrawn,
 }
 
@@ -81,16 +82,14 @@ pub(crate) enum StaleAccess {
 pub(crate) struct OutageGrants {
     pub(crate) facts: Arc<FactStore>,
     hasher: Arc<PasswordHasher>,
-    /// The setting `login_ttl`, if the operator has set it: the greatest age of a grant to
-    /// credentials. With zero, only anonymous grants are recorded.
+    /// The setting `login_ttl`, if the operator has set it: the greatest age at which a grant to
+    /// credentials counts. With zero, only anonymous grants are recorded.
     credentials_ttl: Option<Duration>,
     /// For each blob or manifest, the manifest that lists it, if the same client has got that
     /// manifest in an outage. This lets a grant for an image extend to the image's blobs.
     parents: Expiring<(Repository, OutageIdentity, Digest), Digest>,
-    /// The grants that wait for a hash.
-    grants: BackgroundTasks,
-    /// The refusals that wait for a hash.
-    refusals: BackgroundTasks,
+    grants_awaiting_hash: BackgroundTasks,
+    refusals_awaiting_hash: BackgroundTasks,
 }
 
 impl OutageGrants {
@@ -105,8 +104,8 @@ impl OutageGrants {
             facts,
             credentials_ttl,
             parents: Expiring::new(PARENTS_MAX, Duration::MAX),
-            grants: BackgroundTasks::new(WAITING_GRANTS_MAX),
-            refusals: BackgroundTasks::new(WAITING_REFUSALS_MAX),
+            grants_awaiting_hash: BackgroundTasks::new(WAITING_GRANTS_MAX),
+            refusals_awaiting_hash: BackgroundTasks::new(WAITING_REFUSALS_MAX),
         }
     }
 
@@ -167,13 +166,13 @@ impl OutageGrants {
         fact.value()?.digest()
     }
 
-    /// Records that the upstream has served a request that `identity` has sent `at`.
+    /// Records that the upstream has served a request that `identity` sent at the time `at`.
     ///
     /// A `class` names a subset of the repository's content. Without one, the grant is for the
     /// repository. A class of a hub's files (see `hub::resource`) is granted in addition to the
     /// repository. The class [`MANIFESTS_ONLY_CLASS`] is granted instead of the repository. If the
-    /// request was for the manifest of an `image`, credentials also get a lasting grant for that
-    /// image.
+    /// request was for a manifest, `image` is its digest. An identity with credentials, unlike an
+    /// anonymous one or an untraced token, then also gets a lasting grant for that image.
     pub(crate) fn record_grant(
         &self,
         repository: &Repository,
@@ -186,10 +185,10 @@ impl OutageGrants {
             return;
         }
         let value = match identity {
-            // The agent cannot tell which user a token belongs to. A later refusal of that user
+            // The agent cannot tell which user this token is for. A later refusal of that user
             // would come with another token, and could not be traced to this grant. So the grant
-            // must end by itself, when the token expires. It lasts no longer than a repository's
-            // grant to credentials, but at least as long as this node would cache it.
+            // must end by itself, when the token expires. It lasts no longer than a grant to
+            // credentials would, but at least as long as this node caches grants (`GRANT_TTL`).
             OutageIdentity::UntracedToken(_, expires) => FactValue::Until(
                 unix_time(expires).clamp(
                     at.plus(GRANT_TTL),
@@ -200,8 +199,8 @@ impl OutageGrants {
                     ),
                 ),
             ),
-            // This is a cloud's short-lived password. The text tells the forecast that a new node,
-            // which gets another password, cannot use the grant.
+            // A cloud issues another such password to each node. The mark tells the forecast that a
+            // new node cannot use the grant.
             OutageIdentity::ShortLivedPassword(_) => {
                 FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned())
             }
@@ -210,7 +209,7 @@ impl OutageGrants {
         let facts = self.facts.clone();
         let scope = repository.fact_scope();
         let record = move |names: Vec<GranteeName>| {
-            // A name is retired if its secret has been removed from this agent's configuration.
+            // A secret is retired once it has been removed from this agent's configuration.
             for name in names.iter().filter(|name| !name.is_secret_retired) {
                 let grantee = name.in_repository;
                 if class.as_deref() != Some(MANIFESTS_ONLY_CLASS) {
@@ -225,11 +224,13 @@ impl OutageGrants {
                         at,
                     );
                 }
-                // The value of the image's grant, `owner`, is the name that the credentials have
-                // for the registry as a whole. So the grant ends when the registry rejects those
+                // The image's grant has as its value the name that the credentials have for the
+                // registry as a whole. So the grant ends when the registry rejects those
                 // credentials.
-                if let Some((image, owner)) = image.zip(name.at_registry.as_image_grant_value()) {
-                    facts.record(&scope, Subject::image_access(grantee, image), owner, at);
+                let registry_wide_name = name.at_registry.as_image_grant_value();
+                if let Some((image, registry_wide_name)) = image.zip(registry_wide_name) {
+                    let image_access = Subject::image_access(grantee, image);
+                    facts.record(&scope, image_access, registry_wide_name, at);
                     let registry_access = Subject::Access(name.at_registry);
                     facts.record(&scope.server_scope(), registry_access, FactValue::Yes, at);
                 }
@@ -240,16 +241,17 @@ impl OutageGrants {
         }
         let hasher = self.hasher.clone();
         let repository = repository.clone();
-        let hash = async move {
+        let deferred = async move {
             hasher
                 .run_once_names_are_known(repository, identity, record)
                 .await
         };
-        self.grants.spawn(hash);
+        self.grants_awaiting_hash.spawn(deferred);
     }
 
     /// Ends the grants of `identity` in a repository, on all nodes. If `repository` is a registry's
-    /// root, that ends its grants in all repositories.
+    /// root, which has an empty name, the identity's grants end in all repositories of the
+    /// registry.
     pub(crate) async fn revoke_grants(&self, repository: &Repository, identity: OutageIdentity) {
         if !self.records_grants(repository, identity) {
             return;
@@ -259,8 +261,7 @@ impl OutageGrants {
         let at = WallTime::now();
         let withdraw = move |names: Vec<GranteeName>| {
             for name in names {
-                // A registry's root has an empty name, so there `in_repository` equals
-                // `at_registry`.
+                // For a registry's root, `in_repository` equals `at_registry`.
                 facts.withdraw(&scope, Subject::Access(name.in_repository), at);
             }
         };
@@ -277,7 +278,7 @@ impl OutageGrants {
                 .run_once_names_are_known(owned_repository, identity, withdraw_later)
                 .await
         };
-        self.refusals.spawn(deferred);
+        self.refusals_awaiting_hash.spawn(deferred);
         withdraw(self.names(repository, identity).await);
     }
 
@@ -326,7 +327,7 @@ impl OutageGrants {
 
     /// Fetches the relevant facts from the cluster, and decides whether a client may have a
     /// registry's content with `digest`. `subject` names the fact that the repository has the
-    /// content. It is `None` for the empty blob, which every repository has.
+    /// content. It is `None` for the blob of zero bytes, which every repository has.
     pub(crate) async fn check_stale_access(
         &self,
         repository: &Repository,
@@ -349,26 +350,28 @@ impl OutageGrants {
             .access_request(repository, terms.policy, identity, needs)
             .await;
         if terms.has_node_identity && identity != OutageIdentity::Node {
-            let of_node = self.credentials(repository, OutageIdentity::Node).await;
-            request.credentials.push(of_node);
+            let node_credentials = self.credentials(repository, OutageIdentity::Node).await;
+            request.credentials.push(node_credentials);
         }
         let parent = |child: &Digest| self.parents.get(&(repository.clone(), identity, *child));
-        // A grant for any manifest or index above the content covers it. A blob is no image itself.
+        // A grant for any manifest or index above the content covers it. A blob is not a manifest,
+        // so its own digest is skipped.
         let lineage = std::iter::successors(Some(digest), parent).take(IMAGE_LEVELS);
         request.covering_image_manifests = lineage.skip(usize::from(is_blob)).collect();
 
-        // The other members are not asked about a blob that this node knows, usually from its
-        // manifest. They are always asked about any other content, because another member may have
-        // seen it deleted.
+        // The other members are not asked whether the repository has a blob if this node has that
+        // fact, usually from a manifest that lists the blob. They are always asked about any other
+        // content, because another member may have seen it deleted.
         let is_known_blob =
             |subject: &Subject| is_blob && self.local_fact(repository, subject).value().is_some();
         let to_fetch = subject.iter().filter(|subject| !is_known_blob(subject));
         let to_fetch = to_fetch.cloned().collect();
         self.facts.fetch_for_access(&request, to_fetch).await;
 
-        let content = subject.map(|subject| self.local_fact(repository, &subject));
-        match may_serve(&*self.facts, &request, content.as_ref(), WallTime::now()) {
-            Ok(_) => StaleAccess::Granted(content.unwrap_or_default()),
+        let content_fact = subject.map(|subject| self.local_fact(repository, &subject));
+        let now = WallTime::now();
+        match may_serve(&*self.facts, &request, content_fact.as_ref(), now) {
+            Ok(_) => StaleAccess::Granted(content_fact.unwrap_or_default()),
             Err(NotServed::DenyPolicy | NotServed::NoGrant) => StaleAccess::Denied,
             Err(NotServed::Unconfirmed | NotServed::Withdrawn) => {
                 StaleAccess::UnconfirmedOrWithdrawn
@@ -377,7 +380,7 @@ impl OutageGrants {
     }
 
     /// Records that the manifest `digest` is the parent of all that it lists, for a client that has
-    /// got it in an outage.
+    /// got the manifest in an outage.
     pub(super) fn record_children(
         &self,
         repository: &Repository,
@@ -420,7 +423,8 @@ impl OutageGrants {
         self.has_any_grant(repository, &names).await
     }
 
-    /// Returns whether the cluster has a grant for the repository or its manifests, to any name.
+    /// Returns whether the cluster has a grant for the repository or its manifests, to any of
+    /// `names`.
     async fn has_any_grant(&self, repository: &Repository, names: &[GranteeName]) -> bool {
         let mut grants = Vec::new();
         for name in names {
@@ -435,8 +439,8 @@ impl OutageGrants {
             .any(|grant| self.local_fact(repository, grant).value().is_some())
     }
 
-    /// Returns whether a fact has a value that is younger than `credentials_ttl`. Without that
-    /// setting, a value of any age counts.
+    /// Returns whether a fact has a value that the upstream has confirmed within `credentials_ttl`.
+    /// Without that setting, a value of any age counts.
     pub(crate) fn is_within_credentials_ttl(&self, fact: &Fact) -> bool {
         fact.value().is_some()
             && self

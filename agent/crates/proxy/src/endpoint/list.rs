@@ -11,7 +11,7 @@ use darter_config::Config;
 use super::parser::{EndpointKind, Parser};
 use super::{Endpoint, EndpointSettings};
 
-/// All kinds of endpoint. No prefix may lie below another.
+/// All kinds of endpoint. No endpoint's path prefix may lie below another's.
 const KINDS: &[EndpointKind] = &[crate::hub::paths::ENDPOINT, crate::index::paths::ENDPOINT];
 
 /// Returns the endpoints that the configuration enables, with their settings.
@@ -43,7 +43,7 @@ impl Endpoints {
         Ok(Self(endpoints))
     }
 
-    /// Returns the endpoint below whose prefix `path` lies, with its parser.
+    /// Returns the endpoint that serves `path`, with its parser.
     pub(crate) fn find(&self, path: &str) -> Option<(&Arc<Endpoint>, Parser)> {
         let Self(endpoints) = self;
         let (endpoint, parse) = endpoints

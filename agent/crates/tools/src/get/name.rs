@@ -5,16 +5,16 @@ use std::path::{Component, Path};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-/// Returns the last path segment of a URL as a file name, or `None` if it has none, as at a host's
-/// root.
+/// Returns the last non-empty path segment of a URL as a file name. Returns `None` if there is no
+/// such segment, as in `http://host/`, or if it is not a valid name.
 pub fn from_url(url: &Url) -> Option<String> {
     url.path_segments()?
         .rfind(|segment| !segment.is_empty())
         .and_then(from_segment)
 }
 
-/// Converts a path segment to a file name. It is percent-decoded only if the result is a valid
-/// name, so an encoded `/` never splits it.
+/// Converts a path segment to a file name. The segment is percent-decoded only if the result is a
+/// valid name, so an encoded `/` never becomes a path separator.
 pub(super) fn from_segment(segment: &str) -> Option<String> {
     let decoded = percent_decode_str(segment)
         .decode_utf8()
@@ -66,20 +66,20 @@ mod tests {
         ] {
             assert_eq!(from_url(&url.parse().unwrap()).as_deref(), name, "{url}");
         }
-        for (part, name) in [
+        for (segment, name) in [
             ("", None),
             (".", None),
             ("..", None),
             ("%2e%2e", Some("%2e%2e")),
             ("a/b", None),
         ] {
-            assert_eq!(from_segment(part).as_deref(), name, "{part}");
+            assert_eq!(from_segment(segment).as_deref(), name, "{segment}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_file_name_leaves_its_folder(segment in "([a-z./%]|%2[eEfF]|%00|%C3|é){0,12}") {
+        fn no_name_escapes_its_directory(segment in "([a-z./%]|%2[eEfF]|%00|%C3|é){0,12}") {
             if let Some(name) = from_segment(&segment) {
                 let path = Path::new("/folder").join(&name);
                 prop_assert_eq!(path.parent(), Some(Path::new("/folder")));

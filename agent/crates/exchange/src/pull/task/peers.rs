@@ -1,6 +1,6 @@
 //! A pull's streams to its peers: sessions, requests for turns, and pieces in transit. A *session*
 //! is the stream on which two neighbours tell each other which pieces they have. Each side begins
-//! it with an *offer*, which lists its pieces.
+//! it with an `Offer`, which lists the pieces that it has so far.
 
 use darter_swarm::node::NodeMessage;
 use darter_swarm::wire::{Offer, SessionFrame};
@@ -12,8 +12,9 @@ use super::{NodeStep, PullIo};
 use crate::peer;
 use crate::pull::peer_jobs;
 
-/// The failure of a peer that gossip does not know.
-const UNKNOWN_PEER: Option<ErrorKind> = Some(ErrorKind::Unreachable);
+/// The error to report to the home if gossip does not know a peer. `None` would mean that the peer
+/// is not to blame.
+const UNKNOWN_PEER_ERROR: Option<ErrorKind> = Some(ErrorKind::Unreachable);
 
 impl PullIo {
     /// Starts sending and receiving on a session. `own_offer` is this node's response if the peer
@@ -26,11 +27,11 @@ impl PullIo {
         receiver: FrameReceiver,
         own_offer: Option<Offer>,
     ) {
-        let first = own_offer.map(SessionFrame::Offer);
-        let session = self.sessions.begin(peer, sender, first);
+        let first_frame = own_offer.map(SessionFrame::Offer);
+        let session_id = self.sessions.begin(peer, sender, first_frame);
         self.spawn(|_, handle| async move {
             let peer_still_serves = peer_jobs::receive_frames(receiver, peer, &handle.events).await;
-            PullEvent::SessionEnded(peer, session, peer_still_serves)
+            PullEvent::SessionEnded(peer, session_id, peer_still_serves)
         });
     }
 
@@ -39,7 +40,7 @@ impl PullIo {
         self.sessions.announce(peers, pieces);
     }
 
-    /// Sends a message of the node to a peer.
+    /// Carries out a message that the swarm's `Node` has addressed to the peer `to`.
     pub(crate) fn send(&mut self, to: NodeId, message: NodeMessage, step: NodeStep<'_>) {
         let task = self.id().task;
         let view = step.view.clone();
@@ -54,13 +55,14 @@ impl PullIo {
                     }
                 });
             }
-            NodeMessage::RequestTurn(have_count) => {
+            NodeMessage::RequestTurn(own_piece_count) => {
                 let stream = self.turns.take_stream(to);
                 let job = self.spawn(|_, _| async move {
                     let Some((transport, peer)) = view.transport_to(to) else {
-                        return PullEvent::TurnRequestFailed(to, UNKNOWN_PEER);
+                        return PullEvent::TurnRequestFailed(to, UNKNOWN_PEER_ERROR);
                     };
-                    match peer::wait_for_turn(transport, peer, stream, task, have_count).await {
+                    match peer::wait_for_turn(transport, peer, stream, task, own_piece_count).await
+                    {
                         Ok(turn) => PullEvent::Turn(to, Box::new(turn)),
                         Err(error) => PullEvent::TurnRequestFailed(to, error.kind_to_report()),
                     }
@@ -70,7 +72,7 @@ impl PullIo {
             NodeMessage::TakeTurn(ticket, pieces) => {
                 let job = self.spawn(|pulls, handle| async move {
                     let Some((transport, peer)) = view.transport_to(to) else {
-                        return PullEvent::PeerBatchFailed(to, pieces.first, UNKNOWN_PEER);
+                        return PullEvent::PeerBatchFailed(to, pieces.first, UNKNOWN_PEER_ERROR);
                     };
                     peer_jobs::fetch_pieces(&pulls, &handle, transport, peer, ticket, pieces).await
                 });
@@ -78,7 +80,7 @@ impl PullIo {
                     .batches_in_transit
                     .insert((to, pieces.first), job);
             }
-            // This node passes up a turn. The stream stays usable for its next request.
+            // The stream stays usable for this node's next request for a turn.
             NodeMessage::PassUpTurn(_) => {
                 if let Some(stream) = self
                     .turns
@@ -90,9 +92,10 @@ impl PullIo {
             }
             NodeMessage::WithdrawTurnRequest => self.turns.cancel_request(to),
             NodeMessage::CancelBatch(first_piece) => self.turns.cancel_batch(to, first_piece),
-            // Sessions end when the pull is closed.
+            // No message is needed, because the streams of the sessions end with the pull.
             NodeMessage::SessionEnded { .. } => {}
-            // The node's loop sends calls and turns. Responses go to the stream of their request.
+            // A pull sends none of these. The node's loop sends calls. The others are responses,
+            // which are written to the stream on which their request has arrived.
             NodeMessage::Call(..)
             | NodeMessage::Reply(..)
             | NodeMessage::OfferAnswer(..)

@@ -22,16 +22,17 @@ impl PullIo {
         }
     }
 
-    /// Returns the piece that a client waits for, or else the one that a client would need next.
+    /// Returns the piece that a client waits for, or else the one that a client would need next:
+    /// the first missing piece.
     fn next_needed_piece(&self, downloader: &Downloader) -> Option<PieceIndex> {
-        let have = downloader.have();
-        let mut positions = self.readers.positions.values().copied();
-        let awaited = positions.find(|piece| !have.contains(*piece));
+        let stored_pieces = downloader.have();
+        let mut reader_positions = self.readers.positions.values().copied();
+        let awaited = reader_positions.find(|piece| !stored_pieces.contains(*piece));
         // A partial read wants only some of the pieces, so the first missing one may not be needed.
         if awaited.is_some() || downloader.is_partial_read() {
             return awaited;
         }
-        have.missing().next()
+        stored_pieces.missing().next()
     }
 
     fn cause_of_delay(&self, piece: PieceIndex, downloader: &Downloader, now: Instant) -> Wait {
@@ -53,15 +54,15 @@ impl PullIo {
         } else if downloader.awaits_holders() {
             Wait::Home
         } else if is_paused || downloader.node_has_open_run() {
-            // A pause of the requests to the upstream need not follow a failure. The home also
-            // tells this node to pause while the upstream prepares its response to another node.
+            // In this branch, a pause does not follow a failed request. The home orders such a
+            // pause, for example, while the upstream is preparing another node's response.
             Wait::Upstream
         } else if has_neighbours {
             // The neighbours download the blob too, and none of them has the piece yet.
             Wait::OtherDownloads
         } else {
-            // The home has replied. Usually this node is still connecting to the holders that it
-            // has named.
+            // The home has replied. Usually this node is still connecting to the holders that the
+            // home has named.
             Wait::Peers
         }
     }

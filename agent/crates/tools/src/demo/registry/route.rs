@@ -1,4 +1,4 @@
-//! Handles requests for the pull side of the OCI distribution specification, v1.1.
+//! Handles the demo registry's requests: the pull side of the OCI distribution specification, v1.1.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -69,20 +69,19 @@ const UNSUPPORTED: ErrorResponse = (
 /// Whether to send the body (GET) or only the headers (HEAD).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BodyMode {
-    Body,
-    Head,
+    WithBody,
+    HeadersOnly,
 }
 
-/// Handles one request.
-pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Response<ResponseBody> {
+pub(super) fn respond<B>(state: &RegistryState, request: &Request<B>) -> Response<ResponseBody> {
     let mode = match *request.method() {
-        Method::GET => BodyMode::Body,
-        Method::HEAD => BodyMode::Head,
+        Method::GET => BodyMode::WithBody,
+        Method::HEAD => BodyMode::HeadersOnly,
         _ => {
             return refuse(
                 Response::builder().header(ALLOW, "GET, HEAD"),
                 UNSUPPORTED,
-                BodyMode::Body,
+                BodyMode::WithBody,
             );
         }
     };
@@ -90,29 +89,29 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
         .headers()
         .get(AUTHORIZATION)
         .and_then(|authorization| authorization.to_str().ok());
-    let has_credentials = shared
+    let accepts_credentials = state
         .authorization
         .as_deref()
         .is_none_or(|expected| authorization == Some(expected));
-    // With tokens, only the token endpoint takes the credentials themselves.
-    let authorized = match shared.options.token_lifetime {
+    // If the registry issues tokens, only its token service accepts the credentials themselves.
+    let authorized = match state.options.token_lifetime {
         Some(lifetime) if request.uri().path() != token::PATH => {
-            token::is_valid(authorization, lifetime, shared.started)
+            token::is_valid(authorization, lifetime, state.started)
         }
-        _ => has_credentials,
+        _ => accepts_credentials,
     };
     if !authorized {
-        shared.totals.unauthorized.fetch_add(1, Ordering::Relaxed);
-        let head = Response::builder().header(WWW_AUTHENTICATE, token::challenge(shared, request));
+        state.totals.unauthorized.fetch_add(1, Ordering::Relaxed);
+        let head = Response::builder().header(WWW_AUTHENTICATE, token::challenge(state, request));
         return refuse(head, UNAUTHORIZED, mode);
     }
-    if let Some(lifetime) = shared.options.token_lifetime
+    if let Some(lifetime) = state.options.token_lifetime
         && request.uri().path() == token::PATH
     {
         return in_memory(
             Response::builder(),
             "application/json",
-            token::new_token_response_body(shared.started, lifetime).into(),
+            token::new_token_response_body(state.started, lifetime).into(),
             mode,
         );
     }
@@ -122,22 +121,22 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
     if path.is_empty() || path == "/" {
         return in_memory(Response::builder(), "application/json", "{}".into(), mode);
     }
-    // Only the repository name can contain slashes.
-    let mut parts = path.rsplitn(3, '/');
-    let last = parts.next();
-    let kind = parts.next();
-    let name = parts.next();
-    let repository = name.and_then(|name| shared.repositories.get(name.trim_start_matches('/')));
-    let (Some(last), Some(kind), Some(repository)) = (last, kind, repository) else {
+    // The path is `/<name>/<kind>/<reference>`, and only the repository's name can contain slashes.
+    let mut segments = path.rsplitn(3, '/');
+    let reference = segments.next();
+    let kind = segments.next();
+    let name = segments.next();
+    let repository = name.and_then(|name| state.repositories.get(name.trim_start_matches('/')));
+    let (Some(reference), Some(kind), Some(repository)) = (reference, kind, repository) else {
         return refuse(Response::builder(), NAME_UNKNOWN, mode);
     };
     match kind {
-        "manifests" => manifest(shared, repository, last, mode),
-        "blobs" => match &shared.options.blob_redirect_origin {
-            Some(storage) => redirect(storage, request.uri().path()),
-            None => blob(shared, repository, last, request.headers(), mode),
+        "manifests" => manifest(state, repository, reference, mode),
+        "blobs" => match &state.options.blob_redirect_origin {
+            Some(origin) => redirect(origin, request.uri().path()),
+            None => blob(state, repository, reference, request.headers(), mode),
         },
-        "tags" if last == "list" => tags(
+        "tags" if reference == "list" => tags(
             repository,
             name.unwrap_or_default().trim_start_matches('/'),
             mode,
@@ -147,7 +146,7 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
 }
 
 fn manifest(
-    shared: &RegistryState,
+    state: &RegistryState,
     repository: &DemoRepository,
     reference: &str,
     mode: BodyMode,
@@ -164,7 +163,7 @@ fn manifest(
     let Some((digest, manifest)) = found else {
         return refuse(Response::builder(), MANIFEST_UNKNOWN, mode);
     };
-    shared
+    state
         .totals
         .manifest_requests
         .fetch_add(1, Ordering::Relaxed);
@@ -176,20 +175,20 @@ fn manifest(
     )
 }
 
-/// Returns the additional delay for a blob GET.
-pub(super) fn blob_delay<B>(shared: &RegistryState, request: &Request<B>) -> Duration {
+/// Returns the configured `blob_delay` if the request is a GET of a blob, and otherwise zero.
+pub(super) fn blob_delay<B>(state: &RegistryState, request: &Request<B>) -> Duration {
     let is_blob_get = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
     if is_blob_get {
-        shared.options.blob_delay
+        state.options.blob_delay
     } else {
         Duration::ZERO
     }
 }
 
-fn redirect(storage: &str, path: &str) -> Response<ResponseBody> {
+fn redirect(origin: &str, path: &str) -> Response<ResponseBody> {
     let head = Response::builder()
         .status(StatusCode::TEMPORARY_REDIRECT)
-        .header(LOCATION, format!("{storage}{path}"));
+        .header(LOCATION, format!("{origin}{path}"));
     finish(head.header(CONTENT_LENGTH, 0), ResponseBody::empty())
 }
 
@@ -205,7 +204,7 @@ fn tags(repository: &DemoRepository, name: &str, mode: BodyMode) -> Response<Res
 }
 
 fn blob(
-    shared: &RegistryState,
+    state: &RegistryState,
     repository: &DemoRepository,
     digest: &str,
     request_headers: &HeaderMap,
@@ -214,7 +213,7 @@ fn blob(
     let Ok(digest) = digest.parse::<Digest>() else {
         return refuse(Response::builder(), DIGEST_INVALID, mode);
     };
-    let served = shared
+    let served = state
         .blobs
         .get(&digest)
         .filter(|_| repository.blobs.contains(&digest));
@@ -223,10 +222,10 @@ fn blob(
     };
     let length = served.blob.length();
     let mut head = digest_headers(&digest).header(CONTENT_TYPE, "application/octet-stream");
-    if shared.options.supports_ranges {
+    if state.options.supports_ranges {
         head = head.header(ACCEPT_RANGES, "bytes");
     }
-    if mode == BodyMode::Head {
+    if mode == BodyMode::HeadersOnly {
         served.counters.record_access_check();
         return finish(head.header(CONTENT_LENGTH, length), ResponseBody::empty());
     }
@@ -235,26 +234,27 @@ fn blob(
     let is_first_byte = request_headers
         .get(RANGE)
         .is_some_and(|range| range == "bytes=0-0");
-    if is_first_byte && shared.options.supports_ranges && length > 1 {
+    if is_first_byte && state.options.supports_ranges && length > 1 {
         served.counters.record_access_check();
         let head = digest_headers(&digest)
             .status(StatusCode::PARTIAL_CONTENT)
             .header(CONTENT_RANGE, format!("bytes 0-0/{length}"));
-        let first = served.blob.read(0..1).to_vec().into();
-        return in_memory(head, "application/octet-stream", first, mode);
+        let first_byte = served.blob.read(0..1).to_vec().into();
+        return in_memory(head, "application/octet-stream", first_byte, mode);
     }
-    if let Some(remaining) = lock(&shared.throttle).throttle_request(Instant::now()) {
+    if let Some(pause_left) = lock(&state.throttle).throttle_request(Instant::now()) {
         // Round up, so that a client that obeys the header does not return too early.
-        let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
+        let seconds = pause_left.as_secs() + u64::from(pause_left.subsec_nanos() > 0);
         return refuse(
             Response::builder().header(RETRY_AFTER, seconds),
             TOO_MANY_REQUESTS,
             mode,
         );
     }
-    let is_uncached =
-        shared.options.ignores_range_until_cached && !served.was_sent_whole.load(Ordering::Acquire);
-    let range = if shared.options.supports_ranges && !is_uncached {
+    // This imitates a pull-through cache, which serves ranges only once it has the whole blob.
+    let ignores_range =
+        state.options.ignores_range_until_cached && !served.was_sent_whole.load(Ordering::Acquire);
+    let range = if state.options.supports_ranges && !ignores_range {
         requested_range(request_headers, &digest, length)
     } else {
         RequestedRange::Whole
@@ -262,10 +262,10 @@ fn blob(
     let (head, range) = match range {
         RequestedRange::Whole => (head, 0..length),
         RequestedRange::Partial(range) => {
-            let content = format!("bytes {}-{}/{length}", range.start, range.end - 1);
+            let content_range = format!("bytes {}-{}/{length}", range.start, range.end - 1);
             (
                 head.status(StatusCode::PARTIAL_CONTENT)
-                    .header(CONTENT_RANGE, content),
+                    .header(CONTENT_RANGE, content_range),
                 range,
             )
         }
@@ -277,27 +277,27 @@ fn blob(
     let head = head.header(CONTENT_LENGTH, range.end - range.start);
     finish(
         head,
-        ResponseBody::Blob(Box::new(range_stream(shared, served, range))),
+        ResponseBody::Blob(Box::new(range_stream(state, served, range))),
     )
 }
 
-/// Creates the body for a range of a blob, and records the response.
+/// Creates the body for a range of a blob, and counts the response in the registry's statistics.
 fn range_stream(
-    shared: &RegistryState,
+    state: &RegistryState,
     served: &Arc<ServedBlob>,
     range: Range<u64>,
 ) -> RangeStream {
     let digest = served.blob.digest();
-    let corrupt = lock(&shared.corrupt).contains(&digest);
+    let is_corrupt = lock(&state.corrupt).contains(&digest);
     RangeStream {
         blob: served.blob.clone(),
-        corrupt_offset: corrupt.then_some(served.blob.length() / 2),
+        corrupt_offset: is_corrupt.then_some(served.blob.length() / 2),
         pacer: served.pacer.clone(),
         next_chunk_timer: None,
         sent_whole_flag: (range == (0..served.blob.length()))
             .then(|| Arc::clone(&served.was_sent_whole)),
         sent_bytes: served.counters.record_get(range.clone()),
-        _open: shared.totals.count_open_response(),
+        _open: state.totals.count_open_response(),
         remaining: range,
     }
 }
@@ -305,7 +305,7 @@ fn range_stream(
 /// The meaning of a `Range` header, according to RFC 9110 section 14.
 #[derive(Debug, PartialEq, Eq)]
 enum RequestedRange {
-    /// The range is missing, malformed, multipart, or conditional on another version.
+    /// The range is missing, malformed, multipart, or has an `If-Range` with another entity tag.
     Whole,
     /// A non-empty range.
     Partial(Range<u64>),
@@ -326,16 +326,17 @@ fn requested_range(headers: &HeaderMap, digest: &Digest, length: u64) -> Request
         .unwrap_or(RequestedRange::Whole)
 }
 
-/// Parses one range. Returns `None` for a malformed one, which a server ignores.
+/// Parses a `Range` header for a blob of `length` bytes. Returns `None` if the header is malformed
+/// or has several ranges.
 fn byte_range(text: &str, length: u64) -> Option<RequestedRange> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
-    let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let range = match (first.trim(), last.trim()) {
-        ("", suffix) if digits(suffix) => {
+        ("", suffix) if is_number(suffix) => {
             length.saturating_sub(suffix.parse().unwrap_or(u64::MAX))..length
         }
-        (first, "") if digits(first) => first.parse().unwrap_or(u64::MAX)..length,
-        (first, last) if digits(first) && digits(last) => {
+        (first, "") if is_number(first) => first.parse().unwrap_or(u64::MAX)..length,
+        (first, last) if is_number(first) && is_number(last) => {
             let first = first.parse().unwrap_or(u64::MAX);
             let last = last.parse::<u64>().unwrap_or(u64::MAX);
             if last < first {
@@ -390,7 +391,7 @@ fn in_memory(
         .header(CONTENT_LENGTH, bytes.len());
     finish(
         head,
-        if mode == BodyMode::Body {
+        if mode == BodyMode::WithBody {
             ResponseBody::InMemory(Some(bytes))
         } else {
             ResponseBody::empty()
@@ -400,7 +401,8 @@ fn in_memory(
 
 /// Adds the API version header and the body to a response.
 fn finish(head: Builder, body: ResponseBody) -> Response<ResponseBody> {
-    // Every header above is printable ASCII, so the fallback is never taken.
+    // The builder fails only on an invalid header, and this file builds its headers from printable
+    // ASCII.
     head.header(API_VERSION, "registry/2.0")
         .body(body)
         .unwrap_or_else(|_| Response::new(ResponseBody::empty()))
@@ -412,7 +414,8 @@ mod tests {
 
     #[test]
     fn ranges_are_read_as_the_rfc_says() {
-        for (text, asked) in [
+        let blob_length = 100;
+        for (text, expected) in [
             ("bytes=0-0", Some(RequestedRange::Partial(0..1))),
             ("bytes=0-99", Some(RequestedRange::Partial(0..100))),
             ("bytes=10-", Some(RequestedRange::Partial(10..100))),
@@ -437,7 +440,7 @@ mod tests {
             ("items=0-1", None),
             ("", None),
         ] {
-            assert_eq!(byte_range(text, 100), asked, "{text}");
+            assert_eq!(byte_range(text, blob_length), expected, "{text}");
         }
         assert_eq!(
             byte_range("bytes=0-", 0),
