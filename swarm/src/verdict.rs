@@ -1,10 +1,10 @@
 //! The verdict on an upstream, which decides whether the cluster may serve stale responses. A
 //! *stale response* is built from what the upstream has served earlier.
 //!
-//! A client can provoke failures, so its own [`Attempts`] show at most that the upstream *limits*
-//! that client: it fails the client and serves others. A *probe* is the agent's own request, sent
-//! only to see whether the upstream responds. Only probes, in [`UpstreamHealth`], show that the
-//! upstream is down for everybody.
+//! A client can provoke failures, so its own [`Attempts`] show at most a *limit*: the upstream
+//! fails that client and serves others. A *probe* is the agent's own request, sent only to see
+//! whether the upstream responds. Only probes, in [`UpstreamHealth`], show that the upstream is
+//! down for everybody.
 //!
 //! The `timeout` in this module is how long an upstream may be silent before it counts as down. It
 //! is shorter than the client's own timeout.
@@ -16,35 +16,36 @@ use std::time::{Duration, Instant};
 
 use crate::retry::PAUSE_WAITED_MAX;
 
-/// The interval between two attempts, and between two probes while clients wait.
+/// The shortest interval between an attempt's failure and the next attempt, and the interval
+/// between two probes while clients wait.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Failures are an outage once this many have followed each other, over at least [`FAILING_MIN`].
+/// Failures are an outage once this many have followed each other, over at least [`FAILING_TIME_MIN`].
 const FAILURES_MIN: u32 = 3;
 
-/// A shorter series of failures is not taken for an outage.
-const FAILING_MIN: Duration = Duration::from_secs(4);
+/// A series of failures that has lasted less than this is not taken for an outage.
+const FAILING_TIME_MIN: Duration = Duration::from_secs(4);
 
 /// An upstream that is silent for this long is suspect, and is probed.
 const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 
 /// After this much silence, a request is sent again if its stale response may be out of date, as
-/// for an image's tag or a model's branch. The first attempt goes on.
+/// for an image's tag or a model's branch. The first attempt is not cancelled.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
-/// How long a request waits for an upstream that is known to hang. It is short, because a pull may
-/// make dozens of requests in a row.
-const GRACE: Duration = Duration::from_millis(25);
+/// How long a request waits for an upstream that is known to hang. The wait is short, because a
+/// client that pulls an image may send dozens of requests in a row.
+const HANG_WAIT: Duration = Duration::from_millis(25);
 
-/// If the stale response may be out of date, the wait for an upstream that hangs is the timeout
-/// divided by this, instead of `GRACE`.
-const STALE_GRACE_DIVISOR: u32 = 8;
+/// After `Attempts::extend_wait_if_hanging`, a request waits for the timeout divided by this,
+/// instead of `HANG_WAIT`.
+const EXTENDED_HANG_WAIT_DIVISOR: u32 = 8;
 
-/// The longest interval between two probes of an upstream that nobody asks for.
+/// The longest interval between two probes of an upstream that no client currently needs.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// How long a [`ObservedRateLimit`] that showed as failures also applies to the client's next
-/// requests.
+/// How long an [`ObservedRateLimit`] that showed as failures, and not as silence, also applies to
+/// the client's next requests.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 
 /// The state of an upstream, for one request.
@@ -90,7 +91,7 @@ impl Streak {
 
     fn on_failure(&mut self, now: Instant) {
         self.failures = self.failures.saturating_add(1);
-        if self.failures >= FAILURES_MIN && now >= self.since + FAILING_MIN {
+        if self.failures >= FAILURES_MIN && now >= self.since + FAILING_TIME_MIN {
             self.confirmed_at.get_or_insert(now);
         }
     }
@@ -109,16 +110,16 @@ impl Streak {
 /// What the agent's probes have shown of one upstream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UpstreamHealth {
-    /// When a request last found it suspect, unless it has responded since.
+    /// When a request last found the upstream suspect, unless the upstream has responded since.
     suspected_at: Option<Instant>,
     responded_at: Option<Instant>,
-    probed_at: Option<Instant>,
-    /// The start of the current series of frequent probes. Sparse probes say little about the
-    /// present.
-    probing_since: Option<Instant>,
+    last_probe_sent_at: Option<Instant>,
+    /// The start of the latest series of *frequent* probes, which are less than two
+    /// `RETRY_INTERVAL`s apart. Between rarer probes, the upstream may have recovered unnoticed.
+    frequent_probes_since: Option<Instant>,
     streak: Option<Streak>,
     /// When the newest probe that has failed was sent.
-    failed_probe_at: Option<Instant>,
+    failed_probe_sent_at: Option<Instant>,
     /// Since when all probes have hung. A probe that fails promptly resets this.
     silent_since: Option<Instant>,
 }
@@ -129,35 +130,37 @@ impl UpstreamHealth {
         self.suspected_at = Some(now);
     }
 
-    /// Returns when a request last found it suspect, unless it has responded since.
+    /// Returns when a request last found the upstream suspect, unless the upstream has responded
+    /// since.
     #[must_use]
     pub fn suspected_at(&self) -> Option<Instant> {
         self.suspected_at
     }
 
-    /// Returns when the next probe is due. The intervals grow while no client asks. `None` means
-    /// that the upstream is not suspect, and is not probed.
+    /// Returns when the next probe is due. The interval is a tenth of the time for which no request
+    /// has found the upstream suspect, within bounds. `None` means that the upstream is not
+    /// suspect, and is not probed.
     #[must_use]
     pub fn next_probe_at(&self) -> Option<Instant> {
         let suspected_at = self.suspected_at?;
-        let Some(probed_at) = self.probed_at else {
+        let Some(last_probe_sent_at) = self.last_probe_sent_at else {
             return Some(suspected_at);
         };
-        let idle = probed_at.saturating_duration_since(suspected_at);
-        Some(probed_at + (idle / 10).clamp(RETRY_INTERVAL, PROBE_INTERVAL_MAX))
+        let time_without_requests = last_probe_sent_at.saturating_duration_since(suspected_at);
+        Some(last_probe_sent_at + (time_without_requests / 10).clamp(RETRY_INTERVAL, PROBE_INTERVAL_MAX))
     }
 
     /// Records that a probe is sent.
     pub fn on_probe_sent(&mut self, now: Instant) {
-        self.probing_since = self.probing_since(now).or(Some(now));
-        self.probed_at = Some(now);
+        self.frequent_probes_since = self.ongoing_frequent_probes_since(now).or(Some(now));
+        self.last_probe_sent_at = Some(now);
         self.streak.get_or_insert(Streak::new(now));
         self.silent_since.get_or_insert(now);
     }
 
-    /// Records that the probe from `sent_at` has failed.
+    /// Records that the probe sent at `sent_at` has failed.
     pub fn on_probe_failure(&mut self, sent_at: Instant, now: Instant) {
-        // If the probe was sent before the streak began, the upstream has responded since, so its
+        // If the probe was sent before the streak began, the upstream has responded since, so the
         // failure does not count.
         if let Some(streak) = self
             .streak
@@ -165,7 +168,7 @@ impl UpstreamHealth {
             .filter(|streak| streak.since <= sent_at)
         {
             streak.on_failure(now);
-            self.failed_probe_at = self.failed_probe_at.max(Some(sent_at));
+            self.failed_probe_sent_at = self.failed_probe_sent_at.max(Some(sent_at));
             // A probe that fails within `RETRY_INTERVAL` has not hung.
             if now < sent_at + RETRY_INTERVAL {
                 self.silent_since = None;
@@ -178,7 +181,7 @@ impl UpstreamHealth {
     pub fn on_response(&mut self, now: Instant) {
         *self = Self {
             responded_at: Some(now),
-            probed_at: self.probed_at,
+            last_probe_sent_at: self.last_probe_sent_at,
             ..Self::default()
         };
     }
@@ -192,7 +195,7 @@ impl UpstreamHealth {
         Some(self.streak?.since)
     }
 
-    /// Returns whether it has responded at `time` or later.
+    /// Returns whether the upstream has responded at `time` or later.
     #[must_use]
     pub fn has_responded_since(&self, time: Instant) -> bool {
         self.responded_at >= Some(time)
@@ -206,10 +209,10 @@ impl UpstreamHealth {
     }
 
     /// Returns the start of the current series of frequent probes, if that is still going on.
-    fn probing_since(&self, now: Instant) -> Option<Instant> {
-        let is_going_on = now < self.probed_at? + 2 * RETRY_INTERVAL;
+    fn ongoing_frequent_probes_since(&self, now: Instant) -> Option<Instant> {
+        let is_going_on = now < self.last_probe_sent_at? + 2 * RETRY_INTERVAL;
         if is_going_on {
-            self.probing_since
+            self.frequent_probes_since
         } else {
             None
         }
@@ -227,8 +230,9 @@ impl UpstreamHealth {
 /// sooner.
 #[derive(Clone, Copy, Debug)]
 pub struct ObservedRateLimit {
+    /// When the first request that has met the limit was sent.
     since: Instant,
-    renewed_at: Instant,
+    last_met_at: Instant,
     is_silent: bool,
 }
 
@@ -250,11 +254,12 @@ pub struct Attempts {
     /// after mere silence.
     may_be_outdated: bool,
     /// How long the request waits for an upstream that is known to hang.
-    grace: Duration,
+    hang_wait: Duration,
     /// The limit that the client's previous request has met, if that still applies.
     earlier_limit: Option<ObservedRateLimit>,
     streak: Streak,
-    next_attempt: Option<Instant>,
+    next_attempt_at: Option<Instant>,
+    /// Whether the last failure was a 429.
     is_rate_limited: bool,
 }
 
@@ -271,11 +276,11 @@ impl Attempts {
         let mut attempts = Self {
             timeout,
             may_be_outdated,
-            grace: GRACE,
+            hang_wait: HANG_WAIT,
             earlier_limit: earlier_limit
-                .filter(|limit| limit.is_silent || now < limit.renewed_at + LIMIT_TTL),
+                .filter(|limit| limit.is_silent || now < limit.last_met_at + LIMIT_TTL),
             streak: Streak::new(now),
-            next_attempt: None,
+            next_attempt_at: None,
             is_rate_limited: false,
         };
         attempts.on_attempt(now);
@@ -291,12 +296,12 @@ impl Attempts {
     /// Returns whether another attempt is due.
     #[must_use]
     pub fn is_due(&self, now: Instant) -> bool {
-        self.next_attempt.is_some_and(|due| due <= now)
+        self.next_attempt_at.is_some_and(|due| due <= now)
     }
 
     /// Records that an attempt is sent.
     pub fn on_attempt(&mut self, now: Instant) {
-        self.next_attempt = self.may_be_outdated.then_some(now + REPEAT_AFTER);
+        self.next_attempt_at = self.may_be_outdated.then_some(now + REPEAT_AFTER);
     }
 
     /// Records that an attempt has failed, and the `pause` that the upstream has asked for. A pause
@@ -305,10 +310,10 @@ impl Attempts {
     pub fn on_failure(&mut self, pause: Duration, is_rate_limited: bool, now: Instant) {
         self.streak.on_failure(now);
         self.is_rate_limited = is_rate_limited;
-        let next_attempt = now + pause.max(RETRY_INTERVAL);
+        let next_attempt_at = now + pause.max(RETRY_INTERVAL);
         let is_worth_waiting =
-            pause <= PAUSE_WAITED_MAX && next_attempt < self.started_at() + self.timeout;
-        self.next_attempt = Some(next_attempt);
+            pause <= PAUSE_WAITED_MAX && next_attempt_at < self.started_at() + self.timeout;
+        self.next_attempt_at = Some(next_attempt_at);
         if !is_worth_waiting {
             self.give_up(now);
         }
@@ -316,7 +321,7 @@ impl Attempts {
 
     /// Ends the attempts, as if the upstream had failed for long enough.
     pub fn give_up(&mut self, now: Instant) {
-        self.next_attempt = None;
+        self.next_attempt_at = None;
         self.streak.confirmed_at.get_or_insert(now);
     }
 
@@ -331,27 +336,28 @@ impl Attempts {
     #[must_use]
     pub fn verdict(&self, upstreams: &[UpstreamHealth], now: Instant) -> Verdict {
         let has_failed = self.streak.failures > 0;
-        // An earlier limit is confirmed as soon as this request meets the same symptom.
+        // An earlier limit is confirmed as soon as this request meets the same symptom: silence, or
+        // a failure.
         let is_still_limited = |limit: ObservedRateLimit| {
             if limit.is_silent {
-                !has_failed && now >= self.started_at() + self.grace
+                !has_failed && now >= self.started_at() + self.hang_wait
             } else {
                 has_failed
             }
         };
-        let has_given_up = self.streak.outage_at(self.timeout) <= now
+        let has_failed_long_enough = self.streak.outage_at(self.timeout) <= now
             || self.earlier_limit.is_some_and(is_still_limited);
         // Failures are a limit only if the upstream is known to have worked for others since this
         // client began to fail, in this request or an earlier one.
-        let since = self.observed_rate_limit(now).since;
+        let failing_since = self.observed_rate_limit(now).since;
         let is_up = self.is_rate_limited
             || upstreams
                 .iter()
-                .all(|upstream| upstream.has_responded_since(since));
+                .all(|upstream| upstream.has_responded_since(failing_since));
         let is_down = |upstream| self.is_down(upstream, now);
         if !self.is_rate_limited && upstreams.iter().any(is_down) {
             Verdict::Down
-        } else if has_given_up && is_up {
+        } else if has_failed_long_enough && is_up {
             Verdict::Limiting
         } else if has_failed || now >= self.started_at() + SUSPECT_AFTER {
             Verdict::Suspect
@@ -368,50 +374,54 @@ impl Attempts {
             Some(down_at) if down_at <= now => down_at,
             _ => return false,
         };
-        let began = self.started_at();
-        let has_waited = |wait: Duration| now >= began + wait;
+        let started_at = self.started_at();
+        let has_waited = |wait: Duration| now >= started_at + wait;
         let has_lasted =
-            |since: Option<Instant>, time| since.is_some_and(|since| now >= since + time);
+            |since: Option<Instant>, duration| since.is_some_and(|since| now >= since + duration);
 
         // The outage still lasts if a probe from about the start of this request has failed, or if
         // frequent probes have hung for a while. Either way, the request itself must also have
         // failed or waited.
         let has_recent_failed_probe = upstream
-            .failed_probe_at
-            .is_some_and(|sent_at| sent_at + RETRY_INTERVAL >= began);
+            .failed_probe_sent_at
+            .is_some_and(|sent_at| sent_at + RETRY_INTERVAL >= started_at);
         let still_fails = has_recent_failed_probe
-            && (self.streak.failures > 0 || has_waited(self.grace.max(RETRY_INTERVAL)));
-        let still_hangs = has_lasted(upstream.silent_since, FAILING_MIN)
-            && has_lasted(upstream.probing_since(now), RETRY_INTERVAL)
-            && has_waited(self.grace);
+            && (self.streak.failures > 0 || has_waited(self.hang_wait.max(RETRY_INTERVAL)));
+        let still_hangs = has_lasted(upstream.silent_since, FAILING_TIME_MIN)
+            && has_lasted(upstream.ongoing_frequent_probes_since(now), RETRY_INTERVAL)
+            && has_waited(self.hang_wait);
 
-        // If the outage was established during this request, a single failure gets its retry first.
+        // If the outage was established during this request, and the request has failed only once,
+        // its retry comes before the verdict.
         let awaits_retry = self.streak.failures == 1 && now < self.streak.outage_at(self.timeout);
-        (down_at <= began || !awaits_retry) && (still_fails || still_hangs)
+        (down_at <= started_at || !awaits_retry) && (still_fails || still_hangs)
     }
 
-    /// Extends the wait for an upstream that hangs, because the stale response may be out of date.
-    /// An upstream that has just recovered is often slow.
+    /// Extends this request's wait for an upstream that is known to hang. It is for requests whose
+    /// stale response may be out of date. The upstream may have just recovered, and is then often
+    /// slow.
     pub fn extend_wait_if_hanging(&mut self) {
-        self.grace = self.timeout / STALE_GRACE_DIVISOR;
+        self.hang_wait = self.timeout / EXTENDED_HANG_WAIT_DIVISOR;
     }
 
     /// Returns whether the attempts have failed only once, and no earlier limit of this client
-    /// explains that. Such a failure leads to a final verdict if it asks for a long pause, or if
-    /// probes show an outage. But the outage may have ended since the last probe.
+    /// explains that. One failure can suffice for `Limiting` or `Down`, if the upstream asks for a
+    /// long pause or if probes show an outage. Such a verdict is weak, because the outage may have
+    /// ended since the last probe.
     #[must_use]
     pub fn has_single_failure(&self) -> bool {
         self.streak.failures == 1 && self.earlier_limit.is_none()
     }
 
-    /// Returns the record to keep if the verdict is [`Verdict::Limiting`].
+    /// Returns the `earlier_limit` for the client's next request, for use if the verdict is
+    /// [`Verdict::Limiting`].
     #[must_use]
     pub fn observed_rate_limit(&self, now: Instant) -> ObservedRateLimit {
         ObservedRateLimit {
             since: self
                 .earlier_limit
                 .map_or(self.started_at(), |limit| limit.since),
-            renewed_at: now,
+            last_met_at: now,
             is_silent: self.streak.failures == 0,
         }
     }
@@ -420,18 +430,18 @@ impl Attempts {
     /// event.
     #[must_use]
     pub fn deadline(&self, upstreams: &[UpstreamHealth], now: Instant) -> Option<Instant> {
-        let from_start = [self.grace, RETRY_INTERVAL, SUSPECT_AFTER, self.timeout]
+        let from_start = [self.hang_wait, RETRY_INTERVAL, SUSPECT_AFTER, self.timeout]
             .map(|delay| self.started_at() + delay);
         let from_probes = upstreams.iter().flat_map(|upstream| {
-            let silent_at = upstream
+            let silence_thresholds = upstream
                 .silent_since
-                .map(|since| [since + RETRY_INTERVAL, since + FAILING_MIN]);
-            silent_at
+                .map(|since| [since + RETRY_INTERVAL, since + FAILING_TIME_MIN]);
+            silence_thresholds
                 .into_iter()
                 .flatten()
                 .chain(upstream.down_at(self.timeout))
         });
-        let all = from_probes.chain(from_start).chain(self.next_attempt);
+        let all = from_probes.chain(from_start).chain(self.next_attempt_at);
         all.filter(|time| *time > now).min()
     }
 }

@@ -6,8 +6,9 @@
 //! | `/metrics`, unless `admin.public_metrics` is false | any client | any client |
 //! | everything else | local clients | clients with the token |
 //!
-//! A web page that uses DNS rebinding to point its own name at this host is not a local client (see
-//! [`HostNames`]). On the loopback address, "any client" of `/metrics` excludes such a page too.
+//! A *local client* connects from this host, and names an allowed host in its `Host` header (see
+//! [`HostNames`]). That excludes a web page that uses DNS rebinding to point its own name at this
+//! host. If such a page connects over loopback, `/metrics` is not public for it either.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,9 +21,9 @@ use darter_proxy::clients::is_loopback;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
-/// The paths that the kubelet and the Harbor registry probe. Without authorization, they reveal no
-/// details. The kubelet's probes send no credentials, and the kubelet kills an agent that refuses
-/// them.
+/// The paths that the kubelet and the Harbor registry probe. They reveal no details to a client
+/// that the table's last row would refuse. The kubelet's probes send no credentials, and the
+/// kubelet kills an agent that refuses those probes.
 const PUBLIC_PATHS: [&str; 4] = [
     "/livez",
     "/readyz",
@@ -30,7 +31,7 @@ const PUBLIC_PATHS: [&str; 4] = [
     super::jobs::HARBOR_HEALTH_PATH,
 ];
 
-const METRICS: &str = "/metrics";
+const METRICS_PATH: &str = "/metrics";
 
 /// The access settings from the configuration.
 #[derive(Clone, Debug)]
@@ -43,9 +44,10 @@ pub struct AdminAccess {
     pub allowed_host_names: HostNames,
 }
 
-/// The client of a request.
+/// The two ends of a client's connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AdminClientAddresses {
+    /// The address that the client connected from.
     pub(super) address: SocketAddr,
     /// The local address that the client connected to.
     pub(super) local_ip: IpAddr,
@@ -104,12 +106,13 @@ impl AdminAccess {
         let is_loopback_client = is_loopback(client.address.ip());
         let is_same_host = is_loopback_client
             || client.address.ip().to_canonical() == client.local_ip.to_canonical();
-        // A local client that uses an unknown host name may be a browser, in a DNS rebinding
+        // A client on this host that uses an unknown host name may be a browser, in a DNS rebinding
         // attack.
-        let is_rebound = is_same_host && !self.allowed_host_names.is_host_header_allowed(headers);
-        // On any other address than loopback, remote clients may read public metrics under any host
-        // name, so a check of the name would protect nothing there.
-        if path == METRICS && self.public_metrics && !(is_loopback_client && is_rebound) {
+        let may_be_rebinding = is_same_host && !self.allowed_host_names.is_host_header_allowed(headers);
+        // For public metrics, the host name is checked only over loopback. At the host's other
+        // addresses, remote clients may read them under any name, so the check would protect
+        // nothing.
+        if path == METRICS_PATH && self.public_metrics && !(is_loopback_client && may_be_rebinding) {
             return Ok(());
         }
         if let Some(token) = &self.token {
@@ -122,7 +125,7 @@ impl AdminAccess {
         if !is_same_host {
             return Err(AccessDenied::RemoteClient);
         }
-        if is_rebound {
+        if may_be_rebinding {
             return Err(AccessDenied::UnknownHostName);
         }
         Ok(())
@@ -145,8 +148,8 @@ fn extract_token(authorization: &str) -> Option<String> {
     if scheme.eq_ignore_ascii_case("bearer") {
         return Some(value.trim().to_owned());
     }
-    let pair = String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok()?;
-    let (_, password) = pair.split_once(':')?;
+    let user_and_password = String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok()?;
+    let (_, password) = user_and_password.split_once(':')?;
     scheme
         .eq_ignore_ascii_case("basic")
         .then(|| password.to_owned())
@@ -160,20 +163,23 @@ mod tests {
     use super::*;
 
     const TOKEN: &str = "0123456789abcdef";
+    const PUBLIC_METRICS: bool = true;
+    const PRIVATE_METRICS: bool = false;
+    const NO_AUTHORIZATION: &str = "";
 
     /// Returns the status that a client gets, without and with a configured token.
     fn statuses(
         public_metrics: bool,
         path: &str,
-        (client, host): (&str, &str),
+        (client_ip, host_header): (&str, &str),
         authorization: &str,
     ) -> [u16; 2] {
-        let mut headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
+        let mut headers = HeaderMap::from_iter([(HOST, host_header.parse().unwrap())]);
         if !authorization.is_empty() {
             headers.insert(AUTHORIZATION, authorization.parse().unwrap());
         }
         let client = AdminClientAddresses {
-            address: SocketAddr::new(client.parse().unwrap(), 9),
+            address: SocketAddr::new(client_ip.parse().unwrap(), 9),
             local_ip: "10.0.0.1".parse().unwrap(),
         };
         [None, Some(TOKEN.into())].map(|token| {
@@ -189,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn one_rule_covers_all_paths() {
+    fn access_follows_the_table_for_each_path_and_client() {
         // Each pair has a client's address, and the `Host` header that the client sends.
         let loopback = ("127.0.0.1", "127.0.0.1:15003");
         let same_host = ("10.0.0.1", "node-7:15003");
@@ -217,7 +223,7 @@ mod tests {
                 (rebound_on_lan, [403, 401]),
             ] {
                 assert_eq!(
-                    statuses(true, path, client, ""),
+                    statuses(PUBLIC_METRICS, path, client, NO_AUTHORIZATION),
                     expected,
                     "{path} {client:?}"
                 );
@@ -230,23 +236,23 @@ mod tests {
             (rebound, [403, 401]),
         ] {
             assert_eq!(
-                statuses(true, "/metrics", client, ""),
+                statuses(PUBLIC_METRICS, "/metrics", client, NO_AUTHORIZATION),
                 expected,
                 "{client:?}"
             );
         }
         assert_eq!(
             (
-                statuses(false, "/metrics", loopback, ""),
-                statuses(false, "/metrics", remote, "")
+                statuses(PRIVATE_METRICS, "/metrics", loopback, NO_AUTHORIZATION),
+                statuses(PRIVATE_METRICS, "/metrics", remote, NO_AUTHORIZATION)
             ),
             ([200, 401], [403, 401])
         );
         for path in PUBLIC_PATHS {
             assert_eq!(
                 (
-                    statuses(true, path, rebound, ""),
-                    statuses(false, path, remote_by_name, "")
+                    statuses(PUBLIC_METRICS, path, rebound, NO_AUTHORIZATION),
+                    statuses(PRIVATE_METRICS, path, remote_by_name, NO_AUTHORIZATION)
                 ),
                 ([200; 2], [200; 2]),
                 "{path}"
@@ -256,12 +262,12 @@ mod tests {
 
     #[test]
     fn the_token_is_accepted_as_bearer_or_password() {
-        let password =
+        let basic_auth =
             |password: &str| format!("Basic {}", STANDARD.encode(format!("harbor:{password}")));
         for (authorization, status) in [
             (format!("Bearer {TOKEN}"), 200),
-            (password(TOKEN), 200),
-            (password("0123456789abcdeF"), 401),
+            (basic_auth(TOKEN), 200),
+            (basic_auth("0123456789abcdeF"), 401),
             ("Bearer 0123456789abcde".to_owned(), 401),
             ("Digest x".to_owned(), 401),
         ] {
@@ -270,8 +276,8 @@ mod tests {
                 ("127.0.0.1", "127.0.0.1"),
                 ("127.0.0.1", "darter.example"),
             ] {
-                let got = statuses(true, "/preheats", client, &authorization);
-                assert_eq!(got[1], status, "{client:?} {authorization}");
+                let [_, with_token] = statuses(PUBLIC_METRICS, "/preheats", client, &authorization);
+                assert_eq!(with_token, status, "{client:?} {authorization}");
             }
         }
     }

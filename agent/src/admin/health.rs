@@ -32,21 +32,22 @@ pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 /// downloads that are not shared.
 pub(crate) const UNSHARED_DOWNLOADS_MESSAGE_START: &str = "downloads from";
 
-/// The start of the message with which the check `clients` passes although no runtime is connected.
-/// The web page looks for it too.
+/// The start of the message with which the check `clients` passes although no runtime has used the
+/// agent. The web page's script looks for the same text.
 pub(crate) const NOT_CONNECTED_MESSAGE_START: &str = "not connected yet";
 
 /// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
 /// notice.
 const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 
-/// How long the runtime may take to pull a layer from a registry on this host. A layer that it gets
-/// within this time after the agent has refused such a registry is taken to come from there.
+/// How long the runtime may take to pull a layer from a registry on this host. The agent refuses
+/// requests for such a registry unless it is configured. A layer that the runtime gets within this
+/// time after a refusal is assumed to come from that registry.
 const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 
 /// The most entries that the check `requests` lists. Each stands for the requests to one host that
 /// failed or bypassed the swarm for one reason.
-const HOSTS_MAX: usize = 3;
+const LISTED_MISSES_MAX: usize = 3;
 
 /// The names of the checks that are listed only while they fail.
 const IMAGES_CHECK: &str = "images";
@@ -58,8 +59,8 @@ const CREDENTIAL_PROVIDER_CHECK: &str = "credential_provider";
 /// for a host in `hijack.hosts`.
 const CERTIFICATES_CHECK: &str = "certificates";
 
-/// The longest message that is sent to another member.
-const REPORTED_CHARS_MAX: usize = 2000;
+/// The limit on the message of a failed check that is sent to another member.
+const FAILURE_MESSAGE_CHARS_MAX: usize = 2000;
 
 /// A node's health.
 #[derive(Debug)]
@@ -68,11 +69,11 @@ pub(super) struct NodeHealth {
     pub(super) ready: bool,
     /// The failed starts, reloads and hot restarts, each as the name of its check and a message.
     pub(super) degradations: Vec<(&'static str, String)>,
-    /// The proxy's address.
+    /// The address on which the agent serves its clients.
     pub(super) proxy: SocketAddr,
     /// The number of transfers that the agent waits for, if it is stopping.
     pub(super) draining_transfer_count: Option<usize>,
-    /// The name of the cluster.
+    /// The value of `node.cluster`, the cluster's name.
     pub(super) cluster: String,
     /// `None` if the agent lacks the cluster's secret, and so has no peers.
     pub(super) peers: Option<PeerHealth>,
@@ -88,8 +89,9 @@ pub(super) struct NodeHealth {
     pub(super) trusted_registries: Vec<HostPort>,
     /// The entries of `hijack.hosts`, which are the hosts whose TLS the agent intercepts.
     pub(super) hijack_hosts: Vec<HostPattern>,
-    /// The registries that have refused a client on a mirror port, which is a port of the agent
-    /// that serves one registry to CRI-O or podman. Such a client then bypasses the agent.
+    /// The registries that have refused a client whose request came through a *mirror port*: a port
+    /// of the agent that serves one registry to CRI-O or podman. Such a client then bypasses the
+    /// agent.
     pub(super) refusing: Vec<String>,
     /// The mirror ports for which CRI-O has credentials.
     pub(super) mirrors_with_credentials: Vec<SocketAddr>,
@@ -100,8 +102,8 @@ pub(super) struct NodeHealth {
     /// Whether the container runtime has got layers without this agent: recently, or at any time if
     /// no client has used the agent.
     pub(super) has_runtime_skipped_agent: bool,
-    /// The registry that has last asked a client for credentials, unless it has accepted a client
-    /// since.
+    /// The registry that has most recently asked a client for credentials, unless it has accepted a
+    /// client since.
     pub(super) challenger: Option<String>,
     /// The faults in the container runtime's configuration.
     pub(super) runtime_problems: Option<String>,
@@ -122,18 +124,19 @@ pub(super) struct NodeHealth {
 pub(super) struct PeerHealth {
     /// The number of other members.
     pub(super) peer_count: usize,
-    /// Set if there are no other members.
+    /// Since when this node has been without other members, and where it has looked for them.
+    /// `None` if it has peers.
     pub(super) alone: Option<AloneStatus>,
     /// Whether this node has no peers, and receives gossip from agents with another secret or
     /// cluster name.
     pub(super) receives_foreign_gossip: bool,
-    /// The addresses that discovery has found, and at which no member is known.
+    /// The bootstrap addresses at which no member is known.
     pub(super) addresses_without_member: Vec<SocketAddr>,
     /// Whether no peer could be reached for pieces.
     pub(super) isolated: bool,
     /// The port for exchanging pieces.
     pub(super) port: u16,
-    /// Members that are unreachable over TCP.
+    /// The addresses of the members that are unreachable over TCP.
     pub(super) tcp_unreachable: Vec<SocketAddr>,
 }
 
@@ -143,13 +146,13 @@ impl NodeHealth {
         let peers = admin.gossip.as_ref().map(|gossip| {
             let roster = gossip.roster().borrow().clone();
             let alone = gossip.alone_status();
-            let foreign_at = admin.metrics.other_cluster_gossip_at();
+            let foreign_gossip_at = admin.metrics.other_cluster_gossip_at();
             PeerHealth {
                 peer_count: roster.other_members.len(),
-                // This counts only if the node expected to find members, and the gossip has arrived
-                // since it became alone.
+                // Foreign gossip counts only if the node expected to find members, and if it has
+                // arrived since the node became alone.
                 receives_foreign_gossip: alone.as_ref().is_some_and(|alone| {
-                    alone.expects_members() && Some(alone.since) <= foreign_at
+                    alone.expects_members() && Some(alone.since) <= foreign_gossip_at
                 }),
                 alone,
                 addresses_without_member: members::addresses_without_member(
@@ -157,9 +160,8 @@ impl NodeHealth {
                     &admin.bootstrap_addresses(),
                 )
                 .collect(),
-                // The tracker's judgement changes only during pulls. `member_reports` asks the
-                // members for their health. Its judgement comes from probes of members, and stays
-                // valid between pulls.
+                // `tracker` has the judgement of the node's loop, which changes only during pulls.
+                // `member_reports` probes the members, so its judgement stays valid between pulls.
                 isolated: admin.tracker.is_isolated()
                     || admin
                         .member_reports
@@ -180,16 +182,21 @@ impl NodeHealth {
         let misses = &admin.metrics.misses;
         let is_too_old = |at: SystemTime| at.elapsed().is_ok_and(|ago| ago > MISS_WINDOW);
         // An image that was imported into the runtime from a file looks like one that was pulled
-        // without the agent. So where images are expected to be imported, such layers are no
-        // problem once any client has used the agent.
-        let may_be_import = admin.expects_unpulled_images && misses.has_seen_client();
-        // `Failed` means that a registry gave no usable response. Only then does
-        // `runtime_config_status` report that the agent lacks the runtime's outbound proxy. The
-        // argument of `expects_members` only matters for a bypass, which a failure is not.
+        // without the agent. So where images are expected to be imported, layers that the agent has
+        // not served are no problem once any client has used the agent.
+        let may_be_imported_image = admin.expects_unpulled_images && misses.has_seen_client();
+        // A blob that exceeds the cache can still pass through it if it is split into parts. If the
+        // smallest such blob can be split, all can.
+        let smallest_oversize_bytes = admin.store.max_bytes().saturating_add(1);
+        let fits_any_blob = admin
+            .sizes
+            .is_longer_than_two_parts(smallest_oversize_bytes);
+        // `Failed` means that a registry gave no usable response. Only after such a failure does
+        // `runtime_config_status` report that the agent lacks the runtime's outbound proxy.
         let has_failures = misses.records().iter().any(|miss| {
-            miss.reason == MissReason::Failed && miss.is_problem(true) && !is_too_old(miss.last_at)
+            miss.reason == MissReason::Failed && miss.is_problem(fits_any_blob) && !is_too_old(miss.last_at)
         });
-        let (runtime, configured_at) = match admin.runtime_config_status(has_failures) {
+        let (runtime_problems, configured_at) = match admin.runtime_config_status(has_failures) {
             RuntimeConfigStatus::Unknown => (None, None),
             RuntimeConfigStatus::Configured(at) => (None, Some(at)),
             RuntimeConfigStatus::Problems(text) => (Some(text), None),
@@ -197,31 +204,32 @@ impl NodeHealth {
         // The agent refuses to contact a loopback address unless the configuration lists its host.
         // So an unlisted registry that it has refused is taken to be on this host. Sharing its
         // images would gain nothing.
-        let is_local = |miss: &MissRecord| {
+        let is_for_local_registry = |miss: &MissRecord| {
             miss.item.is_unconfigured_host && miss.reason == MissReason::Refused
         };
-        let (local, missed): (Vec<_>, Vec<_>) = misses.records().into_iter().partition(is_local);
-        let is_from_local_registry = |at: SystemTime| {
-            let is_before_end = |miss: &MissRecord| at < miss.last_at + LOCAL_PULL_MAX;
-            local
+        let (local_refusals, other_misses): (Vec<_>, Vec<_>) = misses.records().into_iter().partition(is_for_local_registry);
+        let is_from_local_registry = |layer_stored_at: SystemTime| {
+            let is_soon_enough = |miss: &MissRecord| layer_stored_at < miss.last_at + LOCAL_PULL_MAX;
+            local_refusals
                 .iter()
-                .any(|miss| miss.first_at <= at && is_before_end(miss))
+                .any(|miss| miss.first_at <= layer_stored_at && is_soon_enough(miss))
         };
-        let tunnels = admin.metrics.tunnels.bytes_by_host();
-        // If tunnels account for all bypassed bytes, the check `tunnels` reports them instead.
-        let were_tunnelled =
-            tunnels.values().sum::<u64>() >= admin.metrics.runtime_bypasses.bypassed_bytes();
-        // A layer that the runtime got without the agent counts only if it came after the runtime
-        // was configured. It stops counting after `MISS_WINDOW`, unless no client has ever used the
-        // agent.
+        let blind_tunnel_bytes = admin.metrics.tunnels.bytes_by_host();
+        // A *runtime bypass* is a layer that the runtime has got without the agent serving it. If
+        // blind tunnels account for all bytes of such layers, the check `tunnels` reports them, and
+        // the check `clients` does not.
+        let were_bypasses_tunnelled =
+            blind_tunnel_bytes.values().sum::<u64>() >= admin.metrics.runtime_bypasses.bypassed_bytes();
+        // A runtime bypass counts only if it came after the runtime was configured. It stops
+        // counting after `MISS_WINDOW`, unless no client has ever used the agent.
         let bypassed_at = admin
             .metrics
             .runtime_bypasses
             .latest_bypass()
             .filter(|at| {
-                Some(*at) > configured_at && !is_from_local_registry(*at) && !were_tunnelled
+                Some(*at) > configured_at && !is_from_local_registry(*at) && !were_bypasses_tunnelled
             })
-            .filter(|at| !may_be_import && (!is_too_old(*at) || !misses.has_seen_client()));
+            .filter(|at| !may_be_imported_image && (!is_too_old(*at) || !misses.has_seen_client()));
         // A pull from a mistyped registry fails without the agent too, so it is not the agent's
         // problem. If the registry is real, the runtime gets its layers directly, which sets
         // `bypassed_at`.
@@ -230,10 +238,6 @@ impl NodeHealth {
                 && miss.reason == MissReason::Failed
                 && bypassed_at.is_none()
         };
-        // A blob that exceeds the cache can still pass through it if it is split into parts. If the
-        // smallest such blob can be split, all can.
-        let oversize = admin.store.max_bytes().saturating_add(1);
-        let fits_any_blob = admin.sizes.is_longer_than_two_parts(oversize);
         let transfers = &admin.proxy.transfers;
         Self {
             ready: admin.readiness.is_set(),
@@ -247,7 +251,7 @@ impl NodeHealth {
             peers,
             certificate_check: admin.certificates.warning_or_failure(),
             cache: admin.store.health(),
-            blind_tunnel_bytes: tunnels,
+            blind_tunnel_bytes,
             trusted_registries: admin.trusted_registries.clone(),
             hijack_hosts: admin.hijack_hosts.clone(),
             refusing: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
@@ -259,8 +263,8 @@ impl NodeHealth {
             is_runtime_configured: configured_at.is_some(),
             has_runtime_skipped_agent: bypassed_at.is_some(),
             challenger: misses.last_host_demanding_credentials(),
-            runtime_problems: runtime,
-            missed: missed
+            runtime_problems,
+            missed: other_misses
                 .into_iter()
                 .filter(|record| {
                     record.is_problem(fits_any_blob)
@@ -272,7 +276,7 @@ impl NodeHealth {
     }
 }
 
-/// A check's message: its status, or the problem and advice.
+/// A check's message: `Ok` describes the healthy state, and `Err` has the problem and advice.
 type CheckResult = Result<String, String>;
 
 /// The result of one check.
@@ -288,21 +292,21 @@ pub(super) struct HealthCheck {
 impl NodeHealth {
     /// Runs all checks, and returns their results in the order of the report.
     pub(super) fn run_checks(&self) -> Vec<HealthCheck> {
-        let mut proxy = format!("listens on {}", self.proxy);
+        let mut proxy_message = format!("listens on {}", self.proxy);
         if let Some(count) = self.draining_transfer_count {
-            proxy += &format!(
+            proxy_message += &format!(
                 "; it stops when its {count} transfers have ended, or after the time in `drain`"
             );
         }
-        let mut lines = vec![("proxy", Ok(proxy))];
+        let mut lines = vec![("proxy", Ok(proxy_message))];
         match &self.peers {
             Some(peers) => lines.extend([
-                ("secret", peers.secret(&self.cluster)),
-                ("members", peers.members()),
-                ("isolation", peers.isolation()),
-                ("tcp", peers.tcp()),
+                ("secret", peers.check_secret(&self.cluster)),
+                ("members", peers.check_members()),
+                ("isolation", peers.check_isolation()),
+                ("tcp", peers.check_tcp()),
             ]),
-            None => lines.push(("secret", Err(NO_SECRET.to_owned()))),
+            None => lines.push(("secret", Err(NO_SECRET_MESSAGE.to_owned()))),
         }
         lines.extend(
             self.certificate_check
@@ -310,10 +314,10 @@ impl NodeHealth {
                 .map(|result| (CERTIFICATES_CHECK, result)),
         );
         lines.extend([
-            ("cache", self.cache()),
-            ("clients", self.clients()),
-            ("requests", self.requests()),
-            ("tunnels", self.tunnels()),
+            ("cache", self.check_cache()),
+            ("clients", self.check_clients()),
+            ("requests", self.check_requests()),
+            ("tunnels", self.check_tunnels()),
         ]);
         for (name, problem) in [
             (RUNTIME_CHECK, &self.runtime_problems),
@@ -325,7 +329,7 @@ impl NodeHealth {
         }
         // An agent whose configuration is unusable runs on a fallback configuration, and only
         // forwards requests (pass-through mode). Only the proxy's line stays then, because the
-        // other checks would judge the fallback.
+        // other checks would judge the fallback configuration.
         let is_passing_through = self
             .degradations
             .iter()
@@ -339,8 +343,8 @@ impl NodeHealth {
         let line = |(name, result): (_, CheckResult)| {
             let is_healthy = result.is_ok();
             let text = result.unwrap_or_else(|message| message);
-            // Line breaks are escaped, so that a client cannot forge a line. Only the remedy of
-            // `runtime` has several lines, and none of its text comes from a client.
+            // Line breaks are escaped, so that a client cannot forge a line. Only the message of
+            // the check `runtime` has several lines, and none of its text comes from a client.
             let message = match name {
                 RUNTIME_CHECK => Vec::from_iter(text.lines().map(sanitized)).join("\n"),
                 _ => sanitized(&text).into_owned(),
@@ -358,7 +362,7 @@ impl NodeHealth {
     pub(super) fn failures(&self) -> Vec<FailedCheck> {
         let failed = |check: HealthCheck| FailedCheck {
             name: check.name.to_owned(),
-            message: check.message.chars().take(REPORTED_CHARS_MAX).collect(),
+            message: check.message.chars().take(FAILURE_MESSAGE_CHARS_MAX).collect(),
         };
         let lines = self.run_checks().into_iter();
         lines
@@ -367,7 +371,7 @@ impl NodeHealth {
             .collect()
     }
 
-    /// Sets the gauge of each check.
+    /// Sets the metric that says for each check whether it fails.
     pub(super) fn set_check_gauges(&self, metrics: &Metrics) {
         // A check that is not listed any more must have its gauge reset.
         let not_always_listed = [
@@ -433,12 +437,12 @@ impl fmt::Display for NodeHealth {
 }
 
 /// The message of the check `secret` for an agent without one.
-const NO_SECRET: &str = "none: this node has no peers and only caches. Copy the secret from another node (`darter \
+const NO_SECRET_MESSAGE: &str = "none: this node has no peers and only caches. Copy the secret from another node (`darter \
      secret` creates the first one) and set secret_file";
 
 impl PeerHealth {
     /// Checks that the other nodes use the same secret and cluster name.
-    fn secret(&self, cluster: &str) -> CheckResult {
+    fn check_secret(&self, cluster: &str) -> CheckResult {
         if !self.receives_foreign_gossip {
             return Ok(format!("cluster {cluster:?}"));
         }
@@ -450,7 +454,7 @@ impl PeerHealth {
     }
 
     /// Checks that the node is not alone.
-    fn members(&self) -> CheckResult {
+    fn check_members(&self) -> CheckResult {
         match &self.alone {
             Some(alone) => Err(alone.to_string()),
             None if self.addresses_without_member.is_empty() => {
@@ -465,7 +469,7 @@ impl PeerHealth {
     }
 
     /// Checks that the node can reach its peers for pieces.
-    fn isolation(&self) -> CheckResult {
+    fn check_isolation(&self) -> CheckResult {
         if !self.isolated {
             return Ok("this node is not cut off from its peers".to_owned());
         }
@@ -477,7 +481,7 @@ impl PeerHealth {
     }
 
     /// Checks that the peers are reachable over TCP.
-    fn tcp(&self) -> CheckResult {
+    fn check_tcp(&self) -> CheckResult {
         let Self {
             port,
             tcp_unreachable,
@@ -496,13 +500,13 @@ impl PeerHealth {
 
 impl NodeHealth {
     /// Checks that the cache is usable.
-    fn cache(&self) -> CheckResult {
+    fn check_cache(&self) -> CheckResult {
         let store::CacheHealth {
             fault,
             used_bytes,
             max_bytes,
             free_bytes,
-            slow_disk_drop_count: stream_only_count,
+            slow_disk_drop_count,
         } = &self.cache;
         if let Some(fault) = fault {
             return Err(fault.clone());
@@ -511,7 +515,7 @@ impl NodeHealth {
             || "an unknown amount".to_owned(),
             |free| ByteSize(free).to_string(),
         );
-        let slow = match stream_only_count {
+        let slow = match slow_disk_drop_count {
             0 => String::new(),
             count => format!(
                 ", which was too slow to keep {count} of the downloads: use a faster disk, or \
@@ -526,7 +530,7 @@ impl NodeHealth {
     }
 
     /// Checks that the container runtime pulls through the agent.
-    fn clients(&self) -> CheckResult {
+    fn check_clients(&self) -> CheckResult {
         if let Some(mirror) = self.mirrors_with_credentials.first() {
             return Err(format!(
                 "CRI-O has a login for this agent's mirror at {}, so every pod on this node can \
@@ -538,7 +542,8 @@ impl NodeHealth {
             ));
         }
         if self.has_runtime_skipped_agent {
-            let remedy = advice::use_the_agent(None);
+            let image = None;
+            let remedy = advice::use_the_agent(image);
             let cause = match &self.challenger {
                 _ if self.runtime_problems.is_some() => "The check `runtime` says why".to_owned(),
                 _ if !self.missed.is_empty() => "The check `requests` says why".to_owned(),
@@ -570,8 +575,8 @@ impl NodeHealth {
             None if self.is_runtime_configured => {
                 "the container runtime has pulled nothing since this agent started".to_owned()
             }
-            // The check still passes, because a node that only stores blobs for others (a seed) or
-            // serves models needs no runtime.
+            // The check still passes, because neither a seed nor a node that only serves models
+            // needs a runtime.
             None => format!(
                 "{NOT_CONNECTED_MESSAGE_START}: no container runtime of this host has used this agent. {}",
                 advice::connect_a_runtime()
@@ -580,7 +585,7 @@ impl NodeHealth {
     }
 
     /// Checks that no recent request for an image has failed or bypassed the swarm.
-    fn requests(&self) -> CheckResult {
+    fn check_requests(&self) -> CheckResult {
         if self.missed.is_empty() {
             return Ok("recent pulls show no problem on this node".to_owned());
         }
@@ -594,9 +599,9 @@ impl NodeHealth {
             let last = humantime::format_rfc3339_seconds(record.last_at);
             format!("{what} {outcome}: {} (at {last})", record.message)
         };
-        let mut lines: Vec<_> = self.missed.iter().take(HOSTS_MAX).map(line).collect();
-        if self.missed.len() > HOSTS_MAX {
-            let more = self.missed.len() - HOSTS_MAX;
+        let mut lines: Vec<_> = self.missed.iter().take(LISTED_MISSES_MAX).map(line).collect();
+        if self.missed.len() > LISTED_MISSES_MAX {
+            let more = self.missed.len() - LISTED_MISSES_MAX;
             lines.push(format!(
                 "and {more} more, which `darter why IMAGE` explains"
             ));
@@ -608,28 +613,28 @@ impl NodeHealth {
         ))
     }
 
-    /// Checks that no trusted registry's layers pass through tunnels, where the agent cannot share
-    /// them.
-    fn tunnels(&self) -> CheckResult {
-        let mut busy_hosts: Vec<_> = self
+    /// Checks that no trusted registry's layers pass through blind tunnels, where the agent cannot
+    /// share them.
+    fn check_tunnels(&self) -> CheckResult {
+        let mut heavy_traffic_hosts: Vec<_> = self
             .blind_tunnel_bytes
             .iter()
             .filter(|(_, bytes)| **bytes >= LAYER_TRAFFIC_BYTES_MIN)
             .collect();
-        if busy_hosts.is_empty() {
+        if heavy_traffic_hosts.is_empty() {
             return Ok(format!(
                 "no host has sent {} or more through the proxy without being shared",
                 ByteSize(LAYER_TRAFFIC_BYTES_MIN)
             ));
         }
-        busy_hosts.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
+        heavy_traffic_hosts.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
         let describe = |(host, bytes): &(&String, &u64)| format!("{host} ({})", ByteSize(**bytes));
-        let mut registries = busy_hosts.clone();
+        let mut registries = heavy_traffic_hosts.clone();
         registries.retain(|(host, _)| self.should_be_shared(host));
         if registries.is_empty() {
             return Ok(format!(
                 "{UNSHARED_DOWNLOADS_MESSAGE_START} {} are not shared, because hijack.hosts does not name them",
-                abbreviated_list(busy_hosts.iter().map(describe))
+                abbreviated_list(heavy_traffic_hosts.iter().map(describe))
             ));
         }
         Err(format!(
@@ -640,8 +645,9 @@ impl NodeHealth {
         ))
     }
 
-    /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry, or another port of a
-    /// host that `hijack.hosts` names without a port.
+    /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry, or matches an entry of
+    /// `hijack.hosts`. Such a tunnel can still be blind if the entry has no port, and the tunnel
+    /// goes to an unusual one.
     fn should_be_shared(&self, authority: &str) -> bool {
         Server::https(authority).is_ok_and(|server| {
             let address = server.address();

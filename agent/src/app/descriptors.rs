@@ -1,15 +1,17 @@
-//! The open file limit. Containers start with 1024 and may raise it themselves.
+//! Raises the limit on open files. A process in a container starts with a soft limit of 1024, and
+//! may raise that up to the hard limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The descriptors needed at full load: 1024 clients with a two-ended tunnel each, 256 peers, two
-/// files for each of 512 pulls, and some listeners and registry connections.
+/// The descriptors needed at full load: two sockets for the tunnel of each of 1024 clients, one for
+/// each of 256 peers, two files for each of 512 pulls, and 256 for listeners and registry
+/// connections.
 const DESCRIPTORS_NEEDED: u64 = 2 * 1024 + 256 + 2 * 512 + 256;
 
-/// Raises the soft limit to the hard limit, and warns if that is too low.
+/// Raises the soft limit to the hard limit, and warns if the hard limit is too low.
 pub(super) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // `None` means unlimited.
+    // `current` is the soft limit and `maximum` the hard limit. `None` means unlimited.
     if current != maximum
         && let Err(error) = setrlimit(
             Resource::Nofile,
@@ -28,8 +30,8 @@ pub(super) fn raise_limit() {
     }
 }
 
-fn low_limit_warning(maximum: Option<u64>) -> Option<String> {
-    let maximum = maximum.filter(|maximum| *maximum < DESCRIPTORS_NEEDED)?;
+fn low_limit_warning(hard_limit: Option<u64>) -> Option<String> {
+    let maximum = hard_limit.filter(|limit| *limit < DESCRIPTORS_NEEDED)?;
     Some(format!(
         "this process may open {maximum} files but needs {DESCRIPTORS_NEEDED} under full load: \
          raise LimitNOFILE= in its unit, or the hard limit (ulimit -Hn) of its parent process"
@@ -42,7 +44,8 @@ mod tests {
 
     #[test]
     fn a_low_limit_causes_a_warning() {
-        assert_eq!(low_limit_warning(None), None);
+        let unlimited = None;
+        assert_eq!(low_limit_warning(unlimited), None);
         assert_eq!(low_limit_warning(Some(DESCRIPTORS_NEEDED)), None);
         let warning = low_limit_warning(Some(1024)).unwrap_or_default();
         assert!(

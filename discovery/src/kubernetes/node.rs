@@ -19,11 +19,12 @@ use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, connect, read
 use super::types::KubernetesNode;
 use crate::backoff::Backoff;
 
-/// The documented label for a node's zone.
+/// The key of Kubernetes' well-known label for a node's zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The taint that a node of the autoscaler Karpenter has until Karpenter has registered it.
-const UNREGISTERED: &str = "karpenter.sh/unregistered";
+/// The autoscaler Karpenter starts its nodes with this taint, and removes it once it has registered
+/// the node.
+const UNREGISTERED_TAINT: &str = "karpenter.sh/unregistered";
 
 /// The longest interval between two checks of a node that Karpenter has not registered yet.
 const REGISTRATION_POLL_MAX: Duration = Duration::from_secs(5);
@@ -31,20 +32,20 @@ const REGISTRATION_POLL_MAX: Duration = Duration::from_secs(5);
 /// The number of *refusals* that triggers a warning. A refusal is a failure that points to a wrong
 /// setup: unusable credentials, denied access, or a node that the server does not know. The first
 /// few are tolerated, because a freshly started API server refuses all requests for a second.
-const WARN_THRESHOLD: u32 = 5;
+const REFUSALS_UNTIL_WARNING: u32 = 5;
 
 /// Returns a node's zone, or `None` if it has no such label. `kubeconfig` is as in
 /// [`super::KubernetesQuery`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
-    const FAILED: &str = "cannot read the node's zone, continuing without one and retrying";
-    let mut labels = retry(node, FAILED, || read_labels(node, kubeconfig)).await;
+    const FAILURE_MESSAGE: &str = "cannot read the node's zone, continuing without one and retrying";
+    let mut labels = retry(node, FAILURE_MESSAGE, || read_labels(node, kubeconfig)).await;
     labels.remove(ZONE).filter(|zone| !zone.is_empty())
 }
 
 /// Returns a node's labels. `kubeconfig` is as in [`super::KubernetesQuery`].
 ///
 /// # Errors
-/// Returns the reason as a text if the request fails. It is not retried.
+/// Returns the reason as a text if the request fails. The request is not retried.
 pub async fn labels(
     node: &str,
     kubeconfig: Option<&Path>,
@@ -60,7 +61,7 @@ async fn read_labels(
 ) -> Result<BTreeMap<String, String>, RequestError> {
     let client = connect(kubeconfig).await?;
     // Request only the metadata, since a node's status lists all its images.
-    let request = nodes().get_metadata(node, &GetParams::default());
+    let request = node_requests().get_metadata(node, &GetParams::default());
     let object: KubernetesNode =
         read_json_body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
     Ok(object.metadata.labels.unwrap_or_default())
@@ -68,20 +69,26 @@ async fn read_labels(
 
 /// Removes the taints with this key from a node. `kubeconfig` is as in [`super::KubernetesQuery`].
 ///
-/// Karpenter 1.5 adds its startup taints again when it registers a node. This function therefore
-/// repeats the removal until the node is registered. See `syncNode` in
+/// Karpenter 1.5 adds a node's startup taints again when it registers the node. This function
+/// therefore repeats the removal until the node is registered. See `syncNode` in
 /// <https://github.com/kubernetes-sigs/karpenter/blob/v1.5.0/pkg/controllers/nodeclaim/lifecycle/registration.go>
 pub async fn untaint(node: &str, key: &str, kubeconfig: Option<&Path>) {
-    const FAILED: &str =
+    const FAILURE_MESSAGE: &str =
         "cannot remove the node's startup taint, so no pods are scheduled here; retrying";
     let mut backoff = Backoff::up_to(REGISTRATION_POLL_MAX);
-    while !retry(node, FAILED, || remove_taint(node, key, kubeconfig)).await {
-        sleep(backoff.failed(rand::random())).await;
+    loop {
+        let remove = || remove_taint(node, key, kubeconfig);
+        let is_registered = retry(node, FAILURE_MESSAGE, remove).await;
+        if is_registered {
+            return;
+        }
+        let jitter = rand::random();
+        sleep(backoff.failed(jitter)).await;
     }
 }
 
-/// Removes the taints with this key once. Returns `false` if Karpenter has yet to register the
-/// node.
+/// Makes one attempt to remove the taints with this key. Returns whether the node is registered,
+/// which is `false` only while it has Karpenter's `UNREGISTERED_TAINT`.
 async fn remove_taint(
     node: &str,
     key: &str,
@@ -89,33 +96,33 @@ async fn remove_taint(
 ) -> Result<bool, RequestError> {
     let client = connect(kubeconfig).await?;
     let object: KubernetesNode = read_json_body(
-        send(&client, nodes().get(node, &GetParams::default())).await?,
+        send(&client, node_requests().get(node, &GetParams::default())).await?,
         OBJECT_BYTES_MAX,
     )
     .await?;
     let taints = object.spec.and_then(|spec| spec.taints).unwrap_or_default();
     let (matching, others): (Vec<_>, Vec<_>) =
         taints.into_iter().partition(|taint| taint["key"] == key);
-    let is_registered = others.iter().all(|taint| taint["key"] != UNREGISTERED);
+    let is_registered = others.iter().all(|taint| taint["key"] != UNREGISTERED_TAINT);
     if matching.is_empty() {
         return Ok(is_registered);
     }
-    // The patch replaces the whole list. The version makes the server reject it after a concurrent
-    // change.
+    // The patch replaces the whole list of taints. With `resourceVersion`, the server rejects the
+    // patch if the node has changed since it was read.
     let version = object.metadata.resource_version;
     let patch =
         Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": {"taints": others}}));
     send(
         &client,
-        nodes().patch(node, &PatchParams::default(), &patch),
+        node_requests().patch(node, &PatchParams::default(), &patch),
     )
     .await?;
     tracing::info!(node, key, "removed the node's startup taint");
     Ok(is_registered)
 }
 
-/// Returns the builder for requests about nodes.
-fn nodes() -> Request {
+/// Returns a builder of requests about nodes.
+fn node_requests() -> Request {
     Request::new(v1::Node::url_path(&(), None))
 }
 
@@ -135,16 +142,17 @@ where
             Ok(done) => return done,
             Err(failure) => failure,
         };
-        // `OtherErrorStatus` also covers statuses such as 429 and 500, which do not point to a
-        // wrong setup.
+        // A 404 means that the server does not know the node. The other codes of
+        // `OtherErrorStatus`, such as 429 and 500, do not point to a wrong setup.
         let is_refusal = failure.needs_operator()
             || matches!(failure, RequestError::OtherErrorStatus { code: 404, .. });
         refusals += u32::from(is_refusal);
-        if is_refusal && refusals == WARN_THRESHOLD {
+        if is_refusal && refusals == REFUSALS_UNTIL_WARNING {
             tracing::warn!(node, %failure, "{failed}");
         } else {
             tracing::debug!(node, %failure, "{failed}");
         }
-        sleep(backoff.failed(rand::random()).max(failure.retry_after())).await;
+        let jitter = rand::random();
+        sleep(backoff.failed(jitter).max(failure.retry_after())).await;
     }
 }

@@ -9,9 +9,9 @@ use kube::Resource;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-/// An object that can be watched.
+/// An object whose changes this crate follows with the API's list and watch requests.
 pub(super) trait ApiObject: DeserializeOwned + Clone + Send + Sync + 'static {
-    /// The complete type from `k8s_openapi`, which provides the resource path.
+    /// The complete type from `k8s_openapi`, which provides the URL path of these objects.
     type Kind: Resource<DynamicType = ()>;
 
     fn metadata(&self) -> &Metadata;
@@ -27,7 +27,7 @@ pub(super) struct Metadata {
     pub(super) labels: Option<BTreeMap<String, String>>,
 }
 
-/// Endpoints of a service.
+/// Some or all of the addresses behind a Kubernetes Service.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct EndpointSlice {
@@ -55,7 +55,6 @@ pub(super) struct Conditions {
     pub(super) terminating: Option<bool>,
 }
 
-/// A cluster node.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct KubernetesNode {
@@ -82,7 +81,6 @@ pub(super) struct NodeAddress {
     pub(super) address: String,
 }
 
-/// A DaemonSet.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct DaemonSet {

@@ -3,15 +3,16 @@
 /// The placeholder for a secret.
 pub const REDACTED: &str = "[redacted]";
 
-/// Hides the user info, the query and any token in the path. The text is a URL, a host with a
-/// path, or a path.
+/// Hides the user info, the query and any token in the path. A fragment and path parameters are
+/// hidden too. `url` is a whole URL, a host with a path, or a path.
 ///
-/// A token in a path is only recognised in the URL forms of known services.
+/// A token in a path is recognised only if it is a JSON Web Token, or stands where a known service
+/// puts its tokens.
 #[must_use]
 pub fn redact(url: impl std::fmt::Display) -> String {
     let url = url.to_string();
-    let (path, query) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
-    let segments: Vec<&str> = path.split('/').collect();
+    let (before_query, query_and_fragment) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
+    let segments: Vec<&str> = before_query.split('/').collect();
     let hide = |(index, segment): (usize, &&str)| {
         let before = &segments[..index];
         let after = &segments[index + 1..];
@@ -29,7 +30,7 @@ pub fn redact(url: impl std::fmt::Display) -> String {
         }
     };
     let segments: Vec<String> = segments.iter().enumerate().map(hide).collect();
-    match query.get(..1) {
+    match query_and_fragment.get(..1) {
         Some(mark) => format!("{}{mark}{REDACTED}", segments.join("/")),
         None => segments.join("/"),
     }
@@ -51,19 +52,20 @@ pub fn redact_urls_in(text: &str) -> String {
         .collect()
 }
 
-/// Returns whether a segment is a token, judging by the segments around it.
+/// Returns whether a path segment is a token, judging by its start and the segments around it.
 fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
-    let is_repository = before.contains(&"v2") && matches!(after, [.., "blobs" | "manifests", _]);
+    let is_in_image_repository = before.contains(&"v2") && matches!(after, [.., "blobs" | "manifests", _]);
     match before {
         // An image repository's name may have any of the segments that the other arms look for.
-        _ if is_repository => false,
-        // Debian sorts packages by their first letter, so no token follows this `t`.
+        _ if is_in_image_repository => false,
+        // Debian sorts packages by their first letter, so this `t` is a letter's directory, and a
+        // package's name follows it.
         [.., "pool", _, "t"] => false,
         // The token follows `t` for conda, `priv` for packagecloud, and `auth` for MyGet.
         [.., "t" | "priv"] | [.., "F", _, "auth"] => true,
-        // A pre-authenticated request of Oracle's object storage.
+        // Oracle's object storage has pre-authenticated URLs of the shape `/p/TOKEN/n/NAMESPACE`.
         [.., "p"] if after.first() == Some(&"n") => true,
-        // Cloudsmith's token is the first segment. URLs without one have `public` or `basic` there.
+        // Cloudsmith's token follows the host. URLs without one have `public` or `basic` there.
         [.., "dl.cloudsmith.io" | "dl.cloudsmith.io:443"] => !matches!(segment, "public" | "basic"),
         // A JSON Web Token begins with `{"` in base64.
         _ => segment.starts_with("eyJ"),
@@ -77,7 +79,7 @@ mod tests {
     #[test]
     fn secrets_are_hidden_and_nothing_else() {
         // Each `{}` stands for a secret.
-        for form in [
+        for template in [
             "/t/{}/channel/linux-64/a.conda",
             "conda.example:8080/api/t/{}",
             "https://conda.example/t/{}/v2/a/blobs/b",
@@ -97,8 +99,8 @@ mod tests {
             "//",
             "",
         ] {
-            let hidden = form.replace("{}", REDACTED);
-            assert_eq!(redact(form.replace("{}", "u:s3@cret")), hidden);
+            let hidden = template.replace("{}", REDACTED);
+            assert_eq!(redact(template.replace("{}", "u:s3@cret")), hidden);
             assert_eq!(redact(&hidden), hidden);
         }
         assert_eq!(redact("/get/eyJhbGciOi.e30.c2ln/a"), "/get/[redacted]/a");

@@ -7,8 +7,8 @@ use std::sync::Mutex;
 use darter_common::lock::lock;
 use serde::{Deserialize, Serialize};
 
-/// The limit on the peers that are counted. Bytes from further peers are left out. Clusters are
-/// smaller than this.
+/// The limit on the peers that are counted. Bytes from further peers are left out. No cluster is
+/// expected to be this large.
 const PEERS_MAX: usize = 16_384;
 
 /// The bytes of pieces received from each peer, keyed by the address on which it serves pieces.
@@ -25,7 +25,7 @@ pub struct TrafficTotals {
     /// Bytes that were forwarded to clients without the cache and the peers.
     #[serde(rename = "passed_bytes")]
     pub bypassed_bytes: u64,
-    /// Piece bytes per peer, keyed by the address on which it serves pieces.
+    /// The bytes of pieces received from each peer, keyed by the address on which it serves pieces.
     #[serde(rename = "peers")]
     pub bytes_by_peer: BTreeMap<SocketAddr, u64>,
 }
@@ -39,7 +39,7 @@ impl PeerTraffic {
         }
     }
 
-    /// Returns the piece bytes per peer so far. The metrics count the bytes from upstreams.
+    /// Returns a snapshot of the counts.
     pub fn bytes_by_peer(&self) -> BTreeMap<SocketAddr, u64> {
         lock(&self.0).clone()
     }

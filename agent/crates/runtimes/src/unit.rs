@@ -13,19 +13,20 @@ const DIRECTORIES: [&str; 4] = [
     "/etc/systemd/system",
 ];
 
-/// The value of a setting, and the file that sets it.
+/// The value of an environment variable, and the file that sets it.
 #[derive(Clone, Debug)]
 pub(super) struct Setting {
     pub(super) file: PathBuf,
     pub(super) value: String,
 }
 
-/// A service, such as `docker`, without the drop-in that `darter node configure` writes for it.
+/// The settings of a service, such as `docker`, without those of the drop-in that `darter node
+/// configure` writes for it.
 #[derive(Debug, Default)]
 pub(super) struct SystemdUnit {
     environment: BTreeMap<String, Setting>,
     /// The words of each `ExecStart=`, before their variables are expanded.
-    words: Vec<String>,
+    exec_start_words: Vec<String>,
 }
 
 /// Returns the path of the drop-in that `darter node configure` writes for a service.
@@ -35,8 +36,8 @@ pub(super) fn drop_in_path(service: &str) -> PathBuf {
 
 impl SystemdUnit {
     /// Reads a service's files as systemd does (systemd.unit(5)): the unit file first, and then the
-    /// drop-ins by name. A file replaces one of the same name in a directory of lower precedence. A
-    /// service that does not exist has no settings.
+    /// drop-ins in the order of their names. A file replaces one of the same name in a directory of
+    /// lower precedence. A service that does not exist has no settings.
     pub(super) fn read(root: &FsRoot, service: &str) -> anyhow::Result<Self> {
         let mut unit_file = None;
         let mut drop_ins = BTreeMap::new();
@@ -63,21 +64,22 @@ impl SystemdUnit {
         let text = root.read(file)?.unwrap_or_default().replace("\\\n", " ");
         for line in text.lines().map(str::trim) {
             if let Some(command) = line.strip_prefix("ExecStart=") {
-                // An empty value resets the command, which is how a drop-in replaces it.
+                // An empty value resets the command. A drop-in uses that to replace the unit file's
+                // command.
                 if command.trim().is_empty() {
-                    self.words.clear();
+                    self.exec_start_words.clear();
                 }
-                self.words.extend(words(command));
+                self.exec_start_words.extend(split_words(command));
             } else if let Some(assignments) = line.strip_prefix("Environment=") {
-                for assignment in words(assignments) {
-                    self.assign(file, &assignment);
+                for assignment in split_words(assignments) {
+                    self.set_variable(file, &assignment);
                 }
             } else if let Some(value) = line.strip_prefix("EnvironmentFile=") {
                 // A leading `-` tells systemd that the file may be missing.
                 let env_file = Path::new(value.trim_start_matches('-'));
                 if env_file.is_absolute() {
                     for assignment in root.read(env_file)?.unwrap_or_default().lines() {
-                        self.assign(env_file, assignment.trim());
+                        self.set_variable(env_file, assignment.trim());
                     }
                 }
             }
@@ -85,7 +87,7 @@ impl SystemdUnit {
         Ok(())
     }
 
-    fn assign(&mut self, file: &Path, assignment: &str) {
+    fn set_variable(&mut self, file: &Path, assignment: &str) {
         if let Some((name, value)) = assignment.split_once('=') {
             let setting = Setting {
                 file: file.to_owned(),
@@ -98,23 +100,24 @@ impl SystemdUnit {
     /// Returns the variable `name`, such as `HTTPS_PROXY`, or else its lower-case form. The
     /// runtimes are written in Go, which reads the proxy variables in that order.
     pub(super) fn proxy_variable(&self, name: &str) -> Option<&Setting> {
-        let upper = self.environment.get(name);
-        upper.or_else(|| self.environment.get(&name.to_ascii_lowercase()))
+        let upper_case = self.environment.get(name);
+        upper_case.or_else(|| self.environment.get(&name.to_ascii_lowercase()))
     }
 
     /// Returns the words of the command line, with the unit's variables expanded.
     pub(super) fn command_line(&self) -> Vec<String> {
-        self.words
+        self.exec_start_words
             .iter()
             .flat_map(|word| self.expand(word))
             .collect()
     }
 
-    /// systemd splits `$NAME` into words, and puts `${NAME}` into its word as it is.
+    /// Expands the variables in one word as systemd does. The value of `$NAME` is split into words.
+    /// The value of `${NAME}` is inserted without splitting.
     fn expand(&self, word: &str) -> Vec<String> {
         let name = word.strip_prefix('$');
         if let Some(setting) = name.and_then(|name| self.environment.get(name)) {
-            return words(&setting.value);
+            return split_words(&setting.value);
         }
         let mut word = word.to_owned();
         for (name, setting) in &self.environment {
@@ -125,14 +128,14 @@ impl SystemdUnit {
 }
 
 /// Splits a line of a unit file into words and removes the quotes.
-fn words(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
-    let mut quote = None;
+    let mut open_quote = None;
     for c in line.chars() {
-        match (quote, c) {
-            (None, '"' | '\'') => quote = Some(c),
-            (Some(open), c) if open == c => quote = None,
+        match (open_quote, c) {
+            (None, '"' | '\'') => open_quote = Some(c),
+            (Some(open), c) if open == c => open_quote = None,
             (None, c) if c.is_whitespace() => words.push(std::mem::take(&mut word)),
             (_, c) => word.push(c),
         }

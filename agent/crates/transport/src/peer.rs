@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use darter_tracker::NodeId;
 
-/// The identity and address of a peer.
+/// A member to which this node can connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
     /// The member that the handshake must authenticate.
     pub id: NodeId,
-    /// Its address.
+    /// The address to dial.
     pub addr: SocketAddr,
 }
 

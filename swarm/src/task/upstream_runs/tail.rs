@@ -1,13 +1,14 @@
 //! Speeds up a long response with further requests for its last pieces, called *tail runs*.
 //!
-//! A file without a digest may be replaced at any time, and only a response that has begun survives
-//! that. So one run covers all of such a file. If the upstream limits each connection, that run
-//! alone would be slow. Tail runs therefore work backwards from the file's end towards the long
-//! run's position, and the task is complete when they meet. If the upstream refuses them, the long
-//! run still delivers every piece.
+//! A file without a digest may be replaced at any time, and only a response that has already begun
+//! still delivers the old version. So one run, the *long run*, covers all of such a file. If the
+//! upstream limits each connection, that run alone would be slow. Tail runs therefore work
+//! backwards from the file's end towards the long run's position, and the task is complete when
+//! they reach that position. If the upstream refuses the tail runs, the long run still delivers
+//! every piece.
 //!
-//! The price is wasted traffic: what the upstream has already sent of the long response beyond the
-//! point where they meet.
+//! The price is wasted traffic: the bytes of the long run's response that are already in flight
+//! when the tail runs reach its position.
 
 use std::time::Instant;
 
@@ -19,8 +20,8 @@ use crate::retry::ErrorClass;
 use crate::task::Downloader;
 use crate::times;
 
-/// A shorter run gets no tail runs. The few MiB in a socket's buffers are wasted when the long
-/// response is cut off, and that waste should be a small share of the file.
+/// A run that is shorter than this gets no tail runs. The few MiB in a socket's buffers are wasted
+/// when the long response is cut off, and that waste should be a small share of the file.
 const LONG_RUN_BYTES_MIN: u64 = 64 * 1024 * 1024;
 
 impl UpstreamRuns {
@@ -42,14 +43,14 @@ impl UpstreamRuns {
 }
 
 impl Downloader {
-    /// Sets whether a long run may get tail runs. Call this regularly, because it depends on the
-    /// requests of the pull's current clients.
+    /// Sets whether a long run may get tail runs. Call this regularly, because the value depends on
+    /// the requests of the pull's current clients.
     pub fn set_may_fetch_tails(&mut self, may_fetch_tails: bool) {
         self.upstream.may_fetch_tails = may_fetch_tails;
     }
 
-    /// Starts as many tail runs as the node's limit on runs allows. That limit stays low unless
-    /// more connections gain something (`concurrency`).
+    /// Starts as many tail runs as the node's limit on runs allows. The module `concurrency` raises
+    /// that limit only if more connections are faster.
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
         // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
         // the run. A pull with a `window_piece_count` fetches only that many pieces ahead of its
@@ -74,48 +75,53 @@ impl Downloader {
         }
     }
 
-    /// Returns the last pieces of a long run that are neither held nor in a tail run, unless the
-    /// long run will soon reach them.
+    /// Returns the pieces for the next tail run: the long run's last pieces that are not *covered*.
+    /// A piece is covered if it is stored, or belongs to a tail run. Returns `None` if the long run
+    /// will soon reach those pieces, or if the limits allow no further run.
     fn next_tail(&self, now: Instant) -> Option<PieceRange> {
-        let long = self.upstream.runs.values().find(|run| self.is_long(run))?;
+        let long_run = self.upstream.runs.values().find(|run| self.is_long(run))?;
         // `credited_piece_count` counts the pieces from `next_piece` on that the long run has been
         // allowed to read.
-        let position = long.next_piece + long.credited_piece_count;
-        let mut end = long.pieces.end();
-        while end > position
-            && let Some(first) = self.start_of_covered(PieceIndex(end - 1))
+        let long_position = long_run.next_piece + long_run.credited_piece_count;
+        let mut tail_end = long_run.pieces.end();
+        while tail_end > long_position
+            && let Some(first) = self.start_of_covered(PieceIndex(tail_end - 1))
         {
-            end = first.0;
+            tail_end = first.0;
         }
-        // A tail run normally gets an equal share among the most runs that a task may have.
-        let tail_length = long.pieces.count / self.tuning.fetchers_max as u32;
-        // The search goes one piece further, so that it finds a gap of exactly `tail_length`.
-        let lowest = end.saturating_sub(tail_length + 1).max(position);
-        let mut below = (lowest..end).rev().map(PieceIndex);
-        let count = match below.find(|piece| self.start_of_covered(*piece).is_some()) {
-            // A failed tail run has left this gap. The long run would first have to read the held
-            // pieces below it, and meanwhile the client would get no byte. So the gap is filled
-            // even at the node's limit on runs.
-            Some(covered) => end - covered.0 - 1,
+        // A tail run normally gets the share that each run would have if the long run were split
+        // among `fetchers_max` runs, the most that a task may have.
+        let usual_piece_count = long_run.pieces.count / self.tuning.fetchers_max as u32;
+        // A *gap* is a series of uncovered pieces with a covered piece below it. Looking at one
+        // piece more than `usual_piece_count` also finds a gap of exactly that length.
+        let lowest = tail_end.saturating_sub(usual_piece_count + 1).max(long_position);
+        let mut downwards = (lowest..tail_end).rev().map(PieceIndex);
+        let count = match downwards.find(|piece| self.start_of_covered(*piece).is_some()) {
+            // A failed tail run has left this gap. To reach it, the long run would first have to
+            // read the stored pieces below it, and meanwhile the client would get no byte. So
+            // the gap is filled even at the node's limit on runs.
+            Some(covered) => tail_end - covered.0 - 1,
             None if !self.upstream.can_start_regular_run(now) || !self.is_another_run_allowed() => {
                 return None;
             }
-            // The long run keeps half of the distance, so that both end at about the same time.
+            // At least half of the uncovered pieces are left to the long run, so that it and the
+            // tail run end at about the same time.
             None => {
-                let count = tail_length.min(end.saturating_sub(position) / 2);
-                (count > tail_length / 2).then_some(count)?
+                let count = usual_piece_count.min(tail_end.saturating_sub(long_position) / 2);
+                (count > usual_piece_count / 2).then_some(count)?
             }
         };
         Some(PieceRange {
-            first: PieceIndex(end - count),
+            first: PieceIndex(tail_end - count),
             count,
         })
     }
 
-    /// Returns `piece` itself if it is held, or else the first piece of the tail run that has it.
-    /// `None` means that only the long run would deliver it.
+    /// Returns `piece` itself if it is stored, or else the first piece of the tail run that
+    /// includes it. `None` means that only the long run would deliver it.
     fn start_of_covered(&self, piece: PieceIndex) -> Option<PieceIndex> {
-        if self.have().contains(piece) {
+        let is_stored = self.have().contains(piece);
+        if is_stored {
             return Some(piece);
         }
         let mut runs = self.upstream.runs.values();
@@ -124,8 +130,8 @@ impl Downloader {
         Some(tail.pieces.first)
     }
 
-    /// Whether `run` is a leased range of a size that is worth tail runs, and has delivered a
-    /// piece. Its response must cover exactly its pieces, and no others.
+    /// Whether `run` may get tail runs: it is large enough, has a lease, and has delivered a piece.
+    /// Its response must also consist of exactly the run's pieces.
     fn is_long(&self, run: &Run) -> bool {
         let bytes = u64::from(run.pieces.count) * u64::from(self.geometry.piece_size().bytes());
         bytes >= LONG_RUN_BYTES_MIN

@@ -1,5 +1,6 @@
-//! The UDP socket, and the TCP tunnels that replace it on networks that drop UDP. Both serve IPv4
-//! and IPv6 when they listen on all addresses.
+//! The UDP socket for gossip, and the *tunnels* that replace it on networks that drop UDP. A tunnel
+//! is a TCP connection between two members that carries their gossip datagrams. UDP and TCP both
+//! serve IPv4 and IPv6 when they listen on `[::]`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,20 +21,21 @@ const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 pub(super) struct GossipSocket {
     udp: UdpSocket,
     /// Whether this is an IPv6 socket, which needs IPv4 addresses in their mapped form.
-    v6: bool,
+    is_ipv6: bool,
 }
 
 impl GossipSocket {
-    pub(super) fn bind(listen: SocketAddr) -> io::Result<Self> {
+    pub(super) fn bind(listen_address: SocketAddr) -> io::Result<Self> {
         let socket = socket2::Socket::new(
-            Domain::for_address(listen),
+            Domain::for_address(listen_address),
             Type::DGRAM,
             Some(Protocol::UDP),
         )?;
-        if listen.is_ipv6() && listen.ip().is_unspecified() {
+        if listen_address.is_ipv6() && listen_address.ip().is_unspecified() {
             socket.set_only_v6(false)?;
         }
-        // The kernel may silently grant less. An error is not fatal either.
+        // The kernel may silently choose smaller buffers. Gossip works with those too, so an error
+        // is only logged.
         for result in [
             socket.set_recv_buffer_size(BUFFER_BYTES),
             socket.set_send_buffer_size(BUFFER_BYTES),
@@ -43,10 +45,10 @@ impl GossipSocket {
             }
         }
         socket.set_nonblocking(true)?;
-        socket.bind(&listen.into())?;
+        socket.bind(&listen_address.into())?;
         Ok(Self {
             udp: UdpSocket::from_std(socket.into())?,
-            v6: listen.is_ipv6(),
+            is_ipv6: listen_address.is_ipv6(),
         })
     }
 
@@ -54,13 +56,13 @@ impl GossipSocket {
         self.udp.local_addr()
     }
 
-    /// Waits for a datagram. Cancel safe.
+    /// Waits for a datagram, and returns its length and its sender. Cancel safe.
     pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (length, from) = self.udp.recv_from(buffer).await?;
         Ok((length, canonical(from)))
     }
 
-    /// Returns the next datagram if one has arrived.
+    /// Like `receive`, but returns `None` instead of waiting, and after an error.
     pub(super) fn try_receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         let (length, from) = self.udp.try_recv_from(buffer).ok()?;
         Some((length, canonical(from)))
@@ -69,7 +71,7 @@ impl GossipSocket {
     /// Sends a datagram, waiting only for space in the kernel's queue. Delivery is not confirmed.
     pub(super) async fn send(&self, to: SocketAddr, datagram: &[u8]) {
         let to = match to.ip() {
-            IpAddr::V4(ip) if self.v6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
+            IpAddr::V4(ip) if self.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
             _ => to,
         };
         if let Err(error) = self.udp.send_to(datagram, to).await {
@@ -103,23 +105,25 @@ impl GossipTunnels {
         }
     }
 
-    /// Waits for a datagram. Returns `None` at once if `this` is `None`, which means that gossip
+    /// Waits for a datagram. Returns `None` at once if `tunnels` is `None`, which means that gossip
     /// over TCP is disabled. Cancel safe.
-    pub(super) async fn receive(this: Option<&mut Self>) -> Option<TunnelDatagram> {
-        this?.received.recv().await
+    pub(super) async fn receive(tunnels: Option<&mut Self>) -> Option<TunnelDatagram> {
+        tunnels?.received.recv().await
     }
 
-    /// Queues a datagram on the tunnel whose remote address is `via` if that is open, or else on a
-    /// new tunnel to `to`. Delivery is not confirmed.
+    /// Queues a datagram on the tunnel whose remote end is `connection_address`. If no such tunnel
+    /// is open, it dials the address `to`, and queues the datagram there. Delivery is not
+    /// confirmed.
     pub(super) fn send(
         &self,
         TcpTransmit {
-            connection_address: via,
+            connection_address,
             to,
             datagram,
         }: &TcpTransmit,
     ) {
-        if !self.tunnels.send(*via, datagram) {
+        let has_open_tunnel = self.tunnels.send(*connection_address, datagram);
+        if !has_open_tunnel {
             self.tunnels.dial(*to);
             self.tunnels.send(*to, datagram);
         }

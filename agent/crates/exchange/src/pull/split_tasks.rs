@@ -1,9 +1,10 @@
-//! The saved list of the tasks that this node has read in parts or short ranges.
+//! The saved list of *split tasks*: those that this node has read in parts, or in short ranges
+//! through their excerpt.
 //!
-//! Such bytes are stored under other IDs: those of the parts, or of the task's excerpt. A *part* is
-//! a slice of a large file, and an *excerpt* is a second task with a blob's bytes in small pieces.
-//! The IDs of both are hashes and cannot be traced back, so `by_digest` needs this list to find the
-//! bytes of a digest.
+//! Their bytes are stored under other task IDs: those of the parts, or of the task's excerpt. A
+//! *part* is a slice of a large file, and an *excerpt* is a second task with a blob's bytes in
+//! small pieces. The IDs of both are hashes and do not reveal the original task, so the module
+//! `by_digest` needs this list to find the bytes of a digest.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use darter_common::sizes::Sizes;
 use darter_store::SavedFile;
 use darter_tracker::TaskId;
 
-/// Each line has a task and its length.
+/// Each line has a task ID and the task's length in bytes.
 const FILE: SavedFile = SavedFile {
     name: "split",
     version: 1,
@@ -28,11 +29,12 @@ const SPLIT_TASKS_MAX: usize = 4096;
 
 /// The tasks with a digest that this node has read in parts or short ranges, oldest first.
 pub(super) struct SplitTasks {
-    /// Each task with its length.
+    /// Each task with its length in bytes.
     tasks: Mutex<VecDeque<(TaskId, u64)>>,
-    /// Whether a delayed save will follow.
-    is_save_due: AtomicBool,
-    /// Locked while the file is written.
+    /// Whether a save is waiting for its delay to end. The delay lets one write cover many new
+    /// tasks.
+    is_save_scheduled: AtomicBool,
+    /// The directory of `FILE`. It is locked during a save, so that saves do not overlap.
     directory: Mutex<PathBuf>,
 }
 
@@ -42,15 +44,15 @@ impl SplitTasks {
             let (task, length) = line.split_once(' ')?;
             Some((task.parse().ok()?, length.parse().ok()?))
         };
-        let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
+        let parse = |_version, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         Self {
             tasks: Mutex::new(FILE.read(directory, parse).unwrap_or_default()),
-            is_save_due: AtomicBool::new(false),
+            is_save_scheduled: AtomicBool::new(false),
             directory: Mutex::new(directory.to_owned()),
         }
     }
 
-    /// Adds a task, and returns whether it is new.
+    /// Adds a task, and returns `false` if it is already listed with this length.
     pub(super) fn insert(&self, task: TaskId, length: u64, sizes: &Sizes) -> bool {
         let mut tasks = lock(&self.tasks);
         if tasks.contains(&(task, length)) {
@@ -68,12 +70,13 @@ impl SplitTasks {
 
     /// Records that a delayed save will follow. Returns `false` if one is already waiting.
     pub(super) fn try_begin_save_delay(&self) -> bool {
-        !self.is_save_due.swap(true, Ordering::SeqCst)
+        !self.is_save_scheduled.swap(true, Ordering::SeqCst)
     }
 
-    /// Records that the delayed save is starting, so that later tasks need another.
+    /// Records that the delayed save is starting, so that a task that is added later needs a new
+    /// save.
     pub(super) fn end_save_delay(&self) {
-        self.is_save_due.store(false, Ordering::SeqCst);
+        self.is_save_scheduled.store(false, Ordering::SeqCst);
     }
 
     /// Writes the file. Blocking.
@@ -107,11 +110,12 @@ mod tests {
     fn small_tasks_do_not_displace_a_large_one() {
         let list = SplitTasks::open(Path::new("/nonexistent"));
         let task = |number: usize| TaskId::file(blake3::hash(&number.to_le_bytes()).into());
-        list.insert(task(0), 1 << 40, &Sizes::DEFAULT);
+        let large_length = 1 << 40;
+        list.insert(task(0), large_length, &Sizes::DEFAULT);
         for number in 1..=SPLIT_TASKS_MAX {
             list.insert(task(number), 1, &Sizes::DEFAULT);
         }
         let lengths = [0, 1, 2].map(|number| list.length(&task(number)));
-        assert_eq!(lengths, [Some(1 << 40), None, Some(1)]);
+        assert_eq!(lengths, [Some(large_length), None, Some(1)]);
     }
 }

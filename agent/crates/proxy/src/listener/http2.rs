@@ -1,5 +1,5 @@
-//! HTTP/2 for clients inside an intercepted tunnel. Streams are subject to the same limits as
-//! connections.
+//! HTTP/2 for clients inside an intercepted tunnel. The limits on header size and send buffers, and
+//! the timeouts, are those of HTTP/1 connections.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -31,7 +31,7 @@ use crate::framing::join_cookies;
 /// pull at once.
 const STREAMS_MAX: u32 = 100;
 
-/// Request body bytes buffered per stream. This allows 64 MB/s each at a round trip of one
+/// Request body bytes buffered per stream. This allows 64 MB/s per stream at a round trip of one
 /// millisecond.
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 
@@ -39,47 +39,49 @@ const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 /// uploads.
 const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024;
 
-/// Maximum number of streams that a client resets before they are accepted. Legitimate clients stay
-/// below it, so the agent closes a connection that exceeds it (CVE-2023-44487).
+/// Maximum number of streams that a client has reset before the agent has accepted them. Legitimate
+/// clients stay below this number. The agent closes a connection that exceeds it (CVE-2023-44487).
 const PENDING_RESETS_MAX: usize = 20;
 
-/// Maximum number of malformed streams that the agent has reset. The agent closes a connection that
-/// exceeds it (CVE-2025-8671).
+/// Maximum number of streams that the agent has reset because of a client's protocol errors. The
+/// agent closes a connection that exceeds it (CVE-2025-8671).
 const LOCAL_RESETS_MAX: usize = 20;
 
-/// Serves requests until the connection ends or is idle for too long. After `stop`, open requests
-/// may finish. Each takes one of the permits in `streams`.
+/// Serves requests until the connection ends or is idle for too long. Once `stop` completes, the
+/// connection shuts down gracefully, so open requests may finish. Each request takes one of the
+/// `request_permits`, which all connections share.
 pub(super) async fn serve<F>(
     mut io: impl Io,
     activity: &Activity,
-    streams: &Arc<Semaphore>,
+    request_permits: &Arc<Semaphore>,
     stop: impl Future<Output = ()>,
-    handle: impl Fn(Request<Incoming>) -> F,
+    handle_request: impl Fn(Request<Incoming>) -> F,
 ) where
     F: Future<Output = Response<ResponseBody>> + Send + 'static,
 {
-    // Every request notifies both. One `Notify` would not do, because it wakes only one waiter, and
-    // both the shutdown and `wait_for_idle` wait.
+    // Every request notifies both of these. The shutdown waits on `first_request`, and
+    // `wait_for_idle` on `any_request`. They cannot share a `Notify`, because a notification wakes
+    // only one waiter.
     let first_request = Notify::new();
     let any_request = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {
         first_request.notify_one();
         any_request.notify_one();
         join_cookies(request.headers_mut());
-        let response = handle(request);
+        let response = handle_request(request);
         let activity = activity.clone();
         async move {
             let guard = ResponseGuard::begin(activity);
             Ok::<_, Infallible>(response.await.map(|body| guard.track(body)))
         }
     });
-    // One task per request. They end with the connection.
+    // Each request runs in a tokio task. Dropping `tasks` aborts them when the connection ends.
     let tasks = Arc::default();
-    let open = TaskTracker::new();
+    let open_requests = TaskTracker::new();
     let spawner = Spawner {
         tasks: Arc::downgrade(&tasks),
-        open: open.clone(),
-        permits: streams.clone(),
+        open_requests: open_requests.clone(),
+        permits: request_permits.clone(),
     };
     let header_bytes_max = u32::try_from(HEADER_BYTES_MAX).unwrap_or(u32::MAX);
     let connection = http2::Builder::new(spawner)
@@ -95,20 +97,20 @@ pub(super) async fn serve<F>(
     let result = tokio::select! {
         result = connection.as_mut() => result,
         // The shutdown waits for the first request, because a client may give up if a new
-        // connection accepts none.
+        // connection accepts no request at all.
         _ = async { tokio::join!(stop, first_request.notified()) } => {
             connection.as_mut().graceful_shutdown();
             let result = connection.await;
-            // The agent reads on until the client closes. A closed socket would answer a late
+            // The agent keeps reading until the client closes. A closed socket would answer a late
             // window update with a TCP reset, and drop the bytes that it has not sent yet.
             drop(timeout(IDLE_TIMEOUT, copy(&mut io, &mut sink())).await);
             result
         }
-        () = wait_for_stall(activity, streams) => {
+        () = wait_for_stall(activity, request_permits) => {
             tracing::info!("disconnecting a client that reads none of its responses");
             return;
         }
-        () = wait_for_idle(&open, &any_request) => {
+        () = wait_for_idle(&open_requests, &any_request) => {
             connection.as_mut().graceful_shutdown();
             // Do not wait for a client that ignores the shutdown.
             timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
@@ -119,25 +121,26 @@ pub(super) async fn serve<F>(
     }
 }
 
-/// Completes once the connection has had no requests for too long. The first request has the
-/// shorter header timeout. Each request notifies `any_request`.
-async fn wait_for_idle(open: &TaskTracker, any_request: &Notify) {
+/// Completes once the connection has had no requests for too long. The wait for the first request
+/// is limited by `HEADERS_TIMEOUT`, and later waits by the longer `IDLE_TIMEOUT`. Each request
+/// notifies `any_request`.
+async fn wait_for_idle(open_requests: &TaskTracker, any_request: &Notify) {
     let mut idle_timeout = HEADERS_TIMEOUT;
-    // Only a closed tracker reports that it is empty. It still takes new tasks.
-    open.close();
+    // `TaskTracker::wait` completes only if the `TaskTracker` is closed. Closing it does not
+    // prevent new requests.
+    open_requests.close();
     while timeout(idle_timeout, any_request.notified()).await.is_ok() {
-        open.wait().await;
+        open_requests.wait().await;
         idle_timeout = IDLE_TIMEOUT;
     }
 }
 
-/// Spawns the request tasks of one connection.
+/// Spawns a tokio task for each request of one connection.
 #[derive(Clone)]
 struct Spawner {
-    /// Weak, because the tasks hold a spawner.
+    /// Weak, because the tasks own clones of this spawner, and a cycle would keep them alive.
     tasks: Weak<Mutex<JoinSet<()>>>,
-    /// The open requests.
-    open: TaskTracker,
+    open_requests: TaskTracker,
     /// Request permits, shared by all connections.
     permits: Arc<Semaphore>,
 }
@@ -152,11 +155,12 @@ where
             return;
         };
         let mut tasks = lock(&tasks);
+        // Finished tasks stay in the set until they are joined.
         while tasks.try_join_next().is_some() {}
-        let open = self.open.token();
+        let open_token = self.open_requests.token();
         let permits = self.permits.clone();
         tasks.spawn(async move {
-            let _open = open;
+            let _open_token = open_token;
             // The semaphore is never closed.
             let _permit = permits.acquire_owned().await;
             stream.await;
@@ -175,16 +179,17 @@ mod tests {
     use crate::body;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stopping_agent_takes_frames_until_its_client_has_read_everything() {
+    async fn a_stopping_agent_accepts_frames_until_its_client_has_read_everything() {
         const WINDOW_UPDATE: [u8; 13] = [0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 0, 1];
-        let (agent, at_agent) = duplex(4096);
-        let (client, at_client) = duplex(4096);
+        let (agent_io, network_at_agent) = duplex(4096);
+        let (client_io, network_at_client) = duplex(4096);
         let activity = Activity::new();
-        let streams = Arc::new(Semaphore::new(1));
+        let request_permits = Arc::new(Semaphore::new(1));
         let answer = |_| async { Response::new(body::full("layer")) };
-        let served = serve(agent, &activity, &streams, async {}, answer);
+        let stop_at_once = async {};
+        let served = serve(agent_io, &activity, &request_permits, stop_at_once, answer);
         let pull = async {
-            let connected = handshake(TokioExecutor::new(), TokioIo::new(client));
+            let connected = handshake(TokioExecutor::new(), TokioIo::new(client_io));
             let (mut sender, connection) = connected.await.unwrap();
             tokio::spawn(connection);
             let request = Request::get("https://r.example/").body(String::new());
@@ -192,19 +197,21 @@ mod tests {
             (sender, response)
         };
         let network = async {
-            let (mut from_agent, mut to_agent) = split(at_agent);
-            let (mut from_client, mut to_client) = split(at_client);
-            let down = async {
+            let (mut from_agent, mut to_agent) = split(network_at_agent);
+            let (mut from_client, mut to_client) = split(network_at_client);
+            let agent_to_client = async {
                 drop(copy(&mut from_agent, &mut to_client).await);
+                // If the client has closed first, the agent's further bytes are discarded.
                 copy(&mut from_agent, &mut sink()).await.unwrap();
                 drop(to_client.shutdown().await);
             };
-            let _ = tokio::join!(down, copy(&mut from_client, &mut to_agent));
+            let _ = tokio::join!(agent_to_client, copy(&mut from_client, &mut to_agent));
+            // This frame arrives after the agent has finished sending, and must still be accepted.
             to_agent.write_all(&WINDOW_UPDATE).await
         };
         let began = tokio::time::Instant::now();
-        let ((), _, late_frame) = tokio::join!(served, pull, network);
-        late_frame.unwrap();
+        let ((), _, late_frame_write) = tokio::join!(served, pull, network);
+        late_frame_write.unwrap();
         assert!(began.elapsed() < CLOSE_TIMEOUT);
     }
 }

@@ -1,11 +1,11 @@
-//! Probes: the agent's own requests that show whether an upstream is up. A probe has no client's
-//! headers or credentials, so no client can make it fail. The probe of a tag
-//! (`ProbeRole::ClientFallbackTag`) does have the path that a client has requested.
+//! Probes: the agent's own requests that show whether an upstream is up. A probe carries no headers
+//! or credentials of a client, so clients cannot make it fail. The exception is the probe of a tag
+//! (`ProbeRole::ClientFallbackTag`), whose path a client has chosen.
 //!
 //! A gateway, such as a load balancer, responds even if its back end is gone: with a 404, a 403 or
-//! an HTML page. Some working upstreams give a probe such responses too. To tell the two apart, the
-//! agent records a *baseline*: what a probe gets while the upstream is serving clients. The
-//! baseline is a fact, so a new node can get it from other members.
+//! an HTML page. Some working upstreams give a probe such responses too. To tell a gateway from the
+//! upstream, the agent records a *baseline*: what a probe gets while the upstream is serving
+//! clients. The baseline is a fact, so a new node can get it from other members.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -34,26 +34,29 @@ use tokio::time::timeout;
 
 use crate::authorize::headers::{described_manifest, is_html_or_xml, named_digest};
 
-/// The number of upstreams whose status is kept. The least recently used one is forgotten.
+/// The limit on the upstreams for which probe results are remembered. Beyond it, the least recently
+/// used upstream is forgotten.
 pub(super) const UPSTREAMS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// The longest body that is read. A registry's error has under 1 KiB.
+/// The limit on the body of a probe's response. A registry's error body is shorter than 1 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 
-/// How long a probe waits. That is longer than a dial takes to fail.
+/// How long a probe waits for its response. A dial fails sooner, so it is reported as a failed dial
+/// and not as silence.
 const TIMEOUT: Duration = Duration::from_secs(35);
 
-/// How long a client's request waits for a probe, such as the one that shows whether its refusal
-/// has come from a gateway.
+/// How long a client's request waits for a probe, such as the one that shows whether the request
+/// was refused by a gateway.
 pub(super) const PROBE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// An unexpected status replaces the baseline only after this many probes in a row, each sent right
-/// after the upstream has served a client. One probe is not enough, because an upstream that keeps
-/// crashing serves a client now and then.
-const BASELINE_CHANGES_MIN: u8 = 5;
+/// A status that may be a gateway's replaces the baseline only after this many probes in a row have
+/// differed from the baseline. Each of them is sent right after the upstream has served a client.
+/// One probe is not enough, because an upstream that keeps crashing serves a client now and then.
+const BASELINE_MISMATCHES_MIN: u8 = 5;
 
-/// The number of probes that must all fail before another member is told that the upstream is down.
-const MEMBER_PROBES: u8 = 3;
+/// When another member asks this node to probe an upstream, this many probes must all fail before
+/// the reply says that the upstream is down.
+const PROBES_PER_MEMBER_REQUEST: u8 = 3;
 
 /// The delay between those probes.
 const MEMBER_PROBE_DELAY: Duration = Duration::from_secs(1);
@@ -64,7 +67,8 @@ const UNUSED_BODY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Something that can be probed: a registry, a token service or a model hub.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ProbeTarget {
-    /// The server whose CA and facts apply. For a token service, that is its registry.
+    /// The server whose configured CA verifies the connection, and among whose facts the baseline
+    /// is stored. For a token service, this is the registry that uses the service.
     pub(crate) server: Server,
     /// A URL to which the upstream responds without credentials, and without charging a pull quota.
     pub(crate) url: Uri,
@@ -80,8 +84,8 @@ pub(crate) enum ProbeRole {
     TokenService,
     /// The registry behind a pull-through cache, to which a client turns by itself after an error.
     ClientFallback,
-    /// A tag at that registry. Only an outage or a 429 counts as a failure, because a refusal of
-    /// the anonymous probe may not apply to the client's credentials.
+    /// A tag at that registry. Only an outage or a 429 counts as a failure. A refusal does not,
+    /// because the probe is anonymous and the client may have credentials.
     ClientFallbackTag,
 }
 
@@ -113,6 +117,7 @@ impl ProbeTarget {
         }
     }
 
+    /// Returns the message that asks another member to probe this target.
     pub(super) fn to_member_request(&self) -> ProbeRequest {
         ProbeRequest {
             server: self.server.to_string(),
@@ -121,8 +126,6 @@ impl ProbeTarget {
     }
 
     /// Returns where the baseline is stored among the facts.
-    /// `Subject::RealmOrBaselineOrManifestGet` with a path stands for the baseline of any upstream,
-    /// and not only for that of a token service.
     fn baseline_key(&self) -> (Scope, Subject) {
         let scope = Scope::for_server(&self.server);
         (
@@ -146,7 +149,8 @@ pub(super) enum ProbeError {
 }
 
 impl ProbeError {
-    /// Returns whether the network path or a proxy on it is broken. No rate limiter causes that.
+    /// Returns whether the network path or a proxy on it is broken. A rate limiter does not cause
+    /// such a failure.
     pub(super) fn is_network_failure(&self) -> bool {
         match self {
             Self::Status(status) => matches!(status.as_u16(), 502 | 504),
@@ -156,13 +160,14 @@ impl ProbeError {
     }
 }
 
-/// Sends probes, and keeps the baselines.
+/// Sends probes, and records the baselines.
 pub(crate) struct Prober {
+    /// The HTTP client for all upstreams.
     upstream: Arc<Upstream>,
     facts: Arc<FactStore>,
     /// The number of probes in a row that have differed from each baseline. See
-    /// [`BASELINE_CHANGES_MIN`].
-    baseline_changes: Expiring<ProbeTarget, u8>,
+    /// [`BASELINE_MISMATCHES_MIN`].
+    baseline_mismatches: Expiring<ProbeTarget, u8>,
 }
 
 impl Prober {
@@ -170,17 +175,18 @@ impl Prober {
         Self {
             upstream,
             facts,
-            baseline_changes: Expiring::new(UPSTREAMS_MAX, Duration::MAX),
+            baseline_mismatches: Expiring::new(UPSTREAMS_MAX, Duration::MAX),
         }
     }
 
-    /// Sends one probe, and compares an unexpected status with the baseline.
+    /// Sends one probe. A status that may be a gateway's is compared with the baseline.
     pub(super) async fn probe(&self, target: &ProbeTarget) -> Result<(), ProbeError> {
         let Some(status) = self.send(target).await? else {
             return Ok(());
         };
         let is_gateway = if target.role == ProbeRole::ClientFallback {
-            // No baseline is consulted: a fallback counts as up only if it responds as a registry.
+            // The registry behind a pull-through cache must clearly respond as a registry, so no
+            // baseline is consulted.
             true
         } else if self.rejects_probe_itself(target, status) {
             false
@@ -195,11 +201,12 @@ impl Prober {
         }
     }
 
-    /// Returns whether a status objects to the probe itself, and so shows no missing back end.
-    /// Front ends refuse a client certificate with 400, 403, or nginx's 495 and 496.
+    /// Returns whether a status means that the probe's request is unacceptable. Such a status is no
+    /// sign that the back end is gone. Gateways refuse a client certificate with 400, 403, or
+    /// nginx's 495 and 496.
     fn rejects_probe_itself(&self, target: &ProbeTarget, status: StatusCode) -> bool {
-        let (server, _) = self.request(target);
-        let has_certificate = self.upstream.client_certificate_for(&server).is_some();
+        let (server_url, _) = self.build_request(target);
+        let has_certificate = self.upstream.client_certificate_for(&server_url).is_some();
         matches!(status.as_u16(), 400 | 495 | 496)
             || (status == StatusCode::FORBIDDEN && has_certificate)
     }
@@ -209,8 +216,8 @@ impl Prober {
         &self,
         target: &ProbeTarget,
     ) -> Result<Response<()>, UpstreamError> {
-        let (server, request) = self.request(target);
-        let mut response = self.upstream.send_to_realm(&server, request).await?;
+        let (server_url, request) = self.build_request(target);
+        let mut response = self.upstream.send_to_realm(&server_url, request).await?;
         let body = Limited::new(&mut response, BODY_BYTES_MAX).collect();
         let _ = timeout(UNUSED_BODY_TIMEOUT, body).await;
         Ok(response.map(drop))
@@ -224,7 +231,7 @@ impl Prober {
             url: request.url.parse().ok()?,
             role: ProbeRole::Content,
         };
-        for _ in 1..MEMBER_PROBES {
+        for _ in 1..PROBES_PER_MEMBER_REQUEST {
             if self.probe(&target).await.is_ok() {
                 return Some(true);
             }
@@ -244,21 +251,22 @@ impl Prober {
         }
     }
 
-    /// Probes an upstream that has just served a client, and records the result as its baseline. An
-    /// unexpected status that differs from the baseline is returned as a gateway's, until it has
-    /// recurred often enough (see [`BASELINE_CHANGES_MIN`]).
+    /// Probes an upstream that has just served a client, and records the result as its baseline. If
+    /// the status may be a gateway's and differs from the existing baseline, the result is
+    /// `ProbeError::Gateway`, until enough probes in a row have differed (see
+    /// [`BASELINE_MISMATCHES_MIN`]).
     pub(super) async fn record_baseline(&self, target: &ProbeTarget) -> Result<(), ProbeError> {
-        let unexpected_status = self.send(target).await?;
-        let value = baseline_value(unexpected_status);
-        if let Some(status) = unexpected_status
+        let ambiguous_status = self.send(target).await?;
+        let value = baseline_value(ambiguous_status);
+        if let Some(status) = ambiguous_status
             && self
                 .baseline(target)
                 .await
                 .is_some_and(|baseline| baseline != value)
         {
-            let changes = self.baseline_changes.get(target).unwrap_or(0) + 1;
-            if changes < BASELINE_CHANGES_MIN {
-                self.baseline_changes.insert(target.clone(), changes);
+            let mismatches = self.baseline_mismatches.get(target).unwrap_or(0) + 1;
+            if mismatches < BASELINE_MISMATCHES_MIN {
+                self.baseline_mismatches.insert(target.clone(), mismatches);
                 return Err(ProbeError::Gateway(status));
             }
         }
@@ -266,9 +274,9 @@ impl Prober {
         Ok(())
     }
 
-    /// Records a baseline in the form that [`baseline_value`] describes.
+    /// Records a baseline whose `value` is encoded as by [`baseline_value`].
     pub(super) fn set_baseline(&self, target: &ProbeTarget, value: FactValue) {
-        self.baseline_changes.remove(target);
+        self.baseline_mismatches.remove(target);
         let (scope, subject) = target.baseline_key();
         self.facts.record(&scope, subject, value, WallTime::now());
     }
@@ -282,10 +290,11 @@ impl Prober {
         self.facts.get(&scope, &subject).value().cloned()
     }
 
-    /// Records the manifest of a tag at the registry behind a pull-through cache. The client is
-    /// about to pull that image from the registry by itself. In a later outage, the client must not
-    /// get the older image that the pull-through cache has served for this tag.
-    fn record_tag(&self, target: &ProbeTarget, headers: &HeaderMap, at: WallTime) {
+    /// Records the manifest of a tag at the registry behind a pull-through cache. A client whose
+    /// request fails at the pull-through cache pulls that image from the registry by itself. In a
+    /// later outage, the client must not get the older image that the pull-through cache has served
+    /// for this tag.
+    fn record_tag(&self, target: &ProbeTarget, headers: &HeaderMap, sent_at: WallTime) {
         if let Some(path) = RegistryPath::parse(target.url.path())
             && let Resource::Tag(tag) = &path.resource
             && let Some(digest) = named_digest(headers)
@@ -298,30 +307,31 @@ impl Prober {
             };
             let value = FactValue::Manifest(resolved_tag);
             self.facts
-                .record(&scope, Subject::Tag(tag.clone()), value, at);
+                .record(&scope, Subject::Tag(tag.clone()), value, sent_at);
         }
     }
 
-    /// Builds a probe. Also returns the URL of the server whose CA applies.
-    fn request(&self, target: &ProbeTarget) -> (Uri, Request<Bytes>) {
+    /// Returns the root URL of `target.server`, which selects the CA and the client certificate,
+    /// and the probe's request.
+    fn build_request(&self, target: &ProbeTarget) -> (Uri, Request<Bytes>) {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = target.url.clone();
-        let program = HeaderValue::from_static("darter-probe");
-        request.headers_mut().insert(USER_AGENT, program);
-        let server = target.server.url("/").unwrap_or_default();
+        let user_agent = HeaderValue::from_static("darter-probe");
+        request.headers_mut().insert(USER_AGENT, user_agent);
+        let server_url = target.server.url("/").unwrap_or_default();
         request.extensions_mut().insert(Auth {
-            certificate: self.upstream.client_certificate_for(&server),
+            certificate: self.upstream.client_certificate_for(&server_url),
             ..Auth::default()
         });
-        (server, request)
+        (server_url, request)
     }
 
     /// Sends one probe. Returns `None` if the response is clearly the upstream's own, and else its
     /// status, which may be a gateway's.
     async fn send(&self, target: &ProbeTarget) -> Result<Option<StatusCode>, ProbeError> {
-        let (server, mut request) = self.request(target);
+        let (server_url, mut request) = self.build_request(target);
         let sent_at = WallTime::now();
-        let exchange = async {
+        let send_and_judge = async {
             let is_tag = target.role == ProbeRole::ClientFallbackTag;
             let is_fallback = is_tag || target.role == ProbeRole::ClientFallback;
             let response = if is_tag {
@@ -335,12 +345,14 @@ impl Prober {
                     .send(request.map(|_| UpstreamRequestBody::empty()))
                     .await
             } else {
-                // Despite its name, this also sends the probes of registries and hubs.
-                self.upstream.send_to_realm(&server, request).await
+                // `send_to_realm` is named after token services, but also suits the probes of
+                // registries and hubs.
+                self.upstream.send_to_realm(&server_url, request).await
             };
             let response = match response {
-                // The client contacts its fallback by itself, and may trust a CA that the agent
-                // lacks. So an error that is no outage counts as a response.
+                // The client contacts the registry behind a pull-through cache by itself, and may
+                // trust a CA that the agent lacks. So an error that does not indicate an outage
+                // counts as a successful probe.
                 Err(error) if is_fallback && !error.error_class().is_outage() => return Ok(None),
                 response => response.map_err(|error| ProbeError::Failed(error.into()))?,
             };
@@ -363,7 +375,7 @@ impl Prober {
                 || body.is_ok_and(|body| is_registry_error(&body.to_bytes()));
             Ok(if is_from_upstream { None } else { Some(status) })
         };
-        let result = timeout(TIMEOUT, exchange).await;
+        let result = timeout(TIMEOUT, send_and_judge).await;
         result.unwrap_or(Err(ProbeError::Silent))
     }
 }
@@ -375,16 +387,16 @@ pub(super) fn is_clearly_from_upstream<B>(response: &Response<B>) -> bool {
         || (status.is_success() && !is_html_or_xml(response.headers()))
 }
 
-/// Returns the stored form of a result of [`Prober::send`]. `FactValue::Yes` means that the
+/// Encodes a result of [`Prober::send`] as the value of a fact. `FactValue::Yes` means that the
 /// response was clearly the upstream's own.
-fn baseline_value(unexpected_status: Option<StatusCode>) -> FactValue {
-    match unexpected_status {
+fn baseline_value(ambiguous_status: Option<StatusCode>) -> FactValue {
+    match ambiguous_status {
         Some(status) => FactValue::Text(status.as_str().to_owned()),
         None => FactValue::Yes,
     }
 }
 
-/// Returns whether a body has the distribution specification's form of an error.
+/// Returns whether a body is an error in the format of the OCI distribution specification.
 fn is_registry_error(body: &[u8]) -> bool {
     serde_json::from_slice::<Value>(body).is_ok_and(|error| error["errors"][0]["code"].is_string())
 }

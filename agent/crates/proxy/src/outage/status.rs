@@ -15,24 +15,24 @@ pub(crate) struct UpstreamStatus {
     pub(super) health: UpstreamHealth,
     /// The failure of the last probe, unless the upstream has responded since.
     pub(super) error: Option<ProbeError>,
-    /// Whether the operator is told of its outages.
+    /// Whether the upstream's outages appear in the log and the metrics.
     pub(super) is_shown_to_operator: bool,
-    /// Whether other members probe it too, because its outage would let clients without a grant
-    /// read its content. That is so under `when_registry_down: allow`, and with a node identity
-    /// (the cloud role behind the node's credential providers).
+    /// Whether other members are asked to probe the upstream too. They are asked if its outage
+    /// would let clients without a grant of their own read its content: under `when_registry_down:
+    /// allow`, or through the grants of the node identity.
     pub(super) asks_members_to_probe: bool,
-    /// Whether it responds to any of those members. `None` until they have replied.
+    /// Whether the upstream responds to any of those members. `None` until they have replied.
     pub(super) is_up_for_members: Option<bool>,
-    /// Whether any probe since the last response has failed in a way that a rate limiter could
-    /// cause.
-    may_have_met_limiter: bool,
+    /// Whether any probe since the upstream's last response has failed in a way that a rate limiter
+    /// could cause.
+    may_have_hit_rate_limit: bool,
     /// The start of an outage that the previous agent has passed on in a hot restart. It is shown
     /// to the operator, but no verdict depends on it.
     pub(super) inherited_outage: Option<WallTime>,
 }
 
 impl UpstreamStatus {
-    /// Records the result of a probe. A response to a client counts as a successful probe.
+    /// Records the result of a probe. Callers also pass `Ok` when the upstream has served a client.
     pub(super) fn on_probe_result(
         &mut self,
         result: Result<(), ProbeError>,
@@ -44,13 +44,14 @@ impl UpstreamStatus {
                 self.health.on_response(now);
                 self.error = None;
                 self.is_up_for_members = None;
-                self.may_have_met_limiter = false;
+                self.may_have_hit_rate_limit = false;
                 self.inherited_outage = None;
             }
             Err(error) => {
                 self.health.on_probe_failure(sent_at, now);
-                // A network failure is a failed dial, a 502 or a 504, but not silence.
-                self.may_have_met_limiter |= !error.is_network_failure();
+                // A network failure is a failed dial, a 502 or a 504. Any other failure, including
+                // silence, could come from a rate limiter.
+                self.may_have_hit_rate_limit |= !error.is_network_failure();
                 self.error = Some(error);
             }
         }
@@ -62,20 +63,21 @@ impl UpstreamStatus {
             .error
             .as_ref()
             .is_some_and(ProbeError::is_network_failure);
-        if is_network_failure && !self.may_have_met_limiter {
+        if is_network_failure && !self.may_have_hit_rate_limit {
             return false;
         }
-        // While the members' replies are outstanding, the safe assumption is a limit. If the
-        // members are not asked, this node's own probes suffice to show an outage.
+        // While the members' replies are outstanding, a rate limit is the safe assumption, because
+        // it gives no client more access. If the members are not asked, this node's own probes
+        // suffice to show an outage.
         self.is_up_for_members.unwrap_or(self.asks_members_to_probe)
     }
 
-    /// Returns whether the members' replies may yet rule out such a limit.
+    /// Returns whether the members' replies may yet rule out a rate limit on this node's address.
     pub(super) fn awaits_members(&self) -> bool {
         self.is_up_for_members.is_none() && self.may_rate_limit_this_node()
     }
 
-    /// Returns the error of the last probe, if that has got no connection.
+    /// Returns the error of the last probe, if that probe could not connect.
     pub(super) fn dial_error(&self) -> Option<Arc<UpstreamError>> {
         match &self.error {
             Some(ProbeError::Failed(error)) if matches!(**error, UpstreamError::Dial(_)) => {
@@ -97,16 +99,16 @@ mod tests {
             Some(ProbeError::Silent),
             Some(ProbeError::Gateway(http::StatusCode::FORBIDDEN)),
         ] {
-            for (is_up_for_members, may_limit) in
+            for (is_up_for_members, may_be_rate_limit) in
                 [(None, true), (Some(true), true), (Some(false), false)]
             {
-                let state = UpstreamStatus {
+                let status = UpstreamStatus {
                     error: error.clone(),
                     asks_members_to_probe: true,
                     is_up_for_members,
                     ..UpstreamStatus::default()
                 };
-                assert_eq!(state.may_rate_limit_this_node(), may_limit);
+                assert_eq!(status.may_rate_limit_this_node(), may_be_rate_limit);
             }
         }
     }

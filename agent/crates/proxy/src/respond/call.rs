@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::body::{self, ResponseBody};
 use crate::outcome::{Failure, Outcome};
 
-/// Records the metrics of one such request. If it is dropped before the file's last byte, it counts
-/// a failure.
+/// Records the metrics of one request of `darter get`. Dropping this value before the file's last
+/// byte counts as a failure.
 pub(crate) struct DownloadMetrics {
     metrics: Arc<Metrics>,
     started_at: Instant,
@@ -27,13 +27,14 @@ impl DownloadMetrics {
         Self {
             metrics: Arc::clone(metrics),
             started_at: Instant::now(),
-            // `Refused` covers every end before the response begins, except an error response of
-            // the upstream, which is `Source`.
+            // A request that ends before its response begins counts as `Refused`, whatever the
+            // cause. The exception is an error response of the upstream, which counts as `Source`.
             failure: Some(FileFailure::Refused),
         }
     }
 
-    /// Returns the same outcome, with a body that records its bytes and its end.
+    /// Returns the same outcome, with a body that counts the bytes sent, and records how the
+    /// download ends.
     pub(crate) fn track(mut self, outcome: Outcome) -> Outcome {
         let mut reply = match outcome {
             Ok(reply) => reply,
@@ -44,7 +45,8 @@ impl DownloadMetrics {
                 return Err(failure);
             }
         };
-        // From here on, an early drop means that the client has disconnected.
+        // From here on, an early drop means that the client has disconnected, which counts as
+        // `Left`.
         self.failure = Some(FileFailure::Left);
         reply.response = reply.response.map(|body| self.track_body(body));
         Ok(reply)
@@ -53,27 +55,29 @@ impl DownloadMetrics {
     fn track_body(mut self, body: ResponseBody) -> ResponseBody {
         let (mut chunks, length) = body::into_chunks(body);
         // hyper stops polling a body after its announced length, so the end is found by counting.
-        let mut remaining = length;
-        self.finish_if_complete(remaining);
+        let mut remaining_bytes = length;
+        self.finish_if_complete(remaining_bytes);
         let chunks = stream::poll_fn(move |cx| {
             let chunk = ready!(chunks.poll_next_unpin(cx));
             match &chunk {
                 Some(Ok(bytes)) => {
                     self.metrics.files.bytes.inc_by(bytes.len() as u64);
-                    remaining = remaining.map(|count| count.saturating_sub(bytes.len() as u64));
+                    remaining_bytes = remaining_bytes.map(|count| count.saturating_sub(bytes.len() as u64));
                 }
+                // `Cut` means that the body is truncated.
                 Some(Err(_)) => self.failure = Some(FileFailure::Cut),
-                None => remaining = Some(0),
+                None => remaining_bytes = Some(0),
             }
-            self.finish_if_complete(remaining);
+            self.finish_if_complete(remaining_bytes);
             Poll::Ready(chunk)
         });
         body::streamed(chunks, length)
     }
 
-    /// Records a success, once, when no bytes remain.
-    fn finish_if_complete(&mut self, remaining: Option<u64>) {
-        if remaining == Some(0) && self.failure.take().is_some() {
+    /// Records a success and its duration, once, when no bytes remain. `None` means that the body's
+    /// length is unknown.
+    fn finish_if_complete(&mut self, remaining_bytes: Option<u64>) {
+        if remaining_bytes == Some(0) && self.failure.take().is_some() {
             self.metrics
                 .files
                 .seconds

@@ -1,10 +1,11 @@
-//! The queues for the ranges of the S3 client in the AWS Common Runtime, which may request 200 at
-//! once.
+//! Queues for the range requests of the S3 client of the AWS Common Runtime library, which may send
+//! 200 of them at once. A queued range is pulled once it gets a *slot*.
 //!
-//! If all were pulled side by side, each would take as long as all together, and a busy node would
-//! give up on its peers. The client can wait, because it gets heartbeats, which are interim
-//! responses that keep it from timing out (`listener::heartbeat`). Each *signer*, the access key in
-//! a request's signature, has its own queue, so that one user cannot block another.
+//! If all ranges were pulled concurrently, each would take as long as all together. A busy node
+//! would then take its peers for too slow, and turn to the upstream. The client can wait, because
+//! it gets heartbeats, which are interim responses that keep it from timing out
+//! (`listener::heartbeat`). Each *signer*, the access key in a request's signature, has its own
+//! queue, so that one user cannot block another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,44 +18,46 @@ use tokio_util::task::AbortOnDropHandle;
 /// and that signer's next range starts a new one.
 const SIGNERS_MAX: usize = 256;
 
-/// The ranges of one signer that are pulled at a time: 128 MiB at the client's default size.
+/// The ranges of one signer that are pulled at a time: 128 MiB at the client's default range size
+/// of 8 MiB.
 const SIGNER_SLOTS: usize = 16;
 
-/// The ranges of all signers that are pulled at a time, not counting one range per signer. The
+/// The ranges of all signers that are pulled at a time, in addition to one range per signer. The
 /// limit per signer is not enough, because with temporary credentials every process is a signer of
 /// its own.
 const NODE_SLOTS: usize = 3 * SIGNER_SLOTS;
 
-/// The longest time that a range keeps its slot, so that a client that stops reading blocks nobody
-/// for long. The range itself goes on without the slot. If one signer has all 256 ranges that a
-/// node serves at a time (`s3::RANGES_MAX`), the last one waits 150 s at most, which the heartbeats
-/// cover.
+/// The longest time that a range occupies its slot, so that a client that stops reading blocks
+/// nobody for long. The range itself goes on without the slot. A node accepts 256 ranges at a time
+/// (`s3::RANGES_MAX`). If one signer has all of them, the last one waits 150 s at most, and the
+/// heartbeats keep the client from timing out for that long.
 const SLOT_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct RangeQueues {
-    signers: LruTable<String, Arc<Semaphore>, SIGNERS_MAX>,
-    node: Arc<Semaphore>,
+    slots_by_signer: LruTable<String, Arc<Semaphore>, SIGNERS_MAX>,
+    node_slots: Arc<Semaphore>,
 }
 
 impl RangeQueues {
     pub(super) fn new() -> Self {
         Self {
-            signers: LruTable::default(),
-            node: Arc::new(Semaphore::new(NODE_SLOTS)),
+            slots_by_signer: LruTable::default(),
+            node_slots: Arc::new(Semaphore::new(NODE_SLOTS)),
         }
     }
 
-    /// Waits for a slot, which is held until the result is dropped or [`SLOT_TTL`] has passed.
+    /// Waits for a slot, which is occupied until the returned handle is dropped or [`SLOT_TTL`] has
+    /// passed.
     pub(super) async fn wait_for_slot(&self, signer: &str) -> AbortOnDropHandle<()> {
-        let empty = || Arc::new(Semaphore::new(SIGNER_SLOTS));
-        let queue = self.signers.get_or_insert(signer.to_owned(), empty);
+        let new_queue = || Arc::new(Semaphore::new(SIGNER_SLOTS));
+        let queue = self.slots_by_signer.get_or_insert(signer.to_owned(), new_queue);
         let signer_slot = queue.clone().acquire_owned().await;
         // A signer's only range needs no slot of the node, so other signers cannot block it.
         let is_only_range = queue.available_permits() == SIGNER_SLOTS - 1;
         let node_slot = if is_only_range {
             None
         } else {
-            Some(self.node.clone().acquire_owned().await)
+            Some(self.node_slots.clone().acquire_owned().await)
         };
         AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::time::sleep(SLOT_TTL).await;
@@ -73,28 +76,30 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slot_is_free_when_its_range_ends_or_stalls() {
-        let queue = RangeQueues::new();
+        let queues = RangeQueues::new();
         let start = Instant::now();
-        let mut slots = join_all((0..SIGNER_SLOTS).map(|_| queue.wait_for_slot("a"))).await;
+        let mut slots = join_all((0..SIGNER_SLOTS).map(|_| queues.wait_for_slot("a"))).await;
         slots.pop();
-        slots.push(queue.wait_for_slot("a").await);
-        slots.push(queue.wait_for_slot("another signer").await);
+        slots.push(queues.wait_for_slot("a").await);
+        slots.push(queues.wait_for_slot("another signer").await);
         assert_eq!(start.elapsed(), Duration::ZERO);
-        slots.push(queue.wait_for_slot("a").await);
+        slots.push(queues.wait_for_slot("a").await);
         assert_eq!(start.elapsed(), SLOT_TTL);
     }
 
     #[tokio::test(start_paused = true)]
     async fn many_signers_share_the_slots_of_the_node() {
-        let queue = RangeQueues::new();
+        let queues = RangeQueues::new();
         let start = Instant::now();
-        let signers = Vec::from_iter((0..2 * NODE_SLOTS).map(|it| (it / 2).to_string()));
-        // A task that yields for fairness would advance the paused clock.
-        let _slots =
-            unconstrained(join_all(signers.iter().map(|it| queue.wait_for_slot(it)))).await;
-        let _first = queue.wait_for_slot("one more").await;
+        // Each signer has two ranges, and the second one takes a slot of the node.
+        let signers = Vec::from_iter((0..2 * NODE_SLOTS).map(|range| (range / 2).to_string()));
+        let waits = signers.iter().map(|signer| queues.wait_for_slot(signer));
+        // Without `unconstrained`, tokio would make this test yield for fairness, and the paused
+        // clock would advance.
+        let _slots = unconstrained(join_all(waits)).await;
+        let _only_range = queues.wait_for_slot("one more").await;
         assert_eq!(start.elapsed(), Duration::ZERO);
-        drop(queue.wait_for_slot("one more").await);
+        drop(queues.wait_for_slot("one more").await);
         assert_eq!(start.elapsed(), SLOT_TTL);
     }
 }

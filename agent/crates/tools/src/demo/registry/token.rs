@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::RegistryState;
 
-/// The token endpoint.
+/// The path of the demo registry's token service.
 pub(super) const PATH: &str = "/token";
 
 #[derive(Serialize, Deserialize)]
@@ -24,23 +24,22 @@ struct DemoClaims {
     exp: u64,
 }
 
-/// Returns the body of a token service's response, with a new token. `started` is the time at
-/// which the registry started.
-pub(super) fn new_token_response_body(started: Instant, lifetime: Duration) -> String {
-    let end = SystemTime::from(WallTime::now()) + lifetime;
-    let exp = end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+/// Returns the body of a token service's response, with a new token.
+pub(super) fn new_token_response_body(registry_started_at: Instant, lifetime: Duration) -> String {
+    let expires_at = SystemTime::from(WallTime::now()) + lifetime;
+    let exp = expires_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let claims = serde_json::json!(DemoClaims {
-        made: started.elapsed().as_millis() as u64,
+        made: registry_started_at.elapsed().as_millis() as u64,
         exp
     })
     .to_string();
-    // `e30` is the empty header `{}` in base64, and the signature after the last dot is empty.
+    // `e30` is the token's empty header `{}` in base64. The signature after the last dot is empty.
     let token = format!("e30.{}.", URL_SAFE_NO_PAD.encode(claims));
     serde_json::json!({"token": token}).to_string()
 }
 
 /// Returns whether an `Authorization` header has an unexpired token.
-pub(super) fn is_valid(authorization: Option<&str>, lifetime: Duration, started: Instant) -> bool {
+pub(super) fn is_valid(authorization: Option<&str>, lifetime: Duration, registry_started_at: Instant) -> bool {
     let claims = authorization
         .and_then(|authorization| authorization.strip_prefix("Bearer ")?.split('.').nth(1));
     let claims = claims.and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
@@ -48,19 +47,19 @@ pub(super) fn is_valid(authorization: Option<&str>, lifetime: Duration, started:
     let Some(claims) = claims else {
         return false;
     };
-    let age = started
+    let age = registry_started_at
         .elapsed()
         .saturating_sub(Duration::from_millis(claims.made));
     age < lifetime
 }
 
 /// Returns the `WWW-Authenticate` challenge. Without a `token_lifetime`, the registry uses no
-/// tokens.
-pub(super) fn challenge<B>(shared: &RegistryState, request: &Request<B>) -> String {
-    if shared.options.token_lifetime.is_none() || request.uri().path() == PATH {
+/// tokens, and asks for a password. The token service always asks for a password.
+pub(super) fn challenge<B>(registry: &RegistryState, request: &Request<B>) -> String {
+    if registry.options.token_lifetime.is_none() || request.uri().path() == PATH {
         return "Basic realm=\"demo registry\"".to_owned();
     }
-    let scheme = if shared.options.tls.is_some() {
+    let scheme = if registry.options.tls.is_some() {
         "https"
     } else {
         "http"
