@@ -2,16 +2,17 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! Inputs are `handle_*(event, now)` and plain calls. Outputs are `poll_*` and return values. The
-//! caller supplies random seeds, and all maps are ordered. The same code therefore runs in the
-//! agent and in the simulator, which runs thousands of nodes on one thread with a virtual clock.
+//! Inputs are `handle_*(event, now)` and ordinary method calls. Outputs are `poll_*` and return
+//! values. The caller seeds all randomness, and all maps are ordered. The same code therefore runs
+//! in the agent and in the simulator, which runs thousands of nodes on one thread with a virtual
+//! clock.
 //!
 //! The glossary (`docs/glossary.md`) defines the project's terms. These are the most common ones in
 //! this crate:
 //!
 //! - The *registry* of a task is its upstream, of whatever kind.
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
-//!   peer *offers* the pieces that it has named there.
+//!   peer *offers* a piece by announcing on a session that it has it.
 //! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and
 //!   sends no packet.
 //! - A *pulse* is a node's periodic tick ([`times::PULSE`]).
@@ -22,8 +23,9 @@
 //!
 //! The modules:
 //!
-//! - [`identity`] holds the keys, [`membership`] tracks the members, [`announce`] decides what is
-//!   gossiped about tasks, and [`holdings`] records it.
+//! - [`identity`] has the members' signing keys, and [`membership`] tracks the members.
+//!   [`announce`] decides what is gossiped about tasks, and [`holdings`] records from that gossip
+//!   which members have each task.
 //! - [`rendezvous`] picks the home of a task, [`home`] implements that role, and [`tags`] caches
 //!   resolved tags.
 //! - [`task`] is the downloader, and [`pull`] adds its sessions. [`scatter`] lets one lease cover
@@ -37,8 +39,18 @@
 //! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is the one
 //!   failing.
 //! - [`wire`] defines the messages between peers.
-//! - [`times`] and [`tuning`] hold the parameters.
-//! - [`node`] assembles these parts into a whole node.
+//! - [`times`] and [`tuning`] define the parameters.
+//! - [`node`] assembles these modules into a whole node.
+//! - `hash` hashes lists of fields for ids and keys.
+//!
+//! Among the private modules:
+//!
+//! - `download_rate` tells when a node's peers are slow, `run_length` adapts the length of runs,
+//!   and `speedup` measures whether an upstream is faster with more connections.
+//! - `latency` estimates how many pieces fit into a round trip, and `silence` adapts the timeouts
+//!   for signs of life.
+//! - `import_mark` encodes a home's instruction to import pieces from another zone.
+//! - `series` says how many random seeds a randomised test tries.
 
 pub mod announce;
 pub mod batch;

@@ -1,6 +1,6 @@
 //! The number of random seeds that randomised tests try.
 
-/// Returns whether seeded tests try all their seeds, as they do in CI.
+/// Returns whether randomised tests try all their seeds, as they do in CI.
 #[allow(
     clippy::disallowed_methods,
     reason = "only the tests read the environment"
@@ -9,12 +9,12 @@ pub(crate) fn is_long_run() -> bool {
     std::env::var_os("CI").is_some()
 }
 
-/// Returns `long` seeds in CI, and otherwise the first tenth of them. It returns at least five if
-/// `long` allows, since some tests choose among five cases by the seed.
-pub(crate) fn random_seeds(long: u64) -> std::ops::Range<u64> {
+/// Returns `count_in_ci` seeds in CI, and otherwise the first tenth of them. That tenth is raised
+/// to five if there are as many, since some tests choose among five cases by the seed.
+pub(crate) fn random_seeds(count_in_ci: u64) -> std::ops::Range<u64> {
     0..if is_long_run() {
-        long
+        count_in_ci
     } else {
-        long.div_ceil(10).max(5).min(long)
+        count_in_ci.div_ceil(10).max(5).min(count_in_ci)
     }
 }

@@ -2,10 +2,11 @@
 //! that fits it. The name and comment of a step describe its main use, and other rules use it only
 //! for its length.
 //!
-//! Each is at least 1.5 times the previous one. A *sign of life* (any packet) is therefore sent
-//! before a member counts as silent, its requests go to other members before it counts as gone, and
-//! a backoff ends before its cause is forgotten. Some durations are not on the scale, such as those
-//! that something outside the swarm dictates, and the batching delays in `tuning`.
+//! Each step is at least 1.5 times the previous one. A *sign of life* (any packet) is therefore
+//! sent before a member counts as silent, the requests to a silent member go to other members
+//! before it counts as gone, and a backoff ends before its cause is forgotten. Some durations are
+//! not on the scale, such as those that something outside the swarm dictates, and the batching
+//! delays in `tuning`.
 
 use std::time::Duration;
 
@@ -19,12 +20,13 @@ pub const REPEAT_DELAY_MIN: Duration = Duration::from_millis(25);
 /// The interval at which a node checks for silent members and polls its home.
 pub const PULSE: Duration = Duration::from_millis(100);
 
-/// The keepalive interval of a member that keeps others waiting.
+/// The interval at which a member sends keepalives to those that wait for its response.
 pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
 
 /// A member counts as silent after sending nothing for this long, not even an acknowledgement,
-/// while a request is pending. Its requests then go to other members. Transfer time is no guide: on
-/// a 20 Mb/s link that carries four pieces, one takes a second or more.
+/// while it owes a response. The requests to it then go to other members. The time that a piece
+/// takes would not show a failure: if four pieces share a 20 Mb/s link, each takes a second or
+/// more.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
 /// The initial backoff after a member fails. It doubles with each consecutive failure. It is
@@ -36,15 +38,15 @@ pub const BACKOFF: Duration = Duration::from_secs(1);
 /// abandoned.
 pub const GONE: Duration = Duration::from_secs(2);
 
-/// The timeout of an operation even if signs of life keep arriving. For a piece, its transfer time
-/// is added.
+/// The timeout of a request to a member, which applies even if signs of life keep arriving. For a
+/// piece, its transfer time is added.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a single observation, or a single member's report, stays valid.
 pub const STALE: Duration = Duration::from_secs(10);
 
-/// How long repeated failures or slowness are remembered. It is also the longest backoff between
-/// members.
+/// How long a member's repeated failures or slowness are remembered. It is also the longest backoff
+/// from a member that has failed.
 pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
 /// The upper limit on long backoffs, such as an upstream's pause that a home passes on to other
@@ -60,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_duration_exceeds_the_previous_by_half() {
+    fn each_duration_exceeds_the_previous_by_at_least_half() {
         let times = [
             POLL_INTERVAL_PER_MEMBER,
             REPEAT_DELAY_MIN,

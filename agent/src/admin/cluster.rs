@@ -1,4 +1,5 @@
-//! `/api/v1/cluster`: the health and traffic of every node, as each reports it.
+//! `/api/v1/cluster`: the health and traffic of every node, as each reports it. This file
+//! also has the query for the state of the entries of `hold` on all nodes.
 
 use std::net::SocketAddr;
 
@@ -54,9 +55,9 @@ pub(crate) struct NodeView {
 impl NodeView {
     /// Returns the view of a node that has sent a report.
     fn reported(
-        gossip: Option<SocketAddr>,
+        gossip_address: Option<SocketAddr>,
         report: NodeReport,
-        down: Vec<DownUpstream>,
+        down_upstreams: Vec<DownUpstream>,
         cross_zone_bytes: Option<u64>,
     ) -> Self {
         let state = if report.problems.is_empty() {
@@ -66,22 +67,22 @@ impl NodeView {
         };
         Self {
             state,
-            gossip,
+            gossip: gossip_address,
             report,
-            sources_down: down_upstream_views(down),
+            sources_down: down_upstream_views(down_upstreams),
             cross_zone_bytes,
         }
     }
 
     /// Returns the view of a node that has sent no report.
-    fn unreported(state: NodeCondition, gossip: SocketAddr, name: String) -> Self {
+    fn unreported(state: NodeCondition, gossip_address: SocketAddr, name: String) -> Self {
         let report = NodeReport {
             name,
             ..NodeReport::default()
         };
         Self {
             state,
-            gossip: Some(gossip),
+            gossip: Some(gossip_address),
             report,
             sources_down: Vec::new(),
             cross_zone_bytes: None,
@@ -95,7 +96,8 @@ impl AdminState {
         let mut health = NodeHealth::collect(self);
         if let Some(peers) = &mut health.peers {
             // After a hot restart, the new agent and its first peer do not learn of each other at
-            // the same moment. So the node reports that it is alone only after `HOT_RESTART_MAX`.
+            // the same moment. So having no peers counts as a problem only once it has lasted for
+            // `HOT_RESTART_MAX`.
             peers
                 .alone
                 .take_if(|alone| clock::since(alone.since) < HOT_RESTART_MAX);
@@ -117,9 +119,8 @@ impl AdminState {
     }
 
     /// Returns the bytes that this node has received from peers beyond what its own clients needed.
-    /// They are counted on two kinds of node, and are 0 on any other: a seed, which stores blobs
-    /// for the other members, and a node with blobs that are pinned against eviction. Without
-    /// darter, no registry would have sent these bytes, so they do not count as saved traffic.
+    /// Without darter, no registry would have sent these bytes, so they do not count as traffic
+    /// that darter has saved. The result is 0 unless the node is a seed or has pinned blobs.
     pub(super) fn bytes_for_other_nodes(&self) -> u64 {
         let role = self
             .gossip
@@ -129,15 +130,16 @@ impl AdminState {
             return 0;
         }
         let metrics = &self.metrics;
-        // What clients got beyond the bytes from upstreams is taken to have come from peers.
-        let used_by_clients = metrics
+        // The bytes sent to clients, less those received from upstreams, are assumed to have come
+        // from peers.
+        let peer_bytes_for_clients = metrics
             .client_bytes
             .get()
             .saturating_sub(metrics.registry_bytes.get());
         metrics
             .peer_received_bytes
             .get()
-            .saturating_sub(used_by_clients)
+            .saturating_sub(peer_bytes_for_clients)
     }
 
     /// Asks all members about the entries of `hold`, the configuration's list of images and models
@@ -145,7 +147,7 @@ impl AdminState {
     ///
     /// - `age_max_ms=N`: members first check the upstream of each entry, unless they have done so
     ///   within that time.
-    /// - `name=NAME`: that check applies only to these entries.
+    /// - `name=NAME`, which may be repeated: `age_max_ms` applies only to the named entries.
     /// - `config=HASH`: no entry counts as ready before this agent has applied the configuration
     ///   file with that hash.
     pub(super) async fn query_hold_entries(&self, query: Option<&str>) -> Vec<EntryView> {
@@ -154,12 +156,12 @@ impl AdminState {
             let matching = pairs.iter().filter(move |(name, _)| name == key);
             matching.map(|(_, value)| value)
         };
-        let millis = values("age_max_ms").find_map(|value| value.parse().ok());
+        let age_max_ms = values("age_max_ms").find_map(|value| value.parse().ok());
         let is_selected = |name: &str| {
             values("name").next().is_none() || values("name").any(|value| value == name)
         };
         let age_max = |name: &str| {
-            millis
+            age_max_ms
                 .filter(|_| is_selected(name))
                 .map(std::time::Duration::from_millis)
         };
@@ -169,12 +171,13 @@ impl AdminState {
             .is_some_and(|reports| reports.is_hot_restart_in_progress());
         // This node's list of members may be incomplete while it starts, stops or is isolated, and
         // during a member's hot restart.
-        let is_settled = self.readiness.is_set()
+        let knows_all_members = self.readiness.is_set()
             && !self.stop_clients.is_cancelled()
             && !is_hot_restart_in_progress
             && !self.tracker.is_isolated();
         let is_config_applied = values("config").all(|hash| self.hold.has_applied_config(hash));
-        let mut views = hold::views(&self.hold, self.commander.as_ref(), is_settled, age_max).await;
+        let commander = self.commander.as_ref();
+        let mut views = hold::views(&self.hold, commander, knows_all_members, age_max).await;
         if !is_config_applied {
             views.iter_mut().for_each(EntryView::mark_list_outdated);
         }
@@ -182,8 +185,8 @@ impl AdminState {
     }
 
     /// Returns the name of the last member that had this gossip address.
-    pub(super) fn last_member_name_at(&self, gossip: SocketAddr) -> Option<String> {
-        self.member_names.as_ref()?.last_name_at(gossip)
+    pub(super) fn last_member_name_at(&self, gossip_address: SocketAddr) -> Option<String> {
+        self.member_names.as_ref()?.last_name_at(gossip_address)
     }
 
     /// Asks all members for their reports, and lists all nodes. Those that need attention come
@@ -191,19 +194,25 @@ impl AdminState {
     pub(super) async fn nodes(&self) -> Vec<NodeView> {
         // This node's report includes the problems that `darter node configure` has last found.
         self.refresh_runtime_problems().await;
-        let own_view = |gossip| {
-            let down = self.metrics.outages.down_upstreams();
-            NodeView::reported(gossip, self.report(), down, Some(self.cross_zone_bytes()))
+        let own_view = |gossip_address| {
+            let down_upstreams = self.metrics.outages.down_upstreams();
+            NodeView::reported(
+                gossip_address,
+                self.report(),
+                down_upstreams,
+                Some(self.cross_zone_bytes()),
+            )
         };
-        // An agent without the cluster's secret has neither, and knows only itself.
+        // An agent without the cluster's secret does not gossip, and knows only itself.
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
             return vec![own_view(None)];
         };
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
-        // `ask_peers_for_down_upstreams` asks each member which upstreams of any kind are down for
-        // it. `fetch_member_names` gets the names that are shown for members that send no report.
-        let (replies, mut down, cross_zone, ..) = tokio::join!(
+        // `self.images` reports down upstreams of every kind, not only registries. The last two
+        // calls refresh `member_names` and the bootstrap addresses, from which the nodes that send
+        // no report are listed below.
+        let (replies, mut down_upstreams_by_member, cross_zone_bytes_by_member, ..) = tokio::join!(
             reports.collect(),
             self.images.ask_peers_for_down_upstreams(),
             reports.ask_cross_zone_bytes_received(),
@@ -221,29 +230,29 @@ impl AdminState {
         nodes.extend(replies.iter().map(|(member, reply)| {
             let state = match reply {
                 MemberResponse::Replied(report) => {
-                    let down = down.remove(&member.id).unwrap_or_default();
-                    let bytes = cross_zone.get(&member.id).copied();
+                    let down_upstreams = down_upstreams_by_member.remove(&member.id);
                     return NodeView::reported(
                         Some(member.gossip_address),
                         report.clone(),
-                        down,
-                        bytes,
+                        down_upstreams.unwrap_or_default(),
+                        cross_zone_bytes_by_member.get(&member.id).copied(),
                     );
                 }
                 MemberResponse::Unsupported => NodeCondition::EarlierRelease,
                 MemberResponse::NoResponse => NodeCondition::Silent,
             };
-            let known = self
+            let name_record = self
                 .member_names
                 .as_ref()
                 .and_then(|names| names.get(&member.id));
-            NodeView::unreported(state, member.gossip_address, known.unwrap_or_default().name)
+            let name = name_record.unwrap_or_default().name;
+            NodeView::unreported(state, member.gossip_address, name)
         }));
-        let silent = |gossip| {
-            let name = self.last_member_name_at(gossip).unwrap_or_default();
-            NodeView::unreported(NodeCondition::Silent, gossip, name)
+        let silent_view = |address| {
+            let name = self.last_member_name_at(address).unwrap_or_default();
+            NodeView::unreported(NodeCondition::Silent, address, name)
         };
-        nodes.extend(members::addresses_without_member(&roster, &discovered).map(silent));
+        nodes.extend(members::addresses_without_member(&roster, &discovered).map(silent_view));
         nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone(), node.gossip));
         nodes
     }

@@ -1,9 +1,9 @@
 //! Notices when the section `hold` of a mounted ConfigMap has changed. That section lists the
 //! images and models that nodes must always have.
 //!
-//! A new list is applied only while the rest of the file is unchanged. Any other change replaces
-//! the pod, and the new list may depend on that change. For example, an entry's token may be meant
-//! for a new hub.
+//! A new list is applied only while the rest of the file is unchanged. Any other change makes
+//! Kubernetes replace the pod, and the new list may depend on that change. For example, the token
+//! of a listed model may be meant for a new hub.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use darter_config::env_variables;
 
-/// The configuration file of an agent in a pod.
+/// Watches the configuration file of an agent in a pod.
 pub(super) struct HoldWatch {
     file: PathBuf,
     /// The file as it was when the agent started, or `None` if it could not be read or parsed.
@@ -21,9 +21,9 @@ pub(super) struct HoldWatch {
     /// The checksum of the environment variables and the extra files that the Helm chart has given
     /// this pod. The chart writes such a checksum into the configuration file too. A file with
     /// another checksum is meant for another pod.
-    checksum: Option<String>,
-    /// The text at the last check.
-    seen: Option<String>,
+    pod_checksum: Option<String>,
+    /// The text that `load_if_changed` has last loaded or rejected.
+    handled_text: Option<String>,
 }
 
 /// A configuration file without its section `hold`.
@@ -44,59 +44,60 @@ pub(super) struct ChangedFile {
 impl HoldWatch {
     /// Call this before the agent loads the file, so that a change in between is not missed.
     /// Blocking.
-    pub(super) fn new(file: &Path, checksum: Option<String>) -> Self {
+    pub(super) fn new(file: &Path, pod_checksum: Option<String>) -> Self {
         let text = darter_config::read_text(file).ok();
         Self {
             file: file.to_owned(),
             at_start: text.as_deref().and_then(FileWithoutHold::parse),
-            checksum,
-            seen: None,
+            pod_checksum,
+            handled_text: None,
         }
     }
 
-    /// Returns whether the agent has started with a file for the next pod. That happens when its
-    /// container restarts during a rollout.
+    /// Returns whether the file at the agent's start was meant for the pod that will replace this
+    /// one. That happens if the container restarts during a rollout, after the ConfigMap has been
+    /// updated.
     pub(super) fn has_started_with_file_for_next_pod(&self) -> bool {
         let at_start = self.at_start.as_ref();
-        at_start.is_some_and(|at_start| at_start.checksum != self.checksum)
+        at_start.is_some_and(|at_start| at_start.checksum != self.pod_checksum)
     }
 
     /// Returns whether the agent can apply `text` without a new pod. That is so if it is meant for
     /// this pod, and differs from the file at the start in nothing but `hold`.
-    fn can_follow(&self, text: &str) -> bool {
+    fn can_apply(&self, text: &str) -> bool {
         let files = FileWithoutHold::parse(text).zip(self.at_start.as_ref());
         files.is_some_and(|(new, original)| {
-            new.checksum == self.checksum && new.sections == original.sections
+            new.checksum == self.pod_checksum && new.sections == original.sections
         })
     }
 
-    /// Loads the file if its text is new and can be applied. Returns `None` otherwise, so each text
-    /// is returned at most once.
+    /// Loads the file if its text has changed since the last call and `can_apply` accepts it.
+    /// Returns `None` otherwise.
     pub(super) async fn load_if_changed(&mut self) -> Option<Result<ChangedFile, Problems>> {
         let text = self.read().await?;
-        if self.seen.as_ref() == Some(&text) {
+        if self.handled_text.as_ref() == Some(&text) {
             return None;
         }
-        if !self.can_follow(&text) {
+        if !self.can_apply(&text) {
             tracing::info!("the configuration has changed, which takes effect in the next pod");
-            self.seen = Some(text);
+            self.handled_text = Some(text);
             return None;
         }
         let file = self.file.clone();
         let load = spawn_blocking(move || Config::load(&file, env_variables()));
         let config = load.await.ok()?;
-        // The kubelet may have replaced the file between the check and the load.
+        // The kubelet may have replaced the file between `can_apply` and the load.
         if self.read().await? != text {
             return None;
         }
         let hash = blake3::hash(text.as_bytes());
-        self.seen = Some(text);
+        self.handled_text = Some(text);
         Some(config.map(|config| ChangedFile { config, hash }))
     }
 
-    /// Makes the next check treat the file as changed.
+    /// Makes the next `load_if_changed` treat the file as changed.
     pub(super) fn treat_file_as_changed(&mut self) {
-        self.seen = None;
+        self.handled_text = None;
     }
 
     async fn read(&self) -> Option<String> {
@@ -110,8 +111,8 @@ impl FileWithoutHold {
     fn parse(text: &str) -> Option<Self> {
         let mut sections: Value = serde_saphyr::from_str(text).ok()?;
         sections.as_object_mut()?.remove("hold");
-        let heading = text.lines().next().filter(|line| line.starts_with('#'));
-        let checksum = heading.and_then(|line| line.rsplit(' ').next());
+        let first_line_comment = text.lines().next().filter(|line| line.starts_with('#'));
+        let checksum = first_line_comment.and_then(|line| line.rsplit(' ').next());
         Some(Self {
             checksum: checksum.map(str::to_owned),
             sections,
@@ -127,25 +128,25 @@ mod tests {
         HoldWatch {
             file: PathBuf::new(),
             at_start: FileWithoutHold::parse(original),
-            checksum: Some("1".to_owned()),
-            seen: None,
+            pod_checksum: Some("1".to_owned()),
+            handled_text: None,
         }
     }
 
     #[test]
-    fn only_a_file_for_this_pod_with_the_same_other_sections_is_followed() {
+    fn only_a_file_for_this_pod_with_the_same_other_sections_can_be_applied() {
         for (original, is_for_next_pod) in [
             ("# sum: 1\ndrain: 5s", false),
             ("# sum: 2\ndrain: 5s", true),
         ] {
             let watch = watch(original);
             assert_eq!(watch.has_started_with_file_for_next_pod(), is_for_next_pod);
-            for (text, is_followed) in [
+            for (text, can_apply) in [
                 ("# sum: 1\nhold: {a: {source: alpine}}\ndrain: 5s", true),
                 ("# sum: 2\ndrain: 5s", false),
                 ("# sum: 1\ndrain: 6s", false),
             ] {
-                assert_eq!(watch.can_follow(text), is_followed, "{text}");
+                assert_eq!(watch.can_apply(text), can_apply, "{text}");
             }
         }
     }

@@ -1,11 +1,14 @@
-//! Downloads one file of a *held folder*, which is the directory of plain files that an entry of
-//! the configuration's section `hold` keeps on this node. The swarm then serves the file from the
+//! Downloads the files of a *held folder*, which is the directory of plain files that belongs to
+//! one *entry* of the configuration's section `hold`. The swarm then serves each file from the
 //! folder, so the cache needs no copy.
 //!
-//! A *revision* is one version of the folder's files. A file's *key* is its name among the stored
-//! files of all folders (`HeldFile::key`). A model's file is *small* if it is too short for the
-//! swarm (`HubDocuments::is_small_file`). The cluster saves such a file under a task that its
-//! SHA-256 names.
+//! A *revision* is one version of the folder's files. A file is stored once for all folders, and
+//! its *key* is its name there (`HeldFile::key`). To *stage* a file is to link it into the folder's
+//! next revision.
+//!
+//! A model's file is *small* if it is too short to be pulled through the swarm
+//! (`HubDocuments::is_small_file`). For outages, the proxy saves such a file as a *document*, whose
+//! task is derived from the file's SHA-256.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,16 +37,15 @@ const WRITE_BYTES: usize = 2 << 20;
 /// The download of one revision's files.
 pub(super) struct Download<'a> {
     pub(super) context: &'a HoldContext,
-    /// The entry's name.
     pub(super) entry_name: &'a str,
     client: &'a PreheatClient,
     pub(super) progress: &'a PreheatProgress,
     /// Computes the tasks of a model's small files. It is `None` for an entry that is a single URL,
-    /// and if the cluster saves no small files of the hub.
+    /// and if the proxy does not save the hub's responses for this model.
     pub(super) document_tasks: Option<&'a HubDocuments>,
-    /// The files of the entry's last revision, by their paths.
-    previous: BTreeMap<&'a str, &'a HeldFile>,
-    /// The keys of the node's files, by the hashes of their contents.
+    /// The files of the entry's previous revision, by their paths.
+    previous_files: BTreeMap<&'a str, &'a HeldFile>,
+    /// The keys of the complete files of all held folders, by the BLAKE3 hashes of their contents.
     keys_by_hash: BTreeMap<Vec<u8>, String>,
 }
 
@@ -58,94 +60,99 @@ pub(super) enum HashCheck {
 /// A file that is being written.
 struct FileWriter {
     file: File,
-    written: u64,
-    /// The disk space that is already allocated for the file.
-    reserved: u64,
-    /// The hash with which the file is checked later.
-    hash: blake3::Hasher,
-    /// Computes the file's SHA-256. It is set in two cases: for a small file, and for a file with a
-    /// listed digest but no task, because the proxy does not check the digest of such a file.
+    written_bytes: u64,
+    /// The disk space that `stage` has allocated for the file.
+    allocated_bytes: u64,
+    /// Computes the hash that is saved beside the file, to detect damage later.
+    blake3: blake3::Hasher,
+    /// Computes the file's SHA-256 where it is needed. A small file's task is derived from it. A
+    /// file with a listed digest but no task is checked with it, because the proxy does not check
+    /// such a file.
     sha256: Option<DigestHasher>,
-    /// Whether the swarm serves the written bytes from this file.
-    is_served: bool,
+    /// Whether the swarm may serve bytes from this file before it has its final key.
+    is_served_while_written: bool,
 }
 
 impl Destination for Download<'_> {
-    /// Adds a stored file to the next revision if it is complete, and returns whether it is.
+    /// Stages a stored file if it is complete, and returns whether it is.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
-        let name = self.entry_name.to_owned();
+        let entry_name = self.entry_name.to_owned();
         let file = file.clone();
-        let staged = self
-            .context
-            .run_disk_work(move |disk| Ok(disk.stage_if_complete(&name, &file.path, &file.key)?));
+        let staged = self.context.run_disk_work(move |disk| {
+            Ok(disk.stage_if_complete(&entry_name, &file.path, &file.key)?)
+        });
         Ok(staged.await?)
     }
 
-    /// Downloads a file, and stages it, which adds it to the folder's next revision. The request is
-    /// sent even if another entry has the file, so that the upstream authorizes this entry for it.
+    /// Downloads a file and stages it. The request is sent even if another entry has the file, so
+    /// that the upstream checks this entry's credentials. `listed` is what is known before the
+    /// request: the hub's listing of a model's file, or an entry's single URL.
     async fn fetch(&self, listed: &RevisionFile) -> Result<HeldFile, HoldError> {
         let body = self.client.open_file(&listed.url, listed.size).await?;
-        let mut held = self.describe(listed, &body)?;
+        let mut held_file = self.describe(listed, &body)?;
         if listed.size.is_none() {
             self.progress
                 .total_bytes
-                .fetch_add(held.length, Ordering::Relaxed);
+                .fetch_add(held_file.length, Ordering::Relaxed);
         }
         // A response with neither a task nor the length that the hub lists may be a sign-in page.
         // It does not show that this entry may have the file, so the entry must not get a copy that
         // the node has stored already.
-        let is_the_file =
-            held.task.is_some() || body.length.is_some() && body.length == listed.size;
+        let has_listed_length = body.length.is_some() && body.length == listed.size;
+        let is_access_proven = held_file.task.is_some() || has_listed_length;
         // The proxy saves a small file for outages only if all of it is read. So a small file is
         // downloaded even if this node has stored it already.
         let is_small = listed.size.is_some_and(HubDocuments::is_small_file);
-        let known_key = known_key(&listed.url, &held).filter(|_| !is_small);
-        let key = known_key.clone().filter(|_| is_the_file);
-        // A random key is temporary, until `sync_and_mark_complete` gives the file its final one.
-        held.key = key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
-        let _writing = self
+        let known_key = key_from_digest_or_task(&listed.url, &held_file).filter(|_| !is_small);
+        let key = known_key.clone().filter(|_| is_access_proven);
+        // A random key is temporary, until `finish` gives the file its final one.
+        held_file.key = key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
+        let _file_lock = self
             .context
-            .lock_file(known_key.as_ref().unwrap_or(&held.key))
+            .lock_file(known_key.as_ref().unwrap_or(&held_file.key))
             .await;
 
-        let file = match self.unchanged(&held).filter(|_| is_the_file && !is_small) {
+        let reusable = self
+            .find_unchanged(&held_file)
+            .filter(|_| is_access_proven && !is_small);
+        let file_to_write = match reusable {
             Some(previous) if self.reuse(previous).await? => {
-                held.key.clone_from(&previous.key);
+                held_file.key.clone_from(&previous.key);
                 None
             }
-            _ => self.stage(&held).await?,
+            _ => self.stage(&held_file).await?,
         };
-        let Some(file) = file else {
+        let Some(file) = file_to_write else {
             // The node has the complete file already.
             drop(body);
             self.progress
                 .received_bytes
-                .fetch_add(held.length, Ordering::Relaxed);
-            start_serving_from_file(self.context, &held, HashCheck::Needed).await?;
-            return Ok(held);
+                .fetch_add(held_file.length, Ordering::Relaxed);
+            start_serving_from_file(self.context, &held_file, HashCheck::Needed).await?;
+            return Ok(held_file);
         };
         // A hub's file without a digest has a different task in each commit, even if it is
-        // unchanged. Its key is therefore the hash of its contents. A file without a listed size is
-        // taken for an entry that is a single URL, which has no commits.
-        let has_lasting_task = listed.digest.is_some() || listed.size.is_none();
-        let needs_digest = is_small || listed.digest.is_some() && held.task.is_none();
-        let task = held.task.filter(|_| has_lasting_task);
+        // unchanged. So its key is the hash of its contents, and is not derived from its task. A
+        // file without a listed size is assumed to be an entry's single URL, which has no commits.
+        let is_task_stable = listed.digest.is_some() || listed.size.is_none();
+        let needs_digest = is_small || listed.digest.is_some() && held_file.task.is_none();
+        let task = held_file.task.filter(|_| is_task_stable);
         let writer = FileWriter {
             file,
-            is_served: task.is_some(),
-            written: 0,
-            reserved: held.length,
-            hash: blake3::Hasher::new(),
+            is_served_while_written: task.is_some(),
+            written_bytes: 0,
+            allocated_bytes: held_file.length,
+            blake3: blake3::Hasher::new(),
             sha256: needs_digest.then(DigestHasher::sha256),
         };
-        let mut writer = self.write(body, listed, &held, task, writer).await?;
+        let mut writer = self.write(body, listed, &held_file, task, writer).await?;
         let digest = writer.sha256.take().map(DigestHasher::finish);
-        listed.verify(Some(writer.written), digest)?;
-        held.length = writer.written;
-        if let (true, Some(names), Some(digest)) = (is_small, self.document_tasks, digest) {
-            held.task = names.task(digest, held.length);
+        listed.verify(Some(writer.written_bytes), digest)?;
+        held_file.length = writer.written_bytes;
+        if is_small && let Some((document_tasks, digest)) = self.document_tasks.zip(digest) {
+            held_file.task = document_tasks.task(digest, held_file.length);
         }
-        self.finish(held, writer, known_key.filter(|_| has_lasting_task))
+        self.finish(held_file, writer, known_key.filter(|_| is_task_stable))
             .await
     }
 }
@@ -163,15 +170,15 @@ impl<'a> Download<'a> {
             client,
             progress,
             document_tasks: None,
-            previous: BTreeMap::new(),
+            previous_files: BTreeMap::new(),
             keys_by_hash: context
                 .run_disk_work(|disk| Ok(disk.keys_by_hash()?))
                 .await?,
         })
     }
 
-    /// Notes the entry's last revision, unless it is of a different model or URL than `next`, the
-    /// revision that is being fetched.
+    /// Remembers the files of `previous`, unless that revision is of a different model or URL than
+    /// `next`, the revision that is being fetched.
     pub(super) fn set_previous_if_same_source(
         &mut self,
         previous: &'a HoldRecord,
@@ -181,20 +188,20 @@ impl<'a> Download<'a> {
             .files
             .iter()
             .filter(|_| previous.content_id == next.content_id);
-        self.previous = files.map(|file| (file.path.as_str(), file)).collect();
+        self.previous_files = files.map(|file| (file.path.as_str(), file)).collect();
     }
 
-    /// Returns whether the entry's last revision consists of the same stored files.
+    /// Returns whether the entry's previous revision has exactly the paths and keys of `files`.
     pub(super) fn matches_previous_revision(&self, files: &[HeldFile]) -> bool {
-        let had = |file: &HeldFile| {
-            let previous = self.previous.get(file.path.as_str());
+        let is_unchanged = |file: &HeldFile| {
+            let previous = self.previous_files.get(file.path.as_str());
             previous.is_some_and(|previous| previous.key == file.key)
         };
-        files.len() == self.previous.len() && files.iter().all(had)
+        files.len() == self.previous_files.len() && files.iter().all(is_unchanged)
     }
 
-    /// Describes a file by its response, without a key yet. Fails if the response cannot be the
-    /// file.
+    /// Builds a file's record from its listing and its response, without a key yet. Fails if the
+    /// length differs from the listed one, or if the response is likely to be a gateway's page.
     fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
         listed.verify(body.length, None)?;
         // `has_version` says that the upstream identifies the version of the file, so that a change
@@ -206,7 +213,7 @@ impl<'a> Download<'a> {
             ServedFrom::Missed(reason, _) => (None, reason == MissReason::Uncached),
             ServedFrom::NotSwarmContent => (None, false),
         };
-        let previous = self.previous.get(listed.path.as_str());
+        let previous = self.previous_files.get(listed.path.as_str());
         let had_version = previous.is_some_and(|previous| previous.has_version);
         if listed.size.is_none() && had_version && !has_version && !body.has_validator {
             return Err(format!(
@@ -234,10 +241,10 @@ impl<'a> Download<'a> {
         })
     }
 
-    /// Returns the last revision's file at the same path, if its digest or task shows that it is
-    /// the same.
-    fn unchanged(&self, file: &HeldFile) -> Option<&'a HeldFile> {
-        let previous = *self.previous.get(file.path.as_str())?;
+    /// Returns the previous revision's file at the same path, if its digest or task shows that it
+    /// is the same.
+    fn find_unchanged(&self, file: &HeldFile) -> Option<&'a HeldFile> {
+        let previous = *self.previous_files.get(file.path.as_str())?;
         let has_same_digest = file.sha256.is_some() && file.sha256 == previous.sha256;
         let has_same_task = file.task.is_some() && file.task == previous.task;
         (has_same_digest || has_same_task).then_some(previous)
@@ -248,71 +255,76 @@ impl<'a> Download<'a> {
     /// Otherwise the final key is `known_key`, or without one the hash of the contents.
     async fn finish(
         &self,
-        mut held: HeldFile,
+        mut held_file: HeldFile,
         writer: FileWriter,
         known_key: Option<String>,
     ) -> Result<HeldFile, HoldError> {
-        let hash = writer.hash.finalize();
-        let existing = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
-        let key = existing.or(known_key).unwrap_or_else(|| hash.to_string());
-        let written_as = std::mem::replace(&mut held.key, key);
-        let name = self.entry_name.to_owned();
-        let renamed = held.clone();
+        let hash = writer.blake3.finalize();
+        let duplicate_key = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
+        let key = duplicate_key
+            .or(known_key)
+            .unwrap_or_else(|| hash.to_string());
+        let old_key = std::mem::replace(&mut held_file.key, key);
+        let entry_name = self.entry_name.to_owned();
+        let renamed = held_file.clone();
         let pulls = self.context.preheats.pulls.clone();
         let finished = self.context.run_disk_work(move |disk| {
-            disk.sync_and_mark_complete(&written_as, &writer.file, renamed.length, &hash)?;
-            // The swarm may be serving the file from the path of its temporary key, which the
-            // rename removes.
+            disk.sync_and_mark_complete(&old_key, &writer.file, renamed.length, &hash)?;
+            // The swarm may be serving the file from the path of its old key, which the rename
+            // removes.
             if let Some(task) = renamed
                 .task
-                .filter(|_| written_as != renamed.key && writer.is_served)
+                .filter(|_| old_key != renamed.key && writer.is_served_while_written)
             {
                 pulls.stop_serving_from_file(task, renamed.length);
             }
-            disk.assign_final_key(&name, &renamed.path, &written_as, &renamed.key)
+            disk.assign_final_key(&entry_name, &renamed.path, &old_key, &renamed.key)
         });
         finished.await?;
-        start_serving_from_file(self.context, &held, HashCheck::Done).await?;
-        Ok(held)
+        start_serving_from_file(self.context, &held_file, HashCheck::Done).await?;
+        Ok(held_file)
     }
 
-    /// Adds a file to the next revision. Returns it for writing, or `None` if it is complete
-    /// already.
-    async fn stage(&self, held: &HeldFile) -> Result<Option<File>, HoldError> {
-        let name = self.entry_name.to_owned();
-        let held = held.clone();
-        let staged = self
-            .context
-            .run_disk_work(move |disk| disk.stage(&name, &held.path, &held.key, held.length));
+    /// Stages a file. Returns it opened for writing, or `None` if it is complete already.
+    async fn stage(&self, held_file: &HeldFile) -> Result<Option<File>, HoldError> {
+        let entry_name = self.entry_name.to_owned();
+        let held_file = held_file.clone();
+        let staged = self.context.run_disk_work(move |disk| {
+            disk.stage(
+                &entry_name,
+                &held_file.path,
+                &held_file.key,
+                held_file.length,
+            )
+        });
         Ok(staged.await?)
     }
 
-    /// Writes a body to its file. A large file is shared in *parts*, which are slices with tasks of
-    /// their own. The cache drops its copy of `task`, or of each part, as soon as the file has all
-    /// of those bytes.
+    /// Writes a body to its file. The cache drops its copy of `task` as soon as the file has all
+    /// its bytes. If the file is shared in parts, the same applies to each part.
     async fn write(
         &self,
         mut body: FileBody,
         listed: &RevisionFile,
-        held: &HeldFile,
+        held_file: &HeldFile,
         task: Option<TaskId>,
         mut writer: FileWriter,
     ) -> Result<FileWriter, HoldError> {
-        let path = self.context.disk.stored_file_path(&held.key);
+        let path = self.context.disk.stored_file_path(&held_file.key);
         loop {
-            let mut batch: Vec<Bytes> = Vec::new();
-            let mut length = 0;
-            let from = writer.written;
-            while length < WRITE_BYTES
+            let mut chunks: Vec<Bytes> = Vec::new();
+            let mut collected_bytes = 0;
+            let start = writer.written_bytes;
+            while collected_bytes < WRITE_BYTES
                 && let Some(chunk) = body.next(&self.progress.received_bytes).await?
             {
-                length += chunk.len();
-                batch.push(chunk);
+                collected_bytes += chunk.len();
+                chunks.push(chunk);
             }
-            if length == 0 {
+            if collected_bytes == 0 {
                 return Ok(writer);
             }
-            let end = from + length as u64;
+            let end = start + collected_bytes as u64;
             // A response without a length must not fill the disk, so `verify` fails it as soon as
             // it exceeds the listed size.
             if listed.size.is_some_and(|size| end > size) {
@@ -321,22 +333,22 @@ impl<'a> Download<'a> {
             writer = self
                 .context
                 .run_disk_work(move |disk| {
-                    if end > writer.reserved {
-                        disk.ensure_room(length as u64)?;
+                    if end > writer.allocated_bytes {
+                        disk.ensure_room(collected_bytes as u64)?;
                     }
-                    batch.iter().try_for_each(|chunk| writer.append(chunk))?;
+                    chunks.iter().try_for_each(|chunk| writer.append(chunk))?;
                     Ok(writer)
                 })
                 .await?;
             if let Some(task) = task {
                 let file = HeldDownload {
                     task,
-                    length: held.length,
+                    length: held_file.length,
                     path: &path,
                 };
                 let pulls = &self.context.preheats.pulls;
                 pulls
-                    .replace_cached_copies_with_file(file, from, writer.written)
+                    .replace_cached_copies_with_file(file, start, writer.written_bytes)
                     .await?;
             }
         }
@@ -345,9 +357,9 @@ impl<'a> Download<'a> {
 
 impl FileWriter {
     fn append(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        self.file.write_all_at(bytes, self.written)?;
-        self.written += bytes.len() as u64;
-        self.hash.update(bytes);
+        self.file.write_all_at(bytes, self.written_bytes)?;
+        self.written_bytes += bytes.len() as u64;
+        self.blake3.update(bytes);
         if let Some(sha256) = &mut self.sha256 {
             sha256.update(bytes);
         }
@@ -357,9 +369,10 @@ impl FileWriter {
 
 /// Returns the key of a file whose contents are identified before they are read, by a listed digest
 /// or by a task.
-fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
-    let name = match &file.sha256 {
-        // A digest that a hub lists is trusted only within that repository.
+fn key_from_digest_or_task(url: &Uri, file: &HeldFile) -> Option<String> {
+    let identity = match &file.sha256 {
+        // A digest that a hub lists is trusted only for the repository that lists it, so the key
+        // includes the hub and the repository.
         Some(sha256) => {
             let repository = url.path().split("/resolve/").next().unwrap_or_default();
             let hub = url.authority().map_or("", |authority| authority.as_str());
@@ -367,7 +380,7 @@ fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
         }
         None => file.task?.to_string(),
     };
-    Some(blake3::hash(name.as_bytes()).to_string())
+    Some(blake3::hash(identity.as_bytes()).to_string())
 }
 
 /// Lets the swarm serve a complete file from the folder, and drops the cache's copy. If `check`
@@ -375,33 +388,37 @@ fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
 /// peers rely on those signatures. Does nothing if the file has no task, or is served already.
 pub(super) async fn start_serving_from_file(
     context: &HoldContext,
-    held: &HeldFile,
+    held_file: &HeldFile,
     check: HashCheck,
 ) -> Result<(), HoldError> {
     let pulls = &context.preheats.pulls;
-    let path = context.disk.stored_file_path(&held.key);
-    let length = held.length;
-    let Some(task) = held
+    let path = context.disk.stored_file_path(&held_file.key);
+    let length = held_file.length;
+    let Some(task) = held_file
         .task
         .filter(|task| !pulls.is_served_from_file(*task, length))
     else {
         return Ok(());
     };
-    let key = held.key.clone();
-    let shared_pulls = pulls.clone();
+    let key = held_file.key.clone();
+    let pulls_on_disk_thread = pulls.clone();
     let is_intact = check == HashCheck::Done
         || context
             .run_disk_work(move |disk| {
                 let is_intact = disk.is_intact(&key);
                 if !is_intact {
-                    shared_pulls.stop_serving_from_file(task, length);
+                    pulls_on_disk_thread.stop_serving_from_file(task, length);
                     disk.discard_damaged(&key)?;
                 }
                 Ok(is_intact)
             })
             .await?;
     if !is_intact {
-        return Err(format!("{} is damaged on the disk, and is fetched again", held.path).into());
+        return Err(format!(
+            "{} is damaged on the disk, and is fetched again",
+            held_file.path
+        )
+        .into());
     }
     let file = HeldDownload {
         task,

@@ -2,9 +2,9 @@
 //! any client asks for it, or for an entry of `hold`, the configured list of content that nodes
 //! must always have.
 //!
-//! A gateway may answer expired credentials with its sign-in page and status 200. If no listing of
-//! a model hub says what the file must be, the body itself is checked, so that such a page never
-//! counts as the file.
+//! A gateway may answer expired credentials with its sign-in page and status 200. If no model hub
+//! has listed the file's length, the start of the body is checked, so that such a page is not taken
+//! for the file. A file whose name allows HTML is exempt from that check.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,13 +34,15 @@ pub(crate) struct FileBody {
     pub(crate) has_validator: bool,
     url: Uri,
     chunks: BodyDataStream<ResponseBody>,
-    /// Whether the next bytes decide if this is a sign-in page.
+    /// Whether the headers suggest a sign-in page, and the body's first byte other than white space
+    /// is still to come.
     may_be_sign_in_page: bool,
 }
 
 impl FileBody {
-    /// `is_listed` says that the caller knows the file's length from elsewhere, and checks it.
-    pub(super) fn new(url: &Uri, reply: Reply, is_listed: bool) -> Self {
+    /// `is_length_listed` says that the caller knows the file's length from elsewhere, and checks
+    /// it.
+    pub(super) fn new(url: &Uri, reply: Reply, is_length_listed: bool) -> Self {
         let response = reply.response;
         let is_whole = response.status() == StatusCode::OK;
         Self {
@@ -48,13 +50,18 @@ impl FileBody {
             served_from: reply.served_from,
             has_validator: FileVersion::from_response(response.headers()).is_some(),
             url: url.clone(),
-            may_be_sign_in_page: !is_listed && is_html_page(&response) && !may_name_html(url),
+            may_be_sign_in_page: !is_length_listed
+                && is_html_page(&response)
+                && !name_allows_html(url),
             chunks: response.into_body().into_data_stream(),
         }
     }
 
-    /// Returns the next bytes, and adds their number to `done`.
-    pub(crate) async fn next(&mut self, done: &AtomicU64) -> Result<Option<Bytes>, FetchError> {
+    /// Returns the next chunk, and adds its length to `received_bytes`.
+    pub(crate) async fn next(
+        &mut self,
+        received_bytes: &AtomicU64,
+    ) -> Result<Option<Bytes>, FetchError> {
         let path = || redact(&self.url);
         let chunk = self.chunks.try_next().await;
         let Some(chunk) = chunk.map_err(|_| FetchError::ResponseEndedEarly { path: path() })?
@@ -62,7 +69,7 @@ impl FileBody {
             return Ok(None);
         };
         // Some servers label every unknown file as HTML, so the content type alone proves nothing.
-        // The body must also begin with `<`.
+        // The body must also begin with `<`, after any byte order mark and white space.
         let text = chunk.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&chunk);
         if let Some(first) = text.trim_ascii_start().first()
             && std::mem::take(&mut self.may_be_sign_in_page)
@@ -73,7 +80,7 @@ impl FileBody {
                 status: StatusCode::OK,
             });
         }
-        done.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        received_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         Ok(Some(chunk))
     }
 }
@@ -84,8 +91,8 @@ pub(super) fn is_html_page(response: &Response<ResponseBody>) -> bool {
         && list_elements(response.headers(), &CONTENT_TYPE).any(|value| value.contains("html"))
 }
 
-/// Returns whether the URL's file name has no extension, or one of HTML.
-fn may_name_html(url: &Uri) -> bool {
+/// Returns whether the URL's file name has no extension, or one of `HTML_EXTENSIONS`.
+fn name_allows_html(url: &Uri) -> bool {
     let name = url.path().rsplit('/').next().unwrap_or_default();
     name.rsplit_once('.').is_none_or(|(_, extension)| {
         HTML_EXTENSIONS.contains(&extension.to_ascii_lowercase().as_str())

@@ -1,7 +1,9 @@
 //! Sends a preheat's commands to members. If a member restarts meanwhile, the command is repeated
 //! for its *successor*, which is the new agent at the same gossip address.
 //!
-//! The parameter `reports` is the means to wait for successors. It is `None` without peers.
+//! `MemberReports`, which collects the members' health reports, also tracks their restarts. The
+//! functions here take it only to wait for successors. It is `None` if the agent runs without
+//! peers.
 
 use darter_exchange::command::{CommandReport, Commander};
 use darter_exchange::gossip::Member;
@@ -13,12 +15,12 @@ use futures_util::future::join_all;
 /// The most repetitions of a command. After them, its failure is final.
 const REPEATS_MAX: usize = 8;
 
-/// Has `members` fetch `tasks`, each given with its length in bytes, and replaces each member that
-/// restarts meanwhile with its successor in `members`. `on_done` is called for each member that has
-/// fetched them all.
+/// Commands `members` to fetch `tasks`, each given with its length in bytes. A member that restarts
+/// meanwhile is replaced in `members` by its successor. `on_done` is called for each member that
+/// has fetched all tasks.
 pub(super) async fn command_to_fetch(
     commander: &Commander,
-    reports: Option<&MemberReports>,
+    member_reports: Option<&MemberReports>,
     members: &mut [Member],
     tasks: &[(TaskId, u64)],
     on_done: impl Fn() + Copy,
@@ -30,7 +32,7 @@ pub(super) async fn command_to_fetch(
         let failed = members
             .iter()
             .filter(|member| report.failed.contains(&member.peer_address));
-        let successors = successors(reports, failed.copied().collect()).await;
+        let successors = wait_for_successors_of(member_reports, failed.copied().collect()).await;
         if successors.is_empty() {
             break;
         }
@@ -46,47 +48,47 @@ pub(super) async fn command_to_fetch(
                 *member = *successor;
             }
         }
-        let again = commander
+        let successors_report = commander
             .make_members_fetch(successors, tasks, on_done)
             .await;
-        report.done_count += again.done_count;
-        report.failed.extend(again.failed);
-        report.unsupported.extend(again.unsupported);
+        report.done_count += successors_report.done_count;
+        report.failed.extend(successors_report.failed);
+        report.unsupported.extend(successors_report.unsupported);
     }
     report
 }
 
-/// Has `copies` nodes keep an image pinned. A failure is retried if a new member, such as a
-/// successor, has appeared meanwhile. It is not retried if a later request to keep or release the
-/// image has superseded this one.
+/// Orders `copies` nodes to keep an image pinned. After a failure the order is repeated if a new
+/// member, such as a successor, has appeared meanwhile. It is not repeated if a later order to keep
+/// or release the image has superseded it.
 pub(super) async fn keep(
     images: &Images,
-    reports: Option<&MemberReports>,
+    member_reports: Option<&MemberReports>,
     name: &ImageName,
     copies: u8,
 ) -> Result<(), KeepError> {
-    let Some(member_reports) = reports else {
+    let Some(restarts) = member_reports else {
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
         // This waits until no restart is in progress, and returns all members, not only successors.
-        let before = member_reports.wait_for_successors().await;
+        let roster_before = restarts.wait_for_successors().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());
         };
         if let KeepError::Unanswered { silent, .. } = &error {
             // Members that did not answer may be restarting, so this waits for their successors.
-            let silent = before
+            let silent = roster_before
                 .other_members
                 .values()
                 .filter(|member| silent.contains(&member.peer_address));
-            successors(reports, silent.copied().collect()).await;
+            wait_for_successors_of(member_reports, silent.copied().collect()).await;
         }
-        let after = member_reports.wait_for_successors().await;
-        let has_newcomer = after
+        let roster_after = restarts.wait_for_successors().await;
+        let has_newcomer = roster_after
             .other_members
             .keys()
-            .any(|id| !before.other_members.contains_key(id));
+            .any(|id| !roster_before.other_members.contains_key(id));
         if !has_newcomer || matches!(error, KeepError::Superseded(_)) {
             return Err(error);
         }
@@ -94,10 +96,11 @@ pub(super) async fn keep(
     images.keep(name, copies).await
 }
 
-/// Has a node unpack the image that `plan` describes. `None` stands for this node.
+/// Commands `node` to unpack the image that `plan` describes. A `node` of `None` stands for this
+/// node.
 pub(super) async fn unpack(
     images: &Images,
-    reports: Option<&MemberReports>,
+    member_reports: Option<&MemberReports>,
     mut node: Option<Member>,
     plan: &UnpackPlan,
     on_progress: impl Fn(UnpackState) + Copy,
@@ -105,7 +108,9 @@ pub(super) async fn unpack(
     for _ in 0..REPEATS_MAX {
         let state = images.unpack(node, plan, on_progress).await;
         let failed = node.filter(|_| matches!(state, UnpackState::Failed(_)));
-        node = successors(reports, Vec::from_iter(failed)).await.pop();
+        node = wait_for_successors_of(member_reports, Vec::from_iter(failed))
+            .await
+            .pop();
         // Here `None` means that no successor has appeared, so the state is final.
         if node.is_none() {
             return state;
@@ -115,9 +120,12 @@ pub(super) async fn unpack(
 }
 
 /// Waits for the successors of failed members, and returns those that appear.
-async fn successors(reports: Option<&MemberReports>, failed: Vec<Member>) -> Vec<Member> {
+async fn wait_for_successors_of(
+    member_reports: Option<&MemberReports>,
+    failed: Vec<Member>,
+) -> Vec<Member> {
     let waits = failed
         .into_iter()
-        .filter_map(|member| Some(reports?.wait_for_successor(member)));
+        .filter_map(|member| Some(member_reports?.wait_for_successor(member)));
     join_all(waits).await.into_iter().flatten().collect()
 }

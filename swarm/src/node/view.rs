@@ -1,4 +1,5 @@
-//! The state that a node looks up instead of keeping it: gossip, packet counts and the cache.
+//! The state that a `Node` does not store itself, and looks up through its caller: the members,
+//! packet counts and the cache.
 
 use darter_tracker::{Bitmap, Geometry, NodeId, TaskId};
 
@@ -11,14 +12,14 @@ pub trait NodeView {
     fn is_member(&self, node: NodeId) -> bool;
 
     /// The live members in their order as homes of `task` ([`crate::rendezvous::rank_as_homes`]).
-    /// The list may be cut short. It must still have the members that a node would call as the
-    /// task's home, and those with which a home compares its state (`wire::HomeUpdate`).
+    /// An implementation may omit the end of the list. It must still return the members that a node
+    /// would try as the task's home, and those to which a home sends a `wire::HomeUpdate`.
     fn ranked(&self, task: &TaskId) -> Vec<NodeId>;
 
     /// The number of packets received from `node`, including acknowledgements.
     fn received(&self, node: NodeId) -> u64;
 
-    /// The cache's copy of `task`, if it can be served.
+    /// The cache's copy of `task`, complete or not, if its pieces can be served.
     fn stored(&self, task: &TaskId) -> Option<StoredBlob>;
 }
 

@@ -1,4 +1,5 @@
-//! Small values that survive a restart, each as postcard in a file of the cache directory.
+//! Small values that survive a restart. Each is encoded with the `postcard` crate, and has its own
+//! file in the cache directory.
 
 use std::io;
 use std::path::Path;
@@ -9,10 +10,10 @@ use darter_store::SavedFile;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Reads a value. The file's version is ignored, so all versions must encode the value alike. A
-/// missing or unreadable file yields the default.
+/// Reads a value. A missing or unreadable file yields the default. The body is decoded as `T`
+/// whichever format version the file has, so all versions must encode the value alike.
 pub fn read<T: DeserializeOwned + Default>(file: SavedFile, directory: &Path) -> T {
-    let parse = |_, body: &[u8]| {
+    let parse = |_version, body: &[u8]| {
         let (value, rest) = postcard::take_from_bytes(body).ok()?;
         rest.is_empty().then_some(value)
     };

@@ -1,4 +1,5 @@
-//! A host's file system, which may lie below a directory.
+//! Access to the files of the host whose runtime is configured. This process may see the host's `/`
+//! at another directory. Paths are the host's own unless a comment says otherwise.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -12,16 +13,17 @@ use darter_tools::atomic_file;
 /// The most symlinks that one path may pass through, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// The size limit for a runtime's file. The largest real files list a few hundred registries.
+/// The size limit for a runtime's configuration file. The largest real files list a few hundred
+/// registries.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The file system to work on: the host's, or a copy in a directory.
+/// The host's file system, at `/` or below another directory.
 #[derive(Clone, Debug)]
 pub(super) struct FsRoot {
     /// The directory at which this process sees the host's `/`.
-    folder: PathBuf,
-    /// An overlay, with which changes are planned without touching the disk: these paths are read
-    /// as having this text, or as missing.
+    root_directory: PathBuf,
+    /// Lets changes be planned without touching the disk. Each path is read as having its text
+    /// here, or as missing if that is `None`.
     overlay: BTreeMap<PathBuf, Option<String>>,
 }
 
@@ -33,14 +35,15 @@ pub fn locate_below(root: &Path, path: &Path) -> PathBuf {
 }
 
 impl FsRoot {
-    pub(super) fn new(folder: &Path) -> Self {
+    pub(super) fn new(root_directory: &Path) -> Self {
         Self {
-            folder: folder.to_owned(),
+            root_directory: root_directory.to_owned(),
             overlay: BTreeMap::new(),
         }
     }
 
-    /// Makes a path read as having `text`, or as missing. Such a root is only for planning.
+    /// Makes `path` read as having `text`, or as missing if that is `None`. An `FsRoot` with an
+    /// overlay is only for planning.
     pub(super) fn set_overlay(&mut self, path: &Path, text: Option<String>) {
         self.overlay.insert(path.to_owned(), text);
     }
@@ -51,22 +54,22 @@ impl FsRoot {
             .any(|ancestor| self.overlay.get(ancestor) == Some(&None))
     }
 
-    /// Returns whether this is the running host's file system.
+    /// Returns whether the host's `/` is this process's own.
     pub(super) fn is_host(&self) -> bool {
-        self.folder == Path::new("/")
+        self.root_directory == Path::new("/")
     }
 
     /// Returns the path at which this process finds the host's `path`. A `..` is dropped and not
     /// followed, so a path that may contain one needs `resolve_symlinks` first.
     pub(super) fn locate(&self, path: &Path) -> PathBuf {
         if self.is_hidden(path) {
-            // No file has the empty path.
+            // No file has the empty path, so every access to it fails as not found.
             return PathBuf::new();
         }
         let names = path
             .components()
-            .filter(|part| matches!(part, Component::Normal(_)));
-        self.folder.join(names.collect::<PathBuf>())
+            .filter(|component| matches!(component, Component::Normal(_)));
+        self.root_directory.join(names.collect::<PathBuf>())
     }
 
     /// Reads a file, or returns `None` if it does not exist.
@@ -92,10 +95,10 @@ impl FsRoot {
     /// Lists a directory's files with the given extension, sorted by name.
     pub(super) fn files_with_extension(
         &self,
-        folder: &Path,
+        directory: &Path,
         extension: &str,
     ) -> anyhow::Result<Vec<PathBuf>> {
-        let files = self.entries(folder)?.into_iter();
+        let files = self.entries(directory)?.into_iter();
         Ok(files
             .filter(|path| path.extension().is_some_and(|found| found == extension))
             .collect())
@@ -108,13 +111,13 @@ impl FsRoot {
             .file_name()
             .map(|name| name.to_string_lossy().into_owned())
             .unwrap_or_default();
-        let Some((begin, end)) = name.split_once('*') else {
+        let Some((prefix, suffix)) = name.split_once('*') else {
             return Ok(vec![pattern.to_owned()]);
         };
         let matches_pattern = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            name.strip_prefix(begin)
-                .is_some_and(|remaining| remaining.ends_with(end))
+            name.strip_prefix(prefix)
+                .is_some_and(|remaining| remaining.ends_with(suffix))
         };
         Ok(self
             .entries(pattern.parent().unwrap_or(Path::new("/")))?
@@ -124,8 +127,8 @@ impl FsRoot {
     }
 
     /// Lists a directory, sorted by name. A missing directory counts as empty.
-    pub(super) fn entries(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(self.locate(folder)) {
+    pub(super) fn entries(&self, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+        let entries = match fs::read_dir(self.locate(directory)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.and_then(|entries| {
                 entries
@@ -133,68 +136,69 @@ impl FsRoot {
                     .collect::<io::Result<Vec<_>>>()
             }),
         };
-        let mut names = entries.with_context(|| folder.display().to_string())?;
+        let mut names = entries.with_context(|| directory.display().to_string())?;
         names.sort();
-        let paths = names.into_iter().map(|name| folder.join(name));
+        let paths = names.into_iter().map(|name| directory.join(name));
         Ok(paths.filter(|path| !self.is_hidden(path)).collect())
     }
 
-    /// Resolves the symlinks in a path as the host would: an absolute target starts at this root.
+    /// Resolves the symlinks in a path as the host would: an absolute target starts at the host's
+    /// `/`.
     pub(super) fn resolve_symlinks(&self, path: &Path) -> PathBuf {
         let mut resolved = PathBuf::new();
         let mut remaining: Vec<_> = path.iter().rev().map(ToOwned::to_owned).collect();
-        let mut links = 0;
-        while let Some(part) = remaining.pop() {
-            if part == ".." {
+        let mut followed_links = 0;
+        while let Some(component) = remaining.pop() {
+            if component == ".." {
                 resolved.pop();
-            } else if links < LINKS_MAX
-                && let Ok(target) = fs::read_link(self.locate(&resolved.join(&part)))
+            } else if followed_links < LINKS_MAX
+                && let Ok(target) = fs::read_link(self.locate(&resolved.join(&component)))
             {
-                links += 1;
+                followed_links += 1;
                 remaining.extend(target.iter().rev().map(ToOwned::to_owned));
             } else {
-                resolved.push(part);
+                resolved.push(component);
             }
         }
         resolved
     }
 
-    /// Returns a link's target, an empty string for any other file, or `None` if the path does not
-    /// exist.
+    /// Returns a symlink's target, an empty string for any other file, or `None` if the path does
+    /// not exist.
     pub(super) fn read_link(&self, path: &Path) -> anyhow::Result<Option<String>> {
         match fs::read_link(self.locate(path)) {
-            Ok(to) => Ok(Some(to.display().to_string())),
+            Ok(target) => Ok(Some(target.display().to_string())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(Some(String::new())),
             Err(error) => Err(error).with_context(|| path.display().to_string()),
         }
     }
 
-    /// Creates or replaces a link.
-    pub(super) fn link(&self, path: &Path, to: &str) -> anyhow::Result<()> {
+    /// Creates or replaces a symlink at `path`.
+    pub(super) fn link(&self, path: &Path, target: &str) -> anyhow::Result<()> {
         let real_path = self.locate(path);
         if real_path.is_symlink() {
             fs::remove_file(&real_path).with_context(|| path.display().to_string())?;
         }
-        symlink(to, &real_path).with_context(|| path.display().to_string())
+        symlink(target, &real_path).with_context(|| path.display().to_string())
     }
 
     /// Writes a file, preserving the permissions and owner of an existing one. `mode` applies only
     /// to a new file.
     pub(super) fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let real_path = self.locate(path);
-        let shown = || path.display().to_string();
-        let before = fs::symlink_metadata(&real_path).ok();
-        let mode = before
+        let path_for_error = || path.display().to_string();
+        let existing = fs::symlink_metadata(&real_path).ok();
+        let mode = existing
             .as_ref()
-            .map_or(mode, |before| before.permissions().mode() & 0o7777);
+            .map_or(mode, |existing| existing.permissions().mode() & 0o7777);
         let overwrite = true;
-        atomic_file::write(&real_path, text, mode, overwrite).with_context(shown)?;
+        atomic_file::write(&real_path, text, mode, overwrite).with_context(path_for_error)?;
         let owner = |meta: &fs::Metadata| (meta.uid(), meta.gid());
-        if let Some((uid, gid)) = before.as_ref().map(owner)
-            && fs::metadata(&real_path).is_ok_and(|now| owner(&now) != (uid, gid))
+        if let Some((uid, gid)) = existing.as_ref().map(owner)
+            && fs::metadata(&real_path).is_ok_and(|written| owner(&written) != (uid, gid))
         {
-            chown(&real_path, Some(uid), Some(gid)).with_context(shown)?;
+            chown(&real_path, Some(uid), Some(gid)).with_context(path_for_error)?;
         }
         Ok(())
     }
@@ -211,13 +215,14 @@ impl FsRoot {
     }
 
     /// Creates a directory and its parents. Returns the new ones, topmost first.
-    pub(super) fn create_dirs(&self, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-        let missing = folder
+    pub(super) fn create_dirs(&self, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+        let missing = directory
             .ancestors()
-            .take_while(|folder| !self.locate(folder).exists());
+            .take_while(|directory| !self.locate(directory).exists());
         let mut missing: Vec<_> = missing.map(Path::to_owned).collect();
         missing.reverse();
-        fs::create_dir_all(self.locate(folder)).with_context(|| folder.display().to_string())?;
+        fs::create_dir_all(self.locate(directory))
+            .with_context(|| directory.display().to_string())?;
         Ok(missing)
     }
 }

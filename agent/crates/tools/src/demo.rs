@@ -5,7 +5,8 @@
 //! correct.
 //!
 //! The agents run this same binary. Tests can reuse [`registry`], [`image`] and [`cluster`]. The
-//! pulls use [`crate::client`].
+//! pulls use [`crate::client`]. `authority` creates the CAs for TLS, and `table` formats the
+//! report.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -41,28 +42,28 @@ use report::{AgentReport, DemoReport, PullResult};
 /// The default image size: 160 MiB, in layers from 300 KiB to 96 MiB.
 pub const DEFAULT_IMAGE_BYTES: u64 = 160 << 20;
 
-/// The time allowed for the agents to find each other. A second is typical, but discovery's first
-/// round can take three, and the machine may be busy.
+/// The time allowed for the agents to find each other. One second is typical, but discovery's first
+/// round can take three seconds, and the machine may be busy.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time allowed for the counters of the registry and the agents to agree. They are updated
 /// slightly after the last byte.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The polling interval for those counters.
+/// The interval at which the counters are polled during `SETTLE_TIMEOUT`.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The disk space needed beyond the caches, for journals, logs and file system overhead.
-const OVERHEAD_BYTES: u64 = 64 << 20;
+const DISK_OVERHEAD_BYTES: u64 = 64 << 20;
 
-/// With `--stay`, the time that the user has to open the first agent's web page before the pulls
-/// begin.
+/// With `--stay` (`DemoOptions::leaves_agents_running`), the time that the user has to open the
+/// first agent's web page before the pulls begin.
 const OPEN_PAGE_DELAY: Duration = Duration::from_secs(5);
 
 /// With `--stay`, the registry limits each layer to the rate at which the whole image would take
 /// this many seconds. The largest layer then takes about twenty seconds, which is long enough to
 /// watch.
-const WATCHED_IMAGE_SECONDS: u64 = 32;
+const SLOW_PULL_SECONDS: u64 = 32;
 
 /// The error for a panicked Tokio task, which is a bug.
 const TASK_PANICKED: &str = "a task of the demo panicked";
@@ -76,7 +77,8 @@ pub struct DemoOptions {
     pub size_bytes: u64,
     /// Print only one JSON object and any errors.
     pub json: bool,
-    /// Pull slowly and leave the agents running until Ctrl-C, so that their web pages can be viewed.
+    /// Pull slowly and leave the agents running until Ctrl-C, so that their web pages can be
+    /// viewed. This is the flag `--stay`.
     pub leaves_agents_running: bool,
 }
 
@@ -124,7 +126,7 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
         }
         let outcome = report.and_then(|report| print_report(&report, options.json));
         if let Some(cluster) = cluster {
-            // The agents stay after any report, even one with failed checks.
+            // With `--stay`, the agents keep running after any report, even one with failed checks.
             if options.leaves_agents_running && outcome.is_ok() {
                 print_page_address(&cluster, display_mode);
                 print_status(display_mode, "The agents keep running until Ctrl-C.");
@@ -172,11 +174,11 @@ fn print_page_address(cluster: &LocalCluster, display_mode: DisplayMode) {
 }
 
 /// Starts the registry and the agents, and measures their pulls. The cluster is stored in
-/// `running`, so that the caller can stop it even after a failure or an interruption.
+/// `started_cluster`, so that the caller can stop it even after a failure or an interruption.
 async fn start_and_measure(
     options: DemoOptions,
     display_mode: DisplayMode,
-    running: &mut Option<LocalCluster>,
+    started_cluster: &mut Option<LocalCluster>,
 ) -> anyhow::Result<DemoReport> {
     check_free_space(&options)?;
     let program = std::env::current_exe().context("cannot find this program's executable")?;
@@ -190,7 +192,7 @@ async fn start_and_measure(
     let registry_options = registry::RegistryOptions {
         listen: SocketAddr::new(subnet.registry_ip(), 0),
         tls: Some(authority.server_config(&host)?),
-        blob_bytes_per_second: NonZeroU64::new(options.size_bytes / WATCHED_IMAGE_SECONDS)
+        blob_bytes_per_second: NonZeroU64::new(options.size_bytes / SLOW_PULL_SECONDS)
             .filter(|_| options.leaves_agents_running),
         ..registry::RegistryOptions::default()
     };
@@ -213,7 +215,7 @@ async fn start_and_measure(
         registry: upstream,
         overrides: serde_json::Value::Null,
     };
-    let cluster = running.insert(LocalCluster::start(&cluster_options, &subnet)?);
+    let cluster = started_cluster.insert(LocalCluster::start(&cluster_options, &subnet)?);
     cluster.wait_until_ready(READY_TIMEOUT).await?;
     if options.leaves_agents_running {
         print_page_address(cluster, display_mode);
@@ -247,10 +249,10 @@ async fn measure_pulls(
         ),
     );
     let cold = pull_through_all(agents, address, image, display_mode).await?;
-    let (traffic, after_cold) = settled_counters(agents, registry).await?;
+    let (traffic, registry_after_cold) = settled_counters(agents, registry).await?;
     print_status(display_mode, "pulling again");
     let warm = pull_through_all(agents, address, image, display_mode).await?;
-    let (_, after_warm) = settled_counters(agents, registry).await?;
+    let (_, registry_after_warm) = settled_counters(agents, registry).await?;
     let reports = agents.iter().zip(traffic).zip(cold.into_iter().zip(warm));
     let reports = reports.map(|((agent, received), (cold, warm))| AgentReport {
         name: agent.name().to_owned(),
@@ -262,9 +264,9 @@ async fn measure_pulls(
     Ok(DemoReport {
         agents: reports.collect(),
         image_bytes: image.blob_bytes(),
-        registry_bytes: after_cold.blob_bytes(),
-        aborted_responses: after_cold.unfinished_blob_gets(),
-        warm_registry_bytes: after_warm.blob_bytes() - after_cold.blob_bytes(),
+        registry_bytes: registry_after_cold.blob_bytes(),
+        aborted_responses: registry_after_cold.unfinished_blob_gets(),
+        warm_registry_bytes: registry_after_warm.blob_bytes() - registry_after_cold.blob_bytes(),
     })
 }
 
@@ -277,17 +279,18 @@ async fn pull_through_all(
     display_mode: DisplayMode,
 ) -> anyhow::Result<Vec<PullResult>> {
     let transfers: Vec<Arc<TransferProgress>> = agents.iter().map(|_| Arc::default()).collect();
-    let start = Arc::new(Barrier::new(agents.len()));
+    let start_barrier = Arc::new(Barrier::new(agents.len()));
     let pulls = agents.iter().zip(&transfers).map(|(agent, transfer)| {
-        // The client uses the agent as its proxy, and trusts the CA of its TLS interception.
+        // The client addresses the registry itself, as opposed to a mirror, with the agent as its
+        // HTTP proxy. It trusts the CA of the agent's TLS interception.
         let client = RegistryClient::direct(registry, Some(agent.client_tls_config()))
             .with_proxy(agent.addresses().proxy);
         let repository = image.repository().to_owned();
         let tag = image.tag().to_owned();
-        let start = Arc::clone(&start);
+        let start_barrier = Arc::clone(&start_barrier);
         let transfer = Arc::clone(transfer);
         AbortOnDropHandle::new(tokio::spawn(async move {
-            start.wait().await;
+            start_barrier.wait().await;
             let started = Instant::now();
             let pulled = client.pull(&repository, &tag, &transfer).await;
             PullResult {
@@ -315,36 +318,39 @@ async fn settled_counters(
     loop {
         let mut traffic = Vec::with_capacity(agents.len());
         for agent in agents {
-            // The figure for the comparison with the registry's count comes from `/metrics`,
-            // because operators see that metric.
+            // `agent.traffic()` has this number too, but the demo checks the one in `/metrics`,
+            // because operators see that one.
             let registry_bytes = agent.metric("darter_registry_received_bytes_total").await?;
             traffic.push(AgentTraffic {
                 registry_bytes,
                 ..agent.traffic().await?
             });
         }
-        let sent = registry.stats();
-        let read: u64 = traffic.iter().map(|received| received.registry_bytes).sum();
-        if read == sent.blob_bytes() || Instant::now() >= deadline {
-            return Ok((traffic, sent));
+        let registry_stats = registry.stats();
+        let received_bytes: u64 = traffic.iter().map(|agent| agent.registry_bytes).sum();
+        if received_bytes == registry_stats.blob_bytes() || Instant::now() >= deadline {
+            return Ok((traffic, registry_stats));
         }
         tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
 }
 
-/// Returns `peers` with the agents' names as keys. An agent may list a peer by its name or by its
-/// address.
-fn rekey_by_name(agents: &[AgentProcess], peers: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
-    let mut named = BTreeMap::new();
-    for (peer, bytes) in peers {
-        let known = agents
+/// Returns `bytes_by_peer` with the agents' names as keys. An agent may list a peer by its name or
+/// by its address.
+fn rekey_by_name(
+    agents: &[AgentProcess],
+    bytes_by_peer: BTreeMap<String, u64>,
+) -> BTreeMap<String, u64> {
+    let mut bytes_by_name = BTreeMap::new();
+    for (peer, bytes) in bytes_by_peer {
+        let agent_at_address = agents
             .iter()
             .find(|agent| agent.addresses().peer.to_string() == peer);
-        *named
-            .entry(known.map_or(peer, |agent| agent.name().to_owned()))
+        *bytes_by_name
+            .entry(agent_at_address.map_or(peer, |agent| agent.name().to_owned()))
             .or_insert(0) += bytes;
     }
-    named
+    bytes_by_name
 }
 
 /// Checks that all caches fit on the disk together.
@@ -355,7 +361,7 @@ fn check_free_space(options: &DemoOptions) -> anyhow::Result<()> {
     let needed = options
         .size_bytes
         .saturating_mul(options.agents as u64)
-        .saturating_add(OVERHEAD_BYTES);
+        .saturating_add(DISK_OVERHEAD_BYTES);
     if free < needed {
         let directory = directory.display();
         bail!(

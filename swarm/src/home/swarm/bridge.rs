@@ -2,14 +2,15 @@
 //!
 //! Members may disagree about the membership, for example after a join or when a partition heals.
 //! They then use different homes, and each home would have the whole blob fetched. To prevent this,
-//! an active home sends updates to the other members that rank highest for the task (`rendezvous`).
-//! A member that does not know this home uses one of those instead. Two such *rival* homes exchange
-//! their held and leased pieces, which are their *claims*, and some member ids. Neither leases a
-//! piece that the other claims.
+//! a home through which members are pulling sends updates to the other members that rank highest
+//! for the task (`rendezvous`). Those are the homes that a member uses if it does not know this
+//! one. Two homes of one task are *rivals*. They exchange their *claims*, which are the pieces that
+//! their members have or are fetching, and the ids of some of those members. Neither leases a piece
+//! that the other claims.
 //!
-//! Another home's claim can only delay a lease. Claims on a piece count only for [`times::STALE`]
-//! after the first one. This home introduces its own members to the *foreign* members, which are
-//! those that a rival lists, in addition to their usual neighbours.
+//! A rival's claim can only delay a lease, because the claims on a piece expire [`times::STALE`]
+//! after the first one. The members that a rival lists are *foreign*. This home introduces some of
+//! them to its own members, in addition to their usual neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -22,57 +23,58 @@ use crate::rendezvous;
 use crate::times;
 use crate::wire::HomeUpdate;
 
-/// The number of members of one other home that a member is introduced to. With only one, the
+/// The number of foreign members per rival that a member is introduced to. With only one, the
 /// member would stall whenever that neighbour is slow.
 const FOREIGN_PER_HOME: usize = 4;
 
-/// Limit on the members of all other homes that a member is introduced to.
+/// The most foreign members that a member is introduced to, over all rivals.
 const FOREIGN_MAX: usize = 10;
 
-/// Limit on other homes tracked per task. Further homes are ignored while the tracked ones are
+/// The most rivals that are tracked per task. Further ones are ignored while all tracked ones are
 /// active.
 const RIVALS_MAX: usize = 4;
 
-/// Limit on member ids per message.
+/// The most member ids in one update.
 const MEMBER_IDS_MAX: usize = 64;
 
-/// Limit on members remembered for each other home.
+/// The most foreign members that are remembered per rival.
 const RIVAL_MEMBERS_MAX: usize = 1024;
 
-/// The state of other homes.
+/// What this home knows of its rivals, and of the members that might be rivals.
 #[derive(Debug, Default)]
 pub(super) struct OtherHomes {
     /// The highest-ranked members other than this one, to which this home sends its updates.
-    ranked: BTreeMap<NodeId, UpdatesSent>,
-    /// When `ranked` was computed.
-    ranked_at: Option<Instant>,
+    candidates: BTreeMap<NodeId, UpdatesSent>,
+    /// When `candidates` was computed.
+    candidates_ranked_at: Option<Instant>,
     rivals: BTreeMap<NodeId, RivalHome>,
-    /// When another home first claimed each piece.
-    claimed_at: Vec<Option<Instant>>,
-    /// Whether this home has already deferred to a higher-ranked one, by leasing only the pieces
-    /// that readers wait for. That restriction lasts for [`times::GONE`].
-    deferred: bool,
-    /// The first member to list in the next update.
-    next_member: Option<NodeId>,
+    /// Indexed by piece.
+    first_claimed_at: Vec<Option<Instant>>,
+    /// Whether this home has already deferred to a higher-ranked one. To *defer* is to lease only
+    /// the pieces that readers wait for, and it lasts for [`times::GONE`].
+    has_deferred: bool,
+    /// The member with which the next update's list begins.
+    next_listed_member: Option<NodeId>,
 }
 
 /// The updates that this home has sent to one member.
 #[derive(Clone, Copy, Debug, Default)]
 struct UpdatesSent {
-    at: Option<Instant>,
+    last_sent_at: Option<Instant>,
     /// The updates sent since the member last sent one of its own. Each doubles the interval, since
     /// most of these members are not homes of the task.
     unanswered: u32,
 }
 
-/// Another home.
+/// Another home of the same task.
 #[derive(Debug)]
 struct RivalHome {
+    /// When its claims last arrived.
     last_seen: Instant,
-    /// Whether the claims came directly from that home. Only these are forwarded, so that no home
-    /// receives its own claims.
-    direct: bool,
-    /// The pieces that its members hold or are fetching.
+    /// Whether the claims came from that home itself, and not through a third home. Only direct
+    /// claims are relayed, so that they do not circulate among the homes.
+    is_direct: bool,
+    /// The pieces that its members have or are fetching.
     claims: Bitmap,
     members: BTreeSet<NodeId>,
 }
@@ -86,7 +88,11 @@ impl RivalHome {
 impl OtherHomes {
     /// Whether an active rival has a claim on `piece` that still counts.
     pub(super) fn has_active_claim_on(&self, piece: PieceIndex, now: Instant) -> bool {
-        let since = self.claimed_at.get(piece.0 as usize).copied().flatten();
+        let since = self
+            .first_claimed_at
+            .get(piece.0 as usize)
+            .copied()
+            .flatten();
         since.is_some_and(|since| now.saturating_duration_since(since) < times::STALE)
             && self
                 .rivals
@@ -94,8 +100,9 @@ impl OtherHomes {
                 .any(|rival| rival.is_active(now) && rival.claims.contains(piece))
     }
 
-    /// Returns members of other homes to introduce to `node`, the same ones each time. They are
-    /// added to its neighbours, so fabricated ids displace no real member.
+    /// Returns the foreign members to introduce to `node`. They are those whose ids follow its own,
+    /// so that repeated calls agree. They are added to its usual neighbours, so ids that a rival
+    /// has fabricated displace no real member.
     pub(super) fn members_to_introduce(
         &self,
         node: NodeId,
@@ -117,34 +124,35 @@ impl OtherHomes {
         introduced
     }
 
-    /// Removes a member.
+    /// Forgets `node` as a candidate, as a rival and as a foreign member.
     pub(super) fn forget(&mut self, node: NodeId) {
-        self.ranked.remove(&node);
+        self.candidates.remove(&node);
         self.rivals.remove(&node);
         for rival in self.rivals.values_mut() {
             rival.members.remove(&node);
         }
     }
 
-    /// Whether `home` is tracked or can be added.
-    fn admit(&mut self, home: NodeId, now: Instant) -> bool {
+    /// Returns whether `home` is among the rivals or can be added. If the table is full, inactive
+    /// rivals are removed first.
+    fn make_room_for(&mut self, home: NodeId, now: Instant) -> bool {
         if self.rivals.len() >= RIVALS_MAX && !self.rivals.contains_key(&home) {
             self.rivals.retain(|_, rival| rival.is_active(now));
         }
         self.rivals.len() < RIVALS_MAX || self.rivals.contains_key(&home)
     }
 
-    /// Returns the members that are due an update, and records it as sent. A rival that has just
-    /// sent its own update is not due, because this home has answered that with an update.
+    /// Returns the candidates that are due an update, and records the updates as sent. A rival that
+    /// has just sent its own update is not due, because it got this home's update in the response.
     fn take_due(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
-        for (node, sent) in &mut self.ranked {
-            let last = sent
-                .at
+        for (node, sent) in &mut self.candidates {
+            let last_contact_at = sent
+                .last_sent_at
                 .max(self.rivals.get(node).map(|rival| rival.last_seen));
             let delay = backoff(times::REPEAT_DELAY_MIN, sent.unanswered, times::BACKOFF);
-            if last.is_none_or(|last| now.saturating_duration_since(last) >= delay) {
-                sent.at = Some(now);
+            if last_contact_at.is_none_or(|at| now.saturating_duration_since(at) >= delay) {
+                sent.last_sent_at = Some(now);
                 sent.unanswered += 1;
                 due.push(*node);
             }
@@ -155,7 +163,7 @@ impl OtherHomes {
 
 impl Swarm {
     /// Whether any member is pulling the task through this home.
-    fn is_active(&self, now: Instant) -> bool {
+    fn has_pulling_member(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last_used) < times::TIMEOUT
             && self
                 .members
@@ -163,26 +171,26 @@ impl Swarm {
                 .any(|member| member.has_registered_since_stall && !member.is_complete())
     }
 
-    /// Returns the updates that are due. `rank` returns the members in rank order, excluding this
-    /// one.
+    /// Returns the updates that are due. `rank` returns the cluster's other members in their order
+    /// as homes of the task.
     pub(in crate::home) fn poll_updates(
         &mut self,
         now: Instant,
         rank: impl FnOnce() -> Vec<NodeId>,
     ) -> Vec<(NodeId, HomeUpdate)> {
-        if !self.is_active(now) {
+        if !self.has_pulling_member(now) {
             return Vec::new();
         }
-        // Ranking hashes every member, so the result is reused for `times::BACKOFF`.
+        // Ranking takes one hash per member, so the result is reused for `times::BACKOFF`.
         if self
             .other_homes
-            .ranked_at
+            .candidates_ranked_at
             .is_none_or(|at| now.saturating_duration_since(at) >= times::BACKOFF)
         {
-            self.other_homes.ranked_at = Some(now);
-            let before = std::mem::take(&mut self.other_homes.ranked);
+            self.other_homes.candidates_ranked_at = Some(now);
+            let before = std::mem::take(&mut self.other_homes.candidates);
             let carry_over = |node: NodeId| (node, before.get(&node).copied().unwrap_or_default());
-            self.other_homes.ranked = rank()
+            self.other_homes.candidates = rank()
                 .into_iter()
                 .take(self.tuning.notified_home_candidates)
                 .map(carry_over)
@@ -204,30 +212,33 @@ impl Swarm {
         {
             stored_pieces.insert(PieceIndex(piece));
         }
-        let mut open = Bitmap::new(geometry.pieces());
-        for run in self.leases.outstanding_pieces() {
-            open.add_all(run);
+        let mut leased_pieces = Bitmap::new(geometry.pieces());
+        for lease_pieces in self.leases.outstanding_pieces() {
+            leased_pieces.add_all(lease_pieces);
         }
-        // Not all ids fit in one update, so each continues where the previous one ended.
+        // The member ids may not fit in one update, so each update continues where the previous
+        // one ended.
         let first = self
             .other_homes
-            .next_member
+            .next_listed_member
             .unwrap_or(NodeId::from_bytes([0; NodeId::BYTES]));
         let ring = self
             .members
             .range(first..)
             .chain(self.members.range(..first));
+        // A member that has not registered since this process last stalled may have moved to
+        // another home.
         let ids = ring
             .filter(|(_, member)| member.has_registered_since_stall)
             .map(|(node, _)| *node);
         let mut members: Vec<NodeId> = ids.take(MEMBER_IDS_MAX + 1).collect();
-        self.other_homes.next_member = if members.len() > MEMBER_IDS_MAX {
+        self.other_homes.next_listed_member = if members.len() > MEMBER_IDS_MAX {
             members.pop()
         } else {
             None
         };
         let relayable = |(home, rival): &(&NodeId, &RivalHome)| {
-            **home != to && rival.direct && rival.is_active(now)
+            **home != to && rival.is_direct && rival.is_active(now)
         };
         let other_homes = self
             .other_homes
@@ -240,7 +251,7 @@ impl Swarm {
             task: self.task,
             geometry,
             stored_pieces,
-            leased_pieces: PieceRange::gather(open.iter()),
+            leased_pieces: PieceRange::gather(leased_pieces.iter()),
             members,
             other_homes,
         })
@@ -256,33 +267,38 @@ impl Swarm {
         update: HomeUpdate,
         now: Instant,
     ) -> bool {
-        let total = self.holder_counts.len();
-        let fits = self.geometry == Some(update.geometry)
-            && update.stored_pieces.pieces() as usize == total;
-        if !fits || !self.is_active(now) || !self.other_homes.admit(from, now) {
+        let piece_count = self.holder_counts.len();
+        let has_same_geometry = self.geometry == Some(update.geometry)
+            && update.stored_pieces.pieces() as usize == piece_count;
+        if !has_same_geometry
+            || !self.has_pulling_member(now)
+            || !self.other_homes.make_room_for(from, now)
+        {
             return false;
         }
         let mut claims = update.stored_pieces.clone();
-        let held = update.stored_pieces;
+        let stored_pieces = update.stored_pieces;
+        let is_in_task = |piece: &PieceIndex| (piece.0 as usize) < piece_count;
         let leased_pieces = update
             .leased_pieces
             .iter()
-            .flat_map(|run| run.iter().take_while(|piece| (piece.0 as usize) < total));
-        for piece in leased_pieces.take(total) {
+            .flat_map(|run| run.iter().take_while(is_in_task));
+        for piece in leased_pieces.take(piece_count) {
             claims.insert(piece);
         }
-        self.cede_to(from, claims, &held, me, true, now);
+        let is_direct = true;
+        self.cede_to(from, claims, &stored_pieces, me, is_direct, now);
         // A fetcher that the rival lists, and that has stopped renewing its lease here, has moved
         // to the rival.
         self.leases.release_moved_fetchers(
             &update.members[..update.members.len().min(MEMBER_IDS_MAX)],
             now,
         );
-        let bridge = &mut self.other_homes;
-        if let Some(sent) = bridge.ranked.get_mut(&from) {
+        let other_homes = &mut self.other_homes;
+        if let Some(sent) = other_homes.candidates.get_mut(&from) {
             sent.unanswered = 0;
         }
-        if let Some(rival) = bridge.rivals.get_mut(&from) {
+        if let Some(rival) = other_homes.rivals.get_mut(&from) {
             let capacity = RIVAL_MEMBERS_MAX.saturating_sub(rival.members.len());
             rival.members.extend(
                 update
@@ -293,71 +309,76 @@ impl Swarm {
         }
         // A rival's own update is more recent than what a third home relays about it.
         for (other, claims) in update.other_homes.into_iter().take(RIVALS_MAX) {
-            let has_direct = self
+            let has_direct_claims = self
                 .other_homes
                 .rivals
                 .get(&other)
-                .is_some_and(|rival| rival.direct && rival.is_active(now));
+                .is_some_and(|rival| rival.is_direct && rival.is_active(now));
             if other != me
-                && !has_direct
-                && claims.pieces() as usize == total
-                && self.other_homes.admit(other, now)
+                && !has_direct_claims
+                && claims.pieces() as usize == piece_count
+                && self.other_homes.make_room_for(other, now)
             {
-                let none = Bitmap::new(claims.pieces());
-                self.cede_to(other, claims, &none, me, false, now);
+                // Relayed claims do not say which of the pieces are stored.
+                let stored_pieces = Bitmap::new(claims.pieces());
+                let is_direct = false;
+                self.cede_to(other, claims, &stored_pieces, me, is_direct, now);
             }
         }
         true
     }
 
-    /// Records the `claims` of another home, so that this home grants no new lease for them. If the
-    /// other home ranks higher, they are also removed from the existing leases. `claims` includes
-    /// `held`, the pieces that its members already have. A lease whose run probably began under
-    /// that home loses only those. `direct` is false if a third home has relayed the claims.
+    /// Records the `claims` of the rival `home`, so that this home grants no new lease for them. If
+    /// the rival ranks higher, newly claimed pieces are also removed from the existing leases.
+    /// `stored_pieces` are the claims that the rival's members already have. A lease for a run that
+    /// was in progress when its fetcher came here loses only those, because the rival probably
+    /// relies on that run. `is_direct` is false if a third home has relayed the claims.
     fn cede_to(
         &mut self,
         home: NodeId,
         claims: Bitmap,
-        held: &Bitmap,
+        stored_pieces: &Bitmap,
         me: NodeId,
-        direct: bool,
+        is_direct: bool,
         now: Instant,
     ) {
-        let bridge = &mut self.other_homes;
-        bridge.claimed_at.resize(self.holder_counts.len(), None);
-        let mut new = Bitmap::new(claims.pieces());
+        let other_homes = &mut self.other_homes;
+        other_homes
+            .first_claimed_at
+            .resize(self.holder_counts.len(), None);
+        let mut new_claims = Bitmap::new(claims.pieces());
         for piece in claims.iter() {
-            let since = &mut bridge.claimed_at[piece.0 as usize];
+            let since = &mut other_homes.first_claimed_at[piece.0 as usize];
             // Only the first claim starts the timer, so repeating it cannot block a piece forever.
             if since.is_none() {
                 *since = Some(now);
-                new.insert(piece);
+                new_claims.insert(piece);
             }
         }
         // Only the lower-ranked home gives up its leases. If both did, neither would fetch the
         // pieces.
         if rendezvous::outranks(&self.task, home, me) {
             // Defer only once. Otherwise fabricated homes could block leasing indefinitely.
-            if !bridge.deferred {
-                bridge.deferred = true;
-                // Some members may be here only because the higher-ranked home seemed silent to
-                // them. They retry that home periodically, so the delay gives them time to return
-                // to it.
+            if !other_homes.has_deferred {
+                other_homes.has_deferred = true;
+                // Some members may use this home only because the higher-ranked one seemed silent
+                // to them. They retry that home periodically, so deferring gives them time to
+                // return to it.
                 self.leasing_deferred_until = Some(now + times::GONE);
             }
             // Any overlapping lease here was granted before the homes knew of each other.
-            self.leases.cede_to_other_home(&new, held);
+            self.leases.cede_to_other_home(&new_claims, stored_pieces);
         }
-        let members = bridge
+        let members = other_homes
             .rivals
             .remove(&home)
             .map(|rival| rival.members)
             .unwrap_or_default();
-        bridge.rivals.insert(
+        other_homes.rivals.insert(
             home,
             RivalHome {
                 last_seen: now,
-                direct,
+                is_direct,
                 claims,
                 members,
             },

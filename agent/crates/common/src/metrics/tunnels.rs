@@ -15,58 +15,61 @@ use crate::lock::lock;
 /// together.
 const HOSTS_MAX: usize = 128;
 
-/// The name under which further hosts are counted.
+/// The name under which the hosts beyond `HOSTS_MAX` are counted.
 const OTHERS: &str = "others";
 
 /// All blind tunnels since startup.
 #[derive(Debug)]
 pub struct TunnelMetrics {
-    /// Bytes received through all tunnels.
-    bytes: Counter,
-    hosts: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
+    /// The bytes received from the hosts of all tunnels.
+    tunnelled_bytes: Counter,
+    bytes_by_host: Mutex<BTreeMap<String, Arc<AtomicU64>>>,
 }
 
-/// One open tunnel.
+/// The counters to which one open tunnel adds its bytes.
 #[derive(Debug)]
 pub struct TunnelGuard {
-    /// Two totals: the bytes that the agent forwards or tunnels, and the tunnelled bytes alone.
-    counters: [Counter; 2],
-    /// The bytes received from this tunnel's host.
-    host: Arc<AtomicU64>,
+    /// The total of all bypasses and tunnels.
+    forwarded_bytes: Counter,
+    /// The total of all tunnels.
+    tunnelled_bytes: Counter,
+    /// The total of all tunnels to this tunnel's host.
+    host_bytes: Arc<AtomicU64>,
 }
 
 impl TunnelMetrics {
-    /// Creates an empty set that adds tunnelled bytes to `bytes`.
-    pub fn new(bytes: Counter) -> Self {
+    /// Creates the metrics, which add the bytes of every tunnel to `tunnelled_bytes`.
+    pub fn new(tunnelled_bytes: Counter) -> Self {
         Self {
-            bytes,
-            hosts: Mutex::default(),
+            tunnelled_bytes,
+            bytes_by_host: Mutex::default(),
         }
     }
 
-    /// Records a tunnel, whose bytes are also added to `forwarded`. The first tunnel to each host
-    /// is logged.
-    pub fn begin(&self, host: &str, forwarded: &Counter) -> TunnelGuard {
-        let mut hosts = lock(&self.hosts);
+    /// Records a tunnel, whose bytes are also added to `forwarded_bytes`. The first tunnel to each
+    /// separately counted host is logged.
+    pub fn begin(&self, host: &str, forwarded_bytes: &Counter) -> TunnelGuard {
+        let mut hosts = lock(&self.bytes_by_host);
         let name = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
             host
         } else {
             OTHERS
         };
-        let bytes = hosts.entry(name.to_owned()).or_insert_with(|| {
+        let host_bytes = hosts.entry(name.to_owned()).or_insert_with(|| {
             tracing::info!("{name} is tunnelled and bypasses the swarm: it is not in hijack.hosts");
             Arc::default()
         });
         TunnelGuard {
-            counters: [forwarded.clone(), self.bytes.clone()],
-            host: Arc::clone(bytes),
+            forwarded_bytes: forwarded_bytes.clone(),
+            tunnelled_bytes: self.tunnelled_bytes.clone(),
+            host_bytes: Arc::clone(host_bytes),
         }
     }
 
     /// Returns the bytes received from each host.
     #[must_use]
     pub fn bytes_by_host(&self) -> BTreeMap<String, u64> {
-        let hosts = lock(&self.hosts);
+        let hosts = lock(&self.bytes_by_host);
         hosts
             .iter()
             .map(|(host, bytes)| (host.clone(), bytes.load(Ordering::Relaxed)))
@@ -77,10 +80,9 @@ impl TunnelMetrics {
 impl TunnelGuard {
     /// Counts bytes received from the host.
     pub fn record_received(&self, bytes: u64) {
-        for counter in &self.counters {
-            counter.inc_by(bytes);
-        }
-        self.host.fetch_add(bytes, Ordering::Relaxed);
+        self.forwarded_bytes.inc_by(bytes);
+        self.tunnelled_bytes.inc_by(bytes);
+        self.host_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -91,8 +93,8 @@ mod tests {
     #[test]
     fn hosts_are_counted_separately_up_to_a_limit() {
         let tunnels = TunnelMetrics::new(Counter::default());
-        let passed = Counter::default();
-        let begin = |host: &str| tunnels.begin(host, &passed);
+        let forwarded = Counter::default();
+        let begin = |host: &str| tunnels.begin(host, &forwarded);
         let first = begin("a.example");
         let second = begin("b.example:5000");
         first.record_received(5);
@@ -101,19 +103,21 @@ mod tests {
         assert_eq!(
             tunnels.bytes_by_host(),
             [("a.example", 6), ("b.example:5000", 7)]
-                .map(|(h, b)| (h.to_owned(), b))
+                .map(|(host, bytes)| (host.to_owned(), bytes))
                 .into()
         );
-        for at in 0..10 * HOSTS_MAX {
-            begin(&format!("host-{at}")).record_received(1);
+        for host in (0..10 * HOSTS_MAX).map(|at| format!("host-{at}")) {
+            begin(&host).record_received(1);
         }
         let hosts = tunnels.bytes_by_host();
         assert_eq!(hosts.len(), HOSTS_MAX + 1);
+        // The first two hosts have taken two of the `HOSTS_MAX` places.
         assert_eq!(
             (hosts["a.example"], hosts[OTHERS]),
             (6, (9 * HOSTS_MAX + 2) as u64)
         );
-        let all = hosts.values().sum();
-        assert_eq!((tunnels.bytes.get(), passed.get()), (all, all));
+        let total: u64 = hosts.values().sum();
+        assert_eq!(tunnels.tunnelled_bytes.get(), total);
+        assert_eq!(forwarded.get(), total);
     }
 }

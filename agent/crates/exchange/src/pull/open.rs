@@ -21,7 +21,7 @@ use super::pulls::Pulls;
 use super::request::{BlobRequest, BlobStream};
 use super::running::{self, Demand, PULLS_MAX};
 
-/// How many times a client tries to join a pull that ends at the same moment.
+/// How many times a client tries to join a pull. An attempt fails if the pull ends at that moment.
 const JOIN_ATTEMPTS: usize = 3;
 
 /// Tells whether a stream has ended early because the cache has *truncated* its blob: the disk is
@@ -30,8 +30,9 @@ const JOIN_ATTEMPTS: usize = 3;
 pub(super) struct TruncationWatch {
     /// Receives the offset at which the stream ends, if it ends early.
     pub(super) early_end: oneshot::Receiver<EarlyEnd>,
-    /// The download of the truncated blob, whose byte counts the parts add to.
+    /// The byte counts of the blob's download. The download of the parts continues from them.
     pub(super) download: Arc<Download>,
+    /// When the stream was opened, for the duration in the log's summary of the download.
     pub(super) opened_at: Instant,
 }
 
@@ -42,12 +43,12 @@ impl TruncationWatch {
 }
 
 /// Opens a range of a blob, a part or an *excerpt*, which is a second task with a blob's bytes in
-/// small pieces. A part's bytes are counted towards `file`, the download of the whole that it
-/// belongs to. A [`TruncationWatch`] is returned if the range is read from a pull.
+/// small pieces. For a part, `whole_file_download` counts the bytes of all parts of its file or
+/// layer. A [`TruncationWatch`] is returned if the range is read from a pull.
 pub(super) async fn find_or_pull(
     pulls: &Arc<Pulls>,
     request: BlobRequest,
-    file: Option<Arc<Download>>,
+    whole_file_download: Option<Arc<Download>>,
 ) -> Result<(BlobStream, Option<TruncationWatch>), PullError> {
     let BlobRequest { task, length, .. } = request;
     let range = request.range.clone();
@@ -57,35 +58,37 @@ pub(super) async fn find_or_pull(
     pulls
         .reads
         .record_client_kind(task, request.client.as_ref());
-    // The prefetcher counts the request as open for as long as this guard lives.
-    let layer_request = prefetch::record_request(pulls, &request);
+    // The prefetcher counts the request as open for as long as this guard lives. The stream takes
+    // it over through `into_stream`, whose argument is `None` for a read that the prefetcher
+    // ignores.
+    let prefetch_guard = prefetch::record_request(pulls, &request);
     if let Some(blob) = find_excerpt(pulls, &request) {
         return Ok((PullReader::stored(&blob, range).into_stream(None), None));
     }
     // A long, open-ended range pulls the whole blob, because only the whole blob can be checked
     // against its digest.
-    let needed =
+    let needed_range =
         if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {
             tracing::debug!(target: THRESHOLD_LOG_TARGET, %task, "reading a long tail");
             0..length
         } else {
             range.clone()
         };
-    let needed = [needed];
+    let needed_ranges = [needed_range];
     for _ in 0..JOIN_ATTEMPTS {
         if let Some(blob) = pulls.find_complete(&task) {
             PullError::check_length(&blob, length)?;
             return Ok((
-                PullReader::stored(&blob, range).into_stream(layer_request),
+                PullReader::stored(&blob, range).into_stream(prefetch_guard),
                 None,
             ));
         }
         let demand = Demand {
             task,
             length,
-            ranges: &needed,
+            ranges: &needed_ranges,
             client: Some(PullClient::new(request.upstream_request.clone())),
-            whole_file_download: file.clone(),
+            whole_file_download: whole_file_download.clone(),
             pulls_max: PULLS_MAX,
         };
         let handle = match running::join_or_start(pulls, demand).await {
@@ -94,9 +97,10 @@ pub(super) async fn find_or_pull(
             joined => joined?,
         };
         let download = handle.download.clone();
-        let mut reader = PullReader::pulled(handle, range, &needed);
-        // *Early failure*: if nobody is likely to deliver its piece, the first read fails before
-        // the response's headers are due, so that the client can still get the upstream's status.
+        let mut reader = PullReader::pulled(handle, range, &needed_ranges);
+        // By default, a reader's first read *fails early*: if no source is likely to deliver its
+        // piece, it fails just before the proxy has to send the response's headers. The client can
+        // then still get the upstream's status.
         if request.is_response_committed {
             // The client can no longer be sent an error status.
             reader.disable_early_failure();
@@ -106,8 +110,8 @@ pub(super) async fn find_or_pull(
             reader.extend_early_failure_to_all_reads();
         }
         // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a
-        // file waits for a short rate limit to end, instead of failing.
-        if request.is_file || file.is_some() {
+        // file or a part waits for a short rate limit to end, instead of failing.
+        if request.is_file || whole_file_download.is_some() {
             reader.wait_out_short_rate_limits();
         }
         let truncation = TruncationWatch {
@@ -115,7 +119,7 @@ pub(super) async fn find_or_pull(
             download,
             opened_at: Instant::now(),
         };
-        return Ok((reader.into_stream(layer_request), Some(truncation)));
+        return Ok((reader.into_stream(prefetch_guard), Some(truncation)));
     }
     Err(PullError::unavailable(
         "the pull ended repeatedly before the client could join",
@@ -151,15 +155,15 @@ pub(super) async fn find_or_pull_from_peers(
     {
         return Ok(PullReader::stored(&blob, range).into_stream(None));
     }
-    let needed = [range.clone()];
+    let needed_ranges = [range.clone()];
     let demand = Demand {
         task,
         length,
-        ranges: &needed,
+        ranges: &needed_ranges,
         client: None,
         whole_file_download: None,
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await?;
-    Ok(PullReader::pulled(handle, range, &needed).into_stream(None))
+    Ok(PullReader::pulled(handle, range, &needed_ranges).into_stream(None))
 }

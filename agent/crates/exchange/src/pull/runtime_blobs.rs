@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 use super::pulls::Pulls;
 
-/// The bytes per second at which blobs are read that no peer needs yet. That covers a few GiB in
-/// the first minute, at a tenth of the capacity of a disk and of a CPU core.
-const READ_RATE: u64 = 64 << 20;
+/// The rate at which blobs are imported before any peer needs them. It covers a few GiB in the
+/// first minute, and takes a tenth of the capacity of a disk and of a CPU core.
+const IMPORT_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// How often to scan the runtime's blobs, and to check whether pulls have finished. Pulls have
 /// priority for the disk and the CPU.
@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Verifies and signs the runtime's blobs one by one, so that peers can fetch them.
 pub struct RuntimeBlobSharer {
     pulls: Arc<Pulls>,
-    limit: RateLimit,
-    /// The blobs still to read. The last one is read first.
+    read_limit: RateLimit,
+    /// The blobs still to import, oldest first. They are taken from the end.
     pending: Vec<RuntimeBlob>,
     /// The blobs that cannot be shared, and so are not read again.
     rejected: BTreeSet<TaskId>,
@@ -37,12 +37,12 @@ pub struct RuntimeBlobSharer {
 }
 
 impl RuntimeBlobSharer {
-    /// Creates a sharer that pauses while this node is pulling.
+    /// Creates a sharer that imports at no more than `IMPORT_BYTES_PER_SECOND`.
     pub fn new(pulls: Arc<Pulls>) -> Self {
-        let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(READ_RATE)));
+        let rate = Arc::new(AtomicU64::new(IMPORT_BYTES_PER_SECOND));
         Self {
             pulls,
-            limit,
+            read_limit: RateLimit::with_shared_rate(rate),
             pending: Vec::new(),
             rejected: BTreeSet::new(),
             started_at: SystemTime::now(),
@@ -50,7 +50,8 @@ impl RuntimeBlobSharer {
         }
     }
 
-    /// Waits until another blob can be served to peers. Never resolves if there is no runtime.
+    /// Imports one more blob, and returns its task. No import begins while a pull is writing. Never
+    /// resolves if no runtime is configured.
     pub async fn share_next_blob(&mut self) -> TaskId {
         if !self.pulls.context.store.may_serve_runtime_blobs() {
             return std::future::pending().await;
@@ -65,7 +66,8 @@ impl RuntimeBlobSharer {
                     return blob.task;
                 }
             }
-            // Blobs are left if a pull is writing. The next scan lists them again.
+            // `pending` is not empty here if a pull is writing. The next scan lists its blobs
+            // again.
             self.pending.clear();
             sleep(POLL_INTERVAL).await;
         }
@@ -73,13 +75,13 @@ impl RuntimeBlobSharer {
 
     /// Shares the blobs that peers need, at full speed and even during pulls. Never returns.
     pub async fn share_blobs_on_peer_demand(pulls: Arc<Pulls>) {
-        let mut needed = pulls.context.store.subscribe_to_import_requests();
+        let mut import_requests = pulls.context.store.subscribe_to_import_requests();
         let mut sharer = Self::new(pulls);
-        // A rate of 0 means no limit.
-        sharer.limit = RateLimit::with_shared_rate(Arc::default());
+        // The default rate is 0, which means no limit.
+        sharer.read_limit = RateLimit::with_shared_rate(Arc::default());
         loop {
             // The store never closes the queue, so an error is an overflow. Peers then ask again.
-            let Ok(task) = needed.recv().await else {
+            let Ok(task) = import_requests.recv().await else {
                 continue;
             };
             let blob = sharer
@@ -92,9 +94,9 @@ impl RuntimeBlobSharer {
                 && !sharer.rejected.contains(&task)
                 && sharer.share(blob).await
             {
-                // A home's search for holders waits only a limited time for the import. The home
-                // may also be of a release that does not search at all. So this node registers the
-                // blob with the home.
+                // The home's search for holders may have ended before the import did, and a home
+                // that runs an earlier release may not search at all. So this node tells the home
+                // that it has the blob.
                 let pulls = sharer.pulls.clone();
                 let announce = async move { pulls.announce_to_home(task).await };
                 sharer.pulls.running.spawn(announce);
@@ -102,16 +104,17 @@ impl RuntimeBlobSharer {
         }
     }
 
-    /// Lists the runtime's blobs that have not been read yet.
+    /// Sets `pending` to the runtime's blobs that are not imported yet, and reports those that the
+    /// runtime has downloaded during this agent's run to the metrics.
     async fn scan(&mut self) {
         let store = self.pulls.context.store.clone();
         // This fails only when tokio is shutting down.
-        let Ok((found, unreadable)) =
+        let Ok((found, read_error)) =
             tokio::task::spawn_blocking(move || store.importable_runtime_blobs()).await
         else {
             return;
         };
-        let message = unreadable.map(|error| error.to_string());
+        let message = read_error.map(|error| error.to_string());
         if message != self.last_error
             && let Some(message) = &message
         {
@@ -138,7 +141,7 @@ impl RuntimeBlobSharer {
             .retain(|blob| !self.rejected.contains(&blob.task));
     }
 
-    /// Verifies and signs a blob. Returns whether it has become available to peers.
+    /// Imports a blob. Returns whether this call has made it available to peers.
     async fn share(&mut self, blob: RuntimeBlob) -> bool {
         let RuntimeBlob { task, length, .. } = blob;
         let context = &self.pulls.context;
@@ -150,10 +153,10 @@ impl RuntimeBlobSharer {
         let sign = |piece, digest| context.node_key.sign_piece(&task, &geometry, piece, digest);
         match context
             .store
-            .import_runtime_blob(task, geometry, sign, &self.limit)
+            .import_runtime_blob(task, geometry, sign, &self.read_limit)
             .await
         {
-            Ok(added) => added,
+            Ok(is_imported) => is_imported,
             Err(StoreError::Gone | StoreError::Stopped) => false,
             Err(StoreError::Full { .. } | StoreError::Unwritable { .. }) => {
                 // The remaining blobs would fail too. Later scans list no blobs while the cache is

@@ -1,16 +1,17 @@
-//! Composes the description of a commit from its listing, for an outage. The *description* is the
-//! hub's response to `/api/KIND/NAME/revision/COMMIT`, and the *listing* that to
-//! `/api/KIND/NAME/tree/COMMIT`.
+//! Composes the description of a commit from its listing, for use while the model hub is down. The
+//! *description* is the hub's response to `/api/KIND/NAME/revision/COMMIT`, and the *listing* is
+//! its response to `/api/KIND/NAME/tree/COMMIT`. `KIND` is the kind of repository, such as
+//! `models`.
 //!
-//! The hub's own description has counters of downloads and likes, so its body keeps changing. Each
-//! new body replaces the saved one, and the cache may evict it. A commit's listing never changes,
-//! so a node that must always have the model (the setting `hold`) can pin the listing against
-//! eviction.
+//! The hub's own description may be missing in an outage. It has counters of downloads and likes,
+//! so its body keeps changing. Each new body replaces the saved one, and the cache may evict it. A
+//! commit's listing never changes, so a node that must always have the model (the setting `hold`)
+//! can pin the listing against eviction.
 
 use serde_json::{Value, json};
 
 /// Returns a description with the fields that clients need for a download. `name` is the
-/// repository's name. `listing` is a JSON array of all entries of the commit.
+/// repository's name. `listing` is a JSON array of all files and directories of the commit.
 pub(super) fn compose(name: &str, commit: &str, listing: &str) -> Option<String> {
     let entries: Vec<Value> = serde_json::from_str(listing).ok()?;
     let files = entries.iter().filter(|entry| entry["type"] != "directory");
@@ -29,7 +30,7 @@ pub(super) fn compose(name: &str, commit: &str, listing: &str) -> Option<String>
 }
 
 /// Converts a listing's entry to a *sibling*, which is the hub's word for a file in a description.
-/// It has the fields that the hub sends for the query `blobs=true`.
+/// The sibling has the fields that the hub sends for the query `blobs=true`.
 fn sibling(file: &Value) -> Value {
     let mut sibling =
         json!({"rfilename": file["path"], "size": file["size"], "blobId": file["oid"]});

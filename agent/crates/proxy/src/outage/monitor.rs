@@ -2,8 +2,9 @@
 //!
 //! Each upstream that has been suspect has a tokio task, which probes it until it responds and
 //! tells the operator of its outages. The monitor also remembers which clients an upstream
-//! *limits*: it fails their requests, or lets them hang, although it is not down. Their next
-//! requests then need not wait for the same verdict again.
+//! *limits*: it fails their requests, or lets them hang, although it is not down. Both cases count
+//! as a *rate limit* here, with or without status 429. The next requests of those clients then need
+//! not wait for the same verdict again.
 //!
 //! The monitor also keeps each upstream's *baseline* up to date. That is the response which a probe
 //! gets while the upstream works (see `probe`). It tells the upstream from a *gateway*, such as a
@@ -40,50 +41,50 @@ use super::{RouteInfo, SILENCE_TIMEOUT, hot_restart};
 use crate::authorize::{OutageIdentity, Repository};
 use crate::background::BackgroundTasks;
 
-/// The number of limits that are remembered. A client whose limit is evicted waits for a new
+/// The number of rate limits that are remembered. A client whose record is evicted waits for a new
 /// verdict.
-const LIMITS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const RATE_LIMITS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// How long a limit is remembered.
-const LIMIT_TTL: Duration = Duration::from_secs(60);
+/// How long a rate limit is remembered.
+const RATE_LIMIT_TTL: Duration = Duration::from_secs(60);
 
-/// Probing stops when no client has needed the upstream for this long.
+/// Probing stops when no request has found the upstream suspect for this long.
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The same for an upstream whose outage is left out of the log and the metrics
+/// Replaces `INTEREST_TTL` for an upstream whose outage is left out of the log and the metrics
 /// (`Suspicion::is_shown_to_operator` is false), such as the registry behind a pull-through cache.
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 
-/// The same for a single tag at the registry behind a pull-through cache
-/// (`ProbeRole::ClientFallbackTag`).
+/// Replaces `INTEREST_TTL` for the probes of a single tag at the registry behind a pull-through
+/// cache (`ProbeRole::ClientFallbackTag`).
 const TAG_INTEREST_TTL: Duration = Duration::from_secs(30);
 
-/// The same for an upstream that was down before a hot restart. The new configuration may not use
-/// it.
+/// Replaces `INTEREST_TTL` for an upstream that was down before a hot restart. It is short because
+/// the new configuration might no longer use that upstream.
 const INHERITED_INTEREST_TTL: Duration = Duration::from_secs(300);
 
 /// How often the baseline of an upstream that serves clients is refreshed.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The shortest time between two probes that fetch an upstream's `WWW-Authenticate` challenge.
-const HEADERS_INTERVAL: Duration = Duration::from_secs(60);
+const CHALLENGE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The shortest time between two rounds in which other members are asked to probe one upstream.
 const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
-const EXTENT_INTERVAL: Duration = Duration::from_secs(10);
+const EXTENT_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An upstream, a repository, a client, and a tag or branch (`RouteInfo::mutable_ref`). In place of
 /// the tag, `None` stands for all immutable content of the repository. An empty tag with
 /// `Repository::registry_root`, which is the registry as a whole, stands for all requests of the
-/// client. See [`limit_keys`].
-type LimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
+/// client. See [`rate_limit_keys`].
+type RateLimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
 
 /// The status of an upstream that has been suspect, and the task that probes it.
 type Monitored = (watch::Sender<UpstreamStatus>, AbortOnDropHandle<()>);
 
-/// The status of all upstreams, and the limits that they impose on clients.
+/// The status of all upstreams, and the rate limits that they impose on clients.
 pub(crate) struct UpstreamMonitor {
     pub(crate) prober: Arc<Prober>,
     facts: Arc<FactStore>,
@@ -94,16 +95,18 @@ pub(crate) struct UpstreamMonitor {
     statuses: Mutex<LruCache<ProbeTarget, Monitored>>,
     /// Notified when any upstream's status changes.
     pub(crate) changed: Arc<Notify>,
-    limits: Expiring<LimitKey, ObservedRateLimit>,
-    /// For each client, the repository in which its request for a tag has last got no response.
-    last_hang: Expiring<(ProbeTarget, OutageIdentity), Repository>,
+    rate_limits: Expiring<RateLimitKey, ObservedRateLimit>,
+    /// For each upstream and client, the repository of the latest request for a tag that got no
+    /// response.
+    last_hung_repository: Expiring<(ProbeTarget, OutageIdentity), Repository>,
     /// The upstreams whose baseline has been refreshed within [`BASELINE_INTERVAL`].
-    has_baseline: Arc<Expiring<ProbeTarget>>,
-    /// The upstreams that have been probed for their challenge within [`HEADERS_INTERVAL`].
-    has_recent_headers: Expiring<ProbeTarget>,
+    has_recent_baseline: Arc<Expiring<ProbeTarget>>,
+    /// The upstreams that have been probed for their challenge within [`CHALLENGE_PROBE_INTERVAL`].
+    has_recent_challenge_probe: Expiring<ProbeTarget>,
     baseline_probes: BackgroundTasks,
-    /// The hosts about which [`Self::find_outage_extent`] has asked within [`EXTENT_INTERVAL`].
-    has_recent_extent: Expiring<String>,
+    /// The hosts for which [`Self::find_outage_extent`] has asked the members within
+    /// [`EXTENT_PROBE_INTERVAL`].
+    has_recent_extent_probe: Expiring<String>,
     extent_probes: BackgroundTasks,
 }
 
@@ -120,17 +123,17 @@ impl UpstreamMonitor {
             metrics,
             statuses: Mutex::new(LruCache::new(UPSTREAMS_MAX)),
             changed: Arc::default(),
-            limits: Expiring::new(LIMITS_MAX, LIMIT_TTL),
-            last_hang: Expiring::new(LIMITS_MAX, LIMIT_TTL),
-            has_baseline: Arc::new(Expiring::new(UPSTREAMS_MAX, BASELINE_INTERVAL)),
-            has_recent_headers: Expiring::new(UPSTREAMS_MAX, HEADERS_INTERVAL),
+            rate_limits: Expiring::new(RATE_LIMITS_MAX, RATE_LIMIT_TTL),
+            last_hung_repository: Expiring::new(RATE_LIMITS_MAX, RATE_LIMIT_TTL),
+            has_recent_baseline: Arc::new(Expiring::new(UPSTREAMS_MAX, BASELINE_INTERVAL)),
+            has_recent_challenge_probe: Expiring::new(UPSTREAMS_MAX, CHALLENGE_PROBE_INTERVAL),
             baseline_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
-            has_recent_extent: Expiring::new(UPSTREAMS_MAX, EXTENT_INTERVAL),
+            has_recent_extent_probe: Expiring::new(UPSTREAMS_MAX, EXTENT_PROBE_INTERVAL),
             extent_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
         }
     }
 
-    /// Has an upstream probed until it responds.
+    /// Marks an upstream as suspect, so that its `ProbeTask` probes it until it responds.
     pub(crate) fn probe_until_responsive(&self, suspicion: &Suspicion) {
         let target = &suspicion.upstream;
         let mut statuses = lock(&self.statuses);
@@ -156,23 +159,24 @@ impl UpstreamMonitor {
         });
     }
 
-    /// Records that the upstream has served a client, which ends any outage and the client's limit.
-    /// Call it only for a response that cannot have come from a cache or a gateway.
+    /// Records that the upstream has served a client, which ends any outage and the client's rate
+    /// limit. Call it only for a response that cannot have come from a cache or a gateway.
     pub(crate) fn record_served(&self, route: &RouteInfo) {
         let target = route.upstream.clone();
         let now = clock::now();
         let was_taken_for_gateway = self.gateway_answered_last_probe(&target);
         self.update(&target, |status| status.on_probe_result(Ok(()), now, now));
         self.forget_rate_limits(route);
-        // If a working upstream was taken for a gateway, its baseline is out of date.
+        // Only a repository that allows stale responses needs a baseline. If a working upstream was
+        // taken for a gateway, its baseline is out of date even if it is recent.
         if route.repository.allows_stale()
-            && (self.has_baseline.insert_if_absent(target.clone()) || was_taken_for_gateway)
+            && (self.has_recent_baseline.insert_if_absent(target.clone()) || was_taken_for_gateway)
         {
             let prober = self.prober.clone();
-            let has_baseline = self.has_baseline.clone();
+            let has_recent_baseline = self.has_recent_baseline.clone();
             self.baseline_probes.spawn(async move {
                 if prober.record_baseline(&target).await.is_err() {
-                    has_baseline.remove(&target);
+                    has_recent_baseline.remove(&target);
                 }
             });
         }
@@ -183,10 +187,10 @@ impl UpstreamMonitor {
         matches!(self.status(target).error, Some(ProbeError::Gateway(_)))
     }
 
-    /// Refreshes the upstream's baseline now if that is due, and not only after it has served a
-    /// client.
+    /// Probes the upstream and records its baseline, if a refresh is due. Unlike `record_served`,
+    /// this does not need the upstream to have served a client.
     pub(crate) async fn refresh_baseline(&self, target: &ProbeTarget) {
-        if !self.has_baseline.contains(target)
+        if !self.has_recent_baseline.contains(target)
             && let Ok(response) = self.prober.probe_raw(target).await
         {
             self.record_baseline_if_due(target, &response);
@@ -196,17 +200,22 @@ impl UpstreamMonitor {
     /// Takes the response to a caller's probe as the baseline, if one is due and the response is
     /// clearly the upstream's own.
     pub(crate) fn record_baseline_if_due<B>(&self, target: &ProbeTarget, response: &Response<B>) {
-        if is_clearly_from_upstream(response) && self.has_baseline.insert_if_absent(target.clone())
+        if is_clearly_from_upstream(response)
+            && self.has_recent_baseline.insert_if_absent(target.clone())
         {
-            // `Yes` is the baseline of an upstream whose response has no unexpected status.
+            // A baseline stores either an unexpected status, or `Yes` for a response that is
+            // clearly the upstream's own.
             self.prober.set_baseline(target, FactValue::Yes);
         }
     }
 
-    /// Probes an upstream and returns the response's headers, at most once per
-    /// [`HEADERS_INTERVAL`].
+    /// Probes an upstream for its challenge, and returns the response's headers. Returns `None` if
+    /// the probe fails, or if there has been one within [`CHALLENGE_PROBE_INTERVAL`].
     pub(crate) async fn probe_headers(&self, target: &ProbeTarget) -> Option<HeaderMap> {
-        if !self.has_recent_headers.insert_if_absent(target.clone()) {
+        if !self
+            .has_recent_challenge_probe
+            .insert_if_absent(target.clone())
+        {
             return None;
         }
         let response = timeout(PROBE_WAIT_MAX, self.prober.probe_raw(target)).await;
@@ -214,7 +223,8 @@ impl UpstreamMonitor {
         Some(head.headers)
     }
 
-    /// From now on, has other members confirm outages, and probes upstreams on their behalf.
+    /// Lets this monitor ask other members to confirm outages, and lets them ask it to probe
+    /// upstreams.
     pub(crate) fn enable_peer_probes(&self, peer_probes: &Arc<PeerProbes>) {
         self.peer_probes.get_or_init(|| peer_probes.clone());
         let prober = self.prober.clone();
@@ -224,27 +234,27 @@ impl UpstreamMonitor {
         });
     }
 
-    /// Finds out whether an outage affects only this node, by asking the members whether the
-    /// upstreams that the request needs are down for them too. The metrics have records of the
-    /// requests for `host` that have failed although the cluster had their images, because the
-    /// client was not allowed a stale response. The reply is added to those records. Only the
-    /// health checks of `darter status` need the reply, so no client waits for it.
+    /// Finds out whether an outage affects only this node, by asking other members whether the
+    /// upstreams that `route` needs are down for them too. `metrics.misses` has a record of each
+    /// request for `host` whose client was not allowed a stale response, although the cluster had
+    /// the image. The result is added to those records. Only the health checks of `darter status`
+    /// use it, so no client waits for it.
     pub(crate) fn find_outage_extent(&self, route: &RouteInfo, host: String) {
-        if !self.has_recent_extent.insert_if_absent(host.clone()) {
+        if !self.has_recent_extent_probe.insert_if_absent(host.clone()) {
             return;
         }
         let requests = Vec::from_iter(route.needed_upstreams().map(ProbeTarget::to_member_request));
         let peer_probes = self.peer_probes.get().cloned();
         let metrics = self.metrics.clone();
         self.extent_probes.spawn(async move {
-            let mut is_confirmed = false;
+            let mut is_down_for_others = false;
             if let Some(peer_probes) = peer_probes {
                 for request in &requests {
-                    is_confirmed =
-                        is_confirmed || peer_probes.is_down_for_all_asked_members(request).await;
+                    is_down_for_others = is_down_for_others
+                        || peer_probes.is_down_for_all_asked_members(request).await;
                 }
             }
-            metrics.misses.record_outage_extent(&host, is_confirmed);
+            metrics.misses.record_outage_extent(&host, is_down_for_others);
         });
     }
 
@@ -280,27 +290,28 @@ impl UpstreamMonitor {
 
     /// Records that the upstream limits the client of this route.
     pub(crate) fn record_rate_limit(&self, route: &RouteInfo, limit: ObservedRateLimit) {
-        let [request, content, everywhere] = limit_keys(route);
-        self.limits.insert(request, limit);
-        self.limits.insert(content, limit);
+        let [this_request, immutable_content, all_requests] = rate_limit_keys(route);
+        self.rate_limits.insert(this_request, limit);
+        self.rate_limits.insert(immutable_content, limit);
         // Once the client's requests for tags have got no response in two repositories, the limit
         // applies to all requests of the client.
         if limit.is_silent() && route.mutable_ref.is_some() {
             let client = (route.upstream.clone(), route.identity);
-            let last_hang = self.last_hang.get(&client);
-            if last_hang.is_some_and(|repository| repository != route.repository) {
-                self.limits.insert(everywhere, limit);
+            let earlier = self.last_hung_repository.get(&client);
+            if earlier.is_some_and(|repository| repository != route.repository) {
+                self.rate_limits.insert(all_requests, limit);
             }
-            self.last_hang.insert(client, route.repository.clone());
+            self.last_hung_repository
+                .insert(client, route.repository.clone());
         }
     }
 
-    /// Forgets the client's limits, because the upstream has responded to it.
+    /// Forgets the client's rate limits, because the upstream has responded to it.
     pub(crate) fn forget_rate_limits(&self, route: &RouteInfo) {
-        self.last_hang
+        self.last_hung_repository
             .remove(&(route.upstream.clone(), route.identity));
-        for key in limit_keys(route) {
-            self.limits.remove(&key);
+        for key in rate_limit_keys(route) {
+            self.rate_limits.remove(&key);
         }
     }
 }
@@ -313,12 +324,12 @@ impl UpstreamView for UpstreamMonitor {
         }
     }
 
-    /// Returns the limit that a previous request of the same client has met on this route.
+    /// Returns the rate limit that a previous request of the same client has met on this route.
     fn earlier_limit(&self, route: &RouteInfo) -> Option<ObservedRateLimit> {
-        let [request, _, everywhere] = limit_keys(route);
-        self.limits
-            .get(&request)
-            .or_else(|| self.limits.get(&everywhere))
+        let [this_request, _, all_requests] = rate_limit_keys(route);
+        self.rate_limits
+            .get(&this_request)
+            .or_else(|| self.rate_limits.get(&all_requests))
     }
 }
 
@@ -329,13 +340,13 @@ impl UpstreamView for UpstreamMonitor {
 /// get no response in two repositories, the limit applies to all requests of the client. A limit on
 /// immutable content does not apply to tags, so a request for a tag then waits for a verdict of its
 /// own.
-fn limit_keys(route: &RouteInfo) -> [LimitKey; 3] {
+fn rate_limit_keys(route: &RouteInfo) -> [RateLimitKey; 3] {
     let keys = [
         (route.repository.clone(), route.mutable_ref.clone()),
         (route.repository.clone(), None),
         (route.repository.registry_root(), Some(String::new())),
     ];
-    keys.map(|(repository, name)| (route.upstream.clone(), repository, route.identity, name))
+    keys.map(|(repository, tag)| (route.upstream.clone(), repository, route.identity, tag))
 }
 
 /// Returns the start of the upstream's outage, if the operator is to be told of one.
@@ -362,14 +373,14 @@ struct ProbeTask {
 impl ProbeTask {
     async fn run(mut self, prober: Arc<Prober>, peer_probes: Option<Arc<PeerProbes>>) {
         let target = self.target.clone();
-        let request = target.to_member_request();
+        let member_request = target.to_member_request();
         let mut changes = self.status.subscribe();
-        // A probe does not wait for the one before it. That way, an upstream that hangs is noticed
-        // as soon as it is back.
+        // A probe does not wait for the one before it. That way, a probe that hangs does not delay
+        // noticing that the upstream is back.
         let mut probes = FuturesUnordered::new();
         let mut peer_results = FuturesUnordered::new();
         let mut next_peer_probe_at = clock::now();
-        let mut newest_peer_result_at = clock::now();
+        let mut last_applied_asked_at = clock::now();
         loop {
             let status = changes.borrow_and_update().clone();
             self.report(&status);
@@ -389,7 +400,7 @@ impl ProbeTask {
                 }
                 // No request has raised a suspicion within `interest_ttl`. The default status stops
                 // the probes.
-                Some(idle) if idle > interest_ttl => {
+                Some(suspicion_age) if suspicion_age > interest_ttl => {
                     self.status.send_replace(UpstreamStatus::default());
                 }
                 Some(_) => {}
@@ -402,9 +413,10 @@ impl ProbeTask {
                     self.status.send_modify(|status| status.on_probe_result(result, sent_at, now));
                 }
                 Some((is_up, asked_at)) = peer_results.next() => {
-                    // Requests to the members overlap too, and an older one may end later.
-                    if asked_at >= newest_peer_result_at {
-                        newest_peer_result_at = asked_at;
+                    // Requests to the members overlap as probes do, so an older one may end after a
+                    // newer one.
+                    if asked_at >= last_applied_asked_at {
+                        last_applied_asked_at = asked_at;
                         self.status.send_modify(|status| status.is_up_for_members = Some(is_up));
                     }
                 }
@@ -413,10 +425,11 @@ impl ProbeTask {
                     self.status.send_modify(|status| status.health.on_probe_sent(sent_at));
                     let probe = prober.probe(&target);
                     probes.push(async move { (probe.await, sent_at) });
-                    let is_due = status.asks_members_to_probe && sent_at >= next_peer_probe_at;
-                    if is_due && let Some(peer_probes) = &peer_probes {
+                    let is_peer_probe_due =
+                        status.asks_members_to_probe && sent_at >= next_peer_probe_at;
+                    if is_peer_probe_due && let Some(peer_probes) = &peer_probes {
                         next_peer_probe_at = sent_at + PEER_PROBE_INTERVAL;
-                        let is_up = peer_probes.is_up_for_any_member(&request);
+                        let is_up = peer_probes.is_up_for_any_member(&member_request);
                         peer_results.push(async move { (is_up.await, sent_at) });
                     }
                 }

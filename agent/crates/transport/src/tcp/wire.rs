@@ -1,10 +1,12 @@
-//! The socket beneath TLS. Reads are served from a buffer that takes as much as the kernel has.
+//! The socket beneath TLS. It reads ahead: one system call fills a buffer, from which the following
+//! reads are served.
 //!
-//! rustls 0.23 reads 4 KiB at a time, which would take many system calls. See `READ_SIZE` in
+//! rustls 0.23 reads 4 KiB at a time, and each read would be a system call. See `READ_SIZE` in
 //! <https://github.com/rustls/rustls/blob/f04804fa1334/rustls/src/msgs/deframer/buffers.rs>
 //!
-//! The buffer starts small, grows once a read fills it, and is freed when a stream between members
-//! has finished with the connection. An idle connection therefore costs only kilobytes.
+//! The buffer starts small, and grows once a read fills it. A connection carries one stream between
+//! members at a time, and the buffer is freed when that stream ends. An idle connection therefore
+//! costs only kilobytes.
 
 use std::io;
 use std::pin::Pin;
@@ -18,7 +20,8 @@ use tokio::net::TcpStream;
 /// TLS records instead of a quarter of one.
 pub(super) const READ_AHEAD_BYTES_MAX: usize = 128 * 1024;
 
-/// The initial read-ahead, and the most that an idle connection keeps. Requests are far smaller.
+/// The initial read-ahead, and the most that an idle connection keeps. A member's request is far
+/// smaller than this.
 pub(super) const READ_AHEAD_BYTES_MIN: usize = 4 * 1024;
 
 /// A TCP stream with read-ahead.
@@ -26,8 +29,8 @@ pub(super) const READ_AHEAD_BYTES_MIN: usize = 4 * 1024;
 pub(super) struct BufferedTcp {
     stream: TcpStream,
     buffer: BytesMut,
-    /// The size of the next read.
-    read_size: usize,
+    /// The space that is reserved in `buffer` for the next read from the socket.
+    read_ahead_bytes: usize,
 }
 
 impl BufferedTcp {
@@ -35,7 +38,7 @@ impl BufferedTcp {
         Self {
             stream,
             buffer: BytesMut::new(),
-            read_size: READ_AHEAD_BYTES_MIN,
+            read_ahead_bytes: READ_AHEAD_BYTES_MIN,
         }
     }
 
@@ -45,7 +48,7 @@ impl BufferedTcp {
 
     /// Returns to the initial read-ahead, and frees the buffer unless it has unread bytes.
     pub(super) fn shrink_read_ahead(&mut self) {
-        self.read_size = READ_AHEAD_BYTES_MIN;
+        self.read_ahead_bytes = READ_AHEAD_BYTES_MIN;
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
         }
@@ -56,23 +59,23 @@ impl AsyncRead for BufferedTcp {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        destination: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.buffer.is_empty() {
             this.buffer.clear();
-            this.buffer.reserve(this.read_size);
-            let read = ready!(tokio_util::io::poll_read_buf(
+            this.buffer.reserve(this.read_ahead_bytes);
+            let read_bytes = ready!(tokio_util::io::poll_read_buf(
                 Pin::new(&mut this.stream),
                 cx,
                 &mut this.buffer
             ))?;
-            if read >= this.read_size {
-                this.read_size = READ_AHEAD_BYTES_MAX;
+            if read_bytes >= this.read_ahead_bytes {
+                this.read_ahead_bytes = READ_AHEAD_BYTES_MAX;
             }
         }
-        let len = this.buffer.len().min(into.remaining());
-        into.put_slice(&this.buffer[..len]);
+        let len = this.buffer.len().min(destination.remaining());
+        destination.put_slice(&this.buffer[..len]);
         this.buffer.advance(len);
         Poll::Ready(Ok(()))
     }
