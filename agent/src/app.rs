@@ -1,31 +1,30 @@
 //! The composition root: starts the agent's components, and stops or replaces them in order.
 //!
 //! In a reload or a hot restart, a new agent, the *successor*, takes over from the running one. The
-//! replaced agent is then *retired*, and only finishes its clients' transfers. `hold` is the
-//! configuration's list of images and models that nodes must always have.
+//! replaced agent is then *retired*, and only finishes its clients' transfers.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`launch`] | starts the first agent of the process |
 //! | `service` | the main loop: reacts to signals, changed files and successors |
 //! | `start`, [`wiring`] | build the components; derive their settings from the configuration |
-//! | `running` | stops a running agent, or replaces it |
-//! | `inheritance` | the sockets and the encryption key that a successor gets |
+//! | `running` | a running agent: how it serves, stops, or hands over to a successor |
+//! | `inheritance` | what a successor gets: the sockets, and the key that seals URLs and tokens |
 //! | [`hot_restart`] | the protocol that passes the inheritance to another process |
 //! | `back_channel` | connects retired agents to the current one |
 //! | `fd_passing` | sends file descriptors over a Unix socket |
-//! | `standby` | takes over again if a successor in another container fails |
-//! | `credential_watch`, `hold_watch` | notice changed secrets; notice changed entries of `hold` |
+//! | `standby` | lets a retired agent take over again if its successor in another container fails |
+//! | `credential_watch`, `hold_watch` | notice changed secrets; notice changes to the `hold` list |
 //! | `pass_through` | the fallback configuration, for when the operator's is unusable |
 //! | `housekeeping` | maintains the cache |
-//! | `seed` | downloads blobs for other members |
-//! | [`epoch`] | numbers the agent's starts, so that peers can tell them apart |
+//! | `seed` | on a seed, downloads and stores blobs for the other members |
+//! | [`epoch`] | numbers the agent's starts, so that peers recognise messages from an earlier one |
 //! | `known_members` | saves the members' addresses, so that a restarted node can rejoin |
-//! | `blob_reports` | reports local blobs to their homes |
+//! | `blob_reports` | tells the homes of this node's blobs that it has them |
 //! | [`telemetry`] | sets up logging |
 //! | `descriptors` | raises the open file limit |
-//! | `zone`, `taint` | find the node's zone; remove its startup taint |
-//! | [`activation`], [`notify`] | take listeners from systemd; report the agent's state to it |
+//! | `zone`, `taint` | find the node's zone; remove the node's Kubernetes startup taint |
+//! | [`activation`], [`notify`] | take listeners from systemd; tell systemd the agent's state |
 
 pub mod activation;
 mod back_channel;

@@ -46,19 +46,21 @@ use crate::hold::{self, HoldStatus};
 use crate::preheat::{PreheatContext, Preheats};
 use crate::rollout::{make_room, rollback};
 
-/// The interval between attempts to start, while another process holds the cache or a port.
+/// The interval between attempts to start, while another process has the cache locked or a port
+/// bound.
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// How long readiness waits for a reply from a discovered address. A cluster's first node gets
-/// none.
+/// How long the agent waits for a gossip reply from a bootstrap address before it reports itself
+/// ready. A cluster's first node gets none.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long readiness waits while members are still being learned.
+/// How long the agent then waits for its list of members to stop changing before it reports itself
+/// ready.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Like [`start`], but retries after any error, because another process may still hold the cache or
-/// a port. It gives up after `STEP_TIMEOUT`, the limit for one step of a hot restart, which is long
-/// enough to close a large cache.
+/// Like [`start`], but retries after any error, because another process may still have the cache
+/// locked or a port bound. It gives up after `STEP_TIMEOUT`, the limit for one step of a hot
+/// restart, which is long enough for the other process to close a large cache.
 pub(super) async fn start_with_retries(
     setup: &AgentSetup,
     inheritance: &Inheritance,
@@ -85,7 +87,7 @@ pub(super) async fn start_with_retries(
 /// Starts an agent, which accepts no client before [`RunningAgent::serve`].
 ///
 /// # Errors
-/// Fails if a component cannot start. The cache is then free again.
+/// Fails if a component cannot start. The cache is then unlocked again.
 pub(super) async fn start(
     setup: &AgentSetup,
     inheritance: &Inheritance,
@@ -105,37 +107,37 @@ pub(super) async fn start(
     };
     let admin = backend.admin(setup, &proxy, member_names);
     if let Some(reports) = &admin.member_reports {
-        // This does not wait. It lets requests during an outage wait for the members that are in a
-        // hot restart.
+        // During an outage, requests then wait for the members that are in a hot restart.
         proxy.enable_waiting_for_successors(reports.clone());
     }
     backend.serve_peers(peer_requests, admin.clone());
     // An agent in pass-through mode could not use the operator's configuration, and only forwards
-    // requests. It lacks the section `hold`, which lists what this node must always have, so it
-    // would conclude that the operator has removed all of that content.
+    // requests. Its fallback configuration has no `hold` list, so it would conclude that the
+    // operator has removed every entry from that list.
     if !setup.is_pass_through_mode {
         backend.start_holding(setup, &admin);
     }
     backend.start_maintenance(config, admin.readiness.clone());
     let stop = backend.tasks.stop_peers.clone();
-    let history = admin
+    let save_history = admin
         .clone()
         .save_history_until(config.cache.dir.clone(), stop);
-    backend.tasks.peer_tasks.spawn(history);
+    backend.tasks.peer_tasks.spawn(save_history);
     if let Some(pod) = &setup.pod.pod_name {
         let tasks = &backend.tasks;
-        // This clears the report of a failed successor, once a rollback has deleted its pod.
+        // This stops `darter status` from showing a failed successor, once a rollback has deleted
+        // the successor's pod.
         tasks.spawn_until_stop_peers(rollback::run(pod.clone(), admin.clone()));
-        // `make_room` gets this pod deleted if the new agent's pod does not fit on the node. An
-        // agent that intercepts TLS must stay, because it is docker's proxy, without which docker
-        // could not pull the new pod's image.
+        // `make_room` gets this pod deleted if, in a rolling update, the pod that is to replace it
+        // does not fit on the node. An agent that intercepts TLS must stay, because it is docker's
+        // proxy, without which docker could not pull the new pod's image.
         if config.hijack.hosts.is_empty() {
             tasks.spawn_until_stop_peers(make_room::run(pod.clone(), admin.clone()));
         }
     }
     if config.cache.runtime_blobs_dir.is_some() {
-        // Registries are asked for the images that containerd has got without the agent, so that
-        // the cluster can serve those images during an outage.
+        // Registries are asked for the images that containerd has obtained without the agent, so
+        // that the cluster can serve those images during an outage.
         let confirmer = backend.images.confirmer();
         let proxy = proxy.clone();
         backend
@@ -153,7 +155,7 @@ pub(super) async fn start(
 }
 
 /// Opens the cache and joins the cluster. Also returns the handle through which peers' requests
-/// reach the node's loop, and the directory of the members' names.
+/// reach the node's loop, and the means to look up the members' names.
 async fn start_backend(
     config: &Config,
     upstream: &Arc<Upstream>,
@@ -161,20 +163,20 @@ async fn start_backend(
 ) -> anyhow::Result<(Backend, PeerRequests, Option<Arc<MemberNames>>)> {
     let store = Store::open(wiring::store_settings(config), metrics.clone())
         .context("the cache cannot be used")?;
-    let (keys, node) = create_keys(config)?;
+    let (keys, node_key) = create_keys(config)?;
     let tasks = AgentTasks::default();
     let zone_name = Arc::default();
-    let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone_name)
+    let (peers, discovery) = join(config, &keys, &node_key, &metrics, &tasks, &zone_name)
         .await?
         .unzip();
 
     let (handle, node_loop) =
-        NodeHandle::start(node.id(), store.clone(), peers.clone(), metrics.clone());
+        NodeHandle::start(node_key.id(), store.clone(), peers.clone(), metrics.clone());
     let tracker = handle.tracker;
-    let members = peers
+    let transport_and_roster = peers
         .as_ref()
         .map(|(gossip, transport)| (transport.clone(), gossip.roster()));
-    let member_names = members.clone().map(|(transport, roster)| {
+    let member_names = transport_and_roster.clone().map(|(transport, roster)| {
         Arc::new(MemberNames::new(
             transport,
             roster,
@@ -191,17 +193,17 @@ async fn start_backend(
         transport,
         gossip,
         keys,
-        node_key: node.clone(),
+        node_key: node_key.clone(),
         limits: wiring::rate_limits(config),
         piece_size: config.piece_size,
         sizes: config.sizes,
         metrics: metrics.clone(),
-        traces: start_traces(config, &node, upstream, &tasks),
+        traces: start_traces(config, &node_key, upstream, &tasks),
     });
-    // A node may drop the layers that other nodes store. An agent in the role of a seed does not,
-    // because it exists to store blobs for the others. Nor does a node with shared repositories,
-    // which are served even if the registry lacks an image, or with repositories whose images a
-    // number of nodes must keep. Such an image is only available if one node has all of it.
+    // If other nodes store a layer, this node's cache may drop it instead of writing it to disk. A
+    // seed drops none, because it exists to store blobs for the others. Nor does a node that has
+    // shared repositories, or repositories with a `keep` setting, because their images are
+    // available only if one node has all of an image's layers.
     if config.node.role == Role::Node && !config.repositories.has_shared_or_kept() {
         pulls.enable_dropping_redundant_layers();
     }
@@ -210,11 +212,11 @@ async fn start_backend(
         store.clone(),
         pulls.clone(),
         metrics.clone(),
-        members,
+        transport_and_roster,
     )
     .await;
     let backend = Backend {
-        id: node.id(),
+        id: node_key.id(),
         metrics,
         peers,
         discovery,
@@ -247,13 +249,14 @@ fn build_upstream(config: &Config, metrics: &Arc<Metrics>) -> anyhow::Result<Arc
 fn create_keys(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey>)> {
     let keys = match config.cluster_keys()? {
         Some(keys) => keys,
-        // A throwaway secret. Anything signed with it stays on this node's disk.
+        // Without a cluster secret, a random one will do, because nothing that is signed with it
+        // leaves this node.
         None => ClusterKeys::new(&config.node.cluster, &[rand::rng().random::<[u8; 32]>()])?,
     };
     let epoch = epoch::advance_and_save(&config.cache.dir);
-    let node =
+    let node_key =
         NodeKey::new(&keys, &rand::rng().random(), epoch).context("cannot generate a key pair")?;
-    Ok((Arc::new(keys), Arc::new(node)))
+    Ok((Arc::new(keys), Arc::new(node_key)))
 }
 
 /// Returns what each of [`Config::client_listeners`] serves.
@@ -276,7 +279,7 @@ fn listener_kinds(setup: &AgentSetup) -> anyhow::Result<Vec<ListenerKind>> {
 async fn join(
     config: &Config,
     keys: &Arc<ClusterKeys>,
-    node: &Arc<NodeKey>,
+    node_key: &Arc<NodeKey>,
     metrics: &Arc<Metrics>,
     tasks: &AgentTasks,
     zone_name: &Arc<OnceLock<String>>,
@@ -289,13 +292,14 @@ async fn join(
         config.peer.listen,
         config.peer.transport,
         keys.clone(),
-        node,
+        node_key,
         metrics.clone(),
     )
     .context("peer.listen")?;
-    // The lookup of the zone goes on in the background if it exceeds its timeout.
-    let mut zone = Box::pin(zone::look_up_number(config, zone_name.clone()));
-    let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone)
+    // Gossip carries a zone as a number. Its lookup goes on in the background if it exceeds its
+    // timeout.
+    let mut zone_lookup = Box::pin(zone::look_up_number(config, zone_name.clone()));
+    let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone_lookup)
         .await
         .ok();
     // Discovery leaves this agent's own addresses out of its results. The listen address is one of
@@ -324,13 +328,13 @@ async fn join(
     let gossip = Arc::new(Gossip::start(
         &settings,
         keys.clone(),
-        node.clone(),
+        node_key.clone(),
         &discovery,
         metrics.clone(),
     )?);
     if known_zone.is_none() {
         let gossip = gossip.clone();
-        tasks.spawn_until_stop_peers(async move { gossip.set_zone(zone.await).await });
+        tasks.spawn_until_stop_peers(async move { gossip.set_zone(zone_lookup.await).await });
     }
     Ok(Some(((gossip, transport), discovery)))
 }
@@ -338,7 +342,7 @@ async fn join(
 /// Starts the trace exporter, if a collector is configured.
 fn start_traces(
     config: &Config,
-    node: &NodeKey,
+    node_key: &NodeKey,
     upstream: &Arc<Upstream>,
     tasks: &AgentTasks,
 ) -> Traces {
@@ -350,7 +354,7 @@ fn start_traces(
     let resource = traces::TraceResource {
         host,
         cluster,
-        instance: node.id().to_string(),
+        instance: node_key.id().to_string(),
     };
     let (traces, exporter) = TraceExporter::new(upstream.clone(), url.clone(), resource);
     tasks
@@ -360,25 +364,24 @@ fn start_traces(
 }
 
 impl Backend {
-    /// Builds the proxy. `sealing_key` is that of the [`Inheritance`], so what the proxy derives
-    /// from it stays valid after a hot restart.
+    /// Builds the proxy. `sealing_key` comes from the [`Inheritance`], which a successor gets too,
+    /// so the URLs and tokens that the proxy seals stay valid after a hot restart.
     fn proxy(
         &self,
         config: &Config,
         upstream: Arc<Upstream>,
-        key: [u8; 32],
+        sealing_key: [u8; 32],
     ) -> anyhow::Result<Proxy> {
         let mut settings = proxy_settings::proxy(config)?;
-        // The drain timeout is how long a stop waits for clients' transfers. The proxy's own is
-        // made longer than the agent's, by the time that the rest of the stop may take. So the
-        // agent stops the pulls, which ends their responses, before the proxy closes any
-        // connection. `STOP_MAX_WITH_SHORTEST_DRAIN` is the limit for the whole stop if the drain
-        // is `DRAIN_MIN`.
+        // The drain timeout is how long a stop waits for clients' transfers. The proxy's is made
+        // longer than the agent's, so that the agent stops the pulls, which ends their responses,
+        // before the proxy closes any connection. The added time is the most that a stop may take
+        // apart from its drain.
         settings.drain_timeout += STOP_MAX_WITH_SHORTEST_DRAIN - DRAIN_MIN;
-        settings.sealed_url_key = blake3::derive_key("darter ticket v1", &key);
+        settings.sealed_url_key = blake3::derive_key("darter ticket v1", &sealing_key);
         if config.secrets.is_empty() {
             // Without a cluster secret, the inherited key takes its place.
-            settings.secrets = vec![Redacted::new(key.into())];
+            settings.secrets = vec![Redacted::new(sealing_key.into())];
         }
         settings.credential_providers = config
             .credential_provider
@@ -392,7 +395,8 @@ impl Backend {
             facts,
             self.metrics.clone(),
         )?;
-        // Members share their lookups of a tag through its home, which the tracker calls.
+        // Members share their lookups of a tag through the tag's home. The tracker is the client
+        // for calls to homes.
         let tag_homes = self.tracker.clone();
         Ok(proxy
             .with_shared_tag_lookups(proxy_settings::tag_ttls(config), tag_homes)
@@ -412,6 +416,7 @@ impl Backend {
             client_tasks,
             ..
         } = &self.tasks;
+        // The commander sends this node's commands, such as a preheat, to other members.
         let commander = self.peers.as_ref().map(|(gossip, transport)| Commander {
             transport: transport.clone(),
             roster: gossip.roster(),
@@ -477,7 +482,7 @@ impl Backend {
         })
     }
 
-    /// Starts to serve the streams of other members. Without peers, it does nothing.
+    /// Starts to serve the streams of other members. Without a cluster secret, it does nothing.
     fn serve_peers(&self, requests: PeerRequests, admin: Arc<AdminState>) {
         let member_names = admin.member_names.clone();
         let Some(((_, transport), member_names)) = self.peers.as_ref().zip(member_names) else {
@@ -490,20 +495,21 @@ impl Backend {
         } = &self.tasks;
         let images = self.images.clone();
         let images: ServeImages = Box::new(move |peer, stream| images.clone().serve(peer, stream));
-        let hold_state = admin.hold.clone();
+        let hold_status = admin.hold.clone();
         let hold: ReportHold = Box::new(move |queries| {
-            let hold_state = hold_state.clone();
-            Box::pin(async move { hold_state.report(&queries).await })
+            let hold_status = hold_status.clone();
+            Box::pin(async move { hold_status.report(&queries).await })
         });
-        let why_state = admin.clone();
-        let why: AnswerWhy = Box::new(move |what| {
-            let admin = why_state.clone();
-            Box::pin(async move { admin.answer_why_query(&what).await })
+        // This answers other members' queries for `darter why`.
+        let admin_for_why = admin.clone();
+        let why: AnswerWhy = Box::new(move |queried_name| {
+            let admin = admin_for_why.clone();
+            Box::pin(async move { admin.answer_why_query(&queried_name).await })
         });
-        let traffic_state = admin.clone();
+        let admin_for_traffic = admin.clone();
         let responders = Responders {
             images,
-            cross_zone_bytes: Box::new(move || traffic_state.cross_zone_bytes()),
+            cross_zone_bytes: Box::new(move || admin_for_traffic.cross_zone_bytes()),
             report: Box::new(move || admin.report()),
             hold,
             why,
@@ -514,13 +520,15 @@ impl Backend {
 
     /// Downloads and maintains the entries of `hold`, until the agent stops accepting clients.
     fn start_holding(&self, setup: &AgentSetup, admin: &AdminState) {
+        // A list from a ConfigMap may already have a newer version.
+        let is_list_from_config_map = setup.pod.pod_config_map.is_some();
         let holding = Box::pin(hold::run(
             &setup.config,
-            // This says whether the list comes from a ConfigMap, and so may have a newer version.
-            setup.pod.pod_config_map.is_some(),
+            is_list_from_config_map,
             admin.hold.clone(),
             admin.preheats.context().clone(),
-            // Blocking work on the disk is spawned here, so that a stopping agent waits for it.
+            // Blocking work on the disk is spawned among these tokio tasks, so that a stopping
+            // agent waits for it.
             self.tasks.peer_tasks.clone(),
         ));
         let stop = self.tasks.stop_clients.clone();
@@ -528,7 +536,8 @@ impl Backend {
             .spawn_until_stop_peers(async move { _ = stop.run_until_cancelled(holding).await });
     }
 
-    /// Starts the tasks that maintain the cache and the state that this node gossips or saves.
+    /// Starts the tokio tasks that maintain the cache and the state that this node gossips or
+    /// saves. Also sets `readiness`, at once or when the agent has joined the cluster.
     fn start_maintenance(&self, config: &Config, readiness: Readiness) {
         let store = self.store.clone();
         let pulls = self.pulls.clone();
@@ -541,11 +550,11 @@ impl Backend {
             tracker.clone(),
         ));
         self.tasks.spawn_until_stop_peers(self.images.clone().run());
-        let untaint = taint::remove_taint(config);
+        let remove_startup_taint = taint::remove_taint(config);
         let Some((gossip, discovery)) = self.gossip().zip(self.discovery.as_ref()) else {
-            // Without peers, there is no cluster to wait for.
+            // Without a cluster secret, there is no cluster to wait for.
             readiness.set();
-            return self.tasks.spawn_until_stop_peers(untaint);
+            return self.tasks.spawn_until_stop_peers(remove_startup_taint);
         };
         self.tasks
             .spawn_until_stop_peers(known_members::save_on_change(
@@ -556,18 +565,18 @@ impl Backend {
         self.tasks
             .spawn_until_stop_peers(RuntimeBlobSharer::share_blobs_on_peer_demand(pulls.clone()));
         if config.node.role == Role::Seed {
-            let seed = seed::run(
+            let seeding = seed::run(
                 tracker.subscribe_to_completed_tasks(),
                 pulls.clone(),
                 store.clone(),
             );
-            self.tasks.spawn_until_stop_peers(seed);
+            self.tasks.spawn_until_stop_peers(seeding);
         }
         self.tasks.spawn_until_stop_peers(become_ready(
             readiness,
             discovery.first_round.clone(),
             discovery.seeds.clone(),
-            untaint,
+            remove_startup_taint,
             BlobReporter {
                 gossip,
                 tracker,
@@ -587,13 +596,13 @@ impl Backend {
 /// blobs to their homes.
 async fn become_ready(
     readiness: Readiness,
-    mut first_round: watch::Receiver<bool>,
+    mut is_first_discovery_over: watch::Receiver<bool>,
     bootstrap_addresses: watch::Receiver<BTreeSet<SocketAddr>>,
-    untaint: impl Future<Output = ()>,
+    remove_startup_taint: impl Future<Output = ()>,
     reporter: BlobReporter,
 ) {
-    // If discovery has ended, its first round is over too.
-    let _ = first_round.wait_for(|over| *over).await;
+    // An error means that discovery has stopped, so there are no answers to wait for.
+    let _ = is_first_discovery_over.wait_for(|is_over| *is_over).await;
     if !bootstrap_addresses.borrow().is_empty() {
         wait_until_joined(reporter.gossip.roster()).await;
     }
@@ -604,14 +613,14 @@ async fn become_ready(
             () = reporter.share_runtime_blobs() => {}
         }
     };
-    tokio::join!(untaint, report_blobs);
+    tokio::join!(remove_startup_taint, report_blobs);
 }
 
 /// Waits until this node and the other members know each other. Before that, this node would ask
 /// the registry for blobs that the other members already have.
 async fn wait_until_joined(mut roster: watch::Receiver<Arc<Roster>>) {
-    let answered = roster.wait_for(|roster| !roster.other_members.is_empty());
-    if tokio::time::timeout(FIRST_REPLY_TIMEOUT, answered)
+    let first_member_known = roster.wait_for(|roster| !roster.other_members.is_empty());
+    if tokio::time::timeout(FIRST_REPLY_TIMEOUT, first_member_known)
         .await
         .is_ok()
     {

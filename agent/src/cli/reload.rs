@@ -32,18 +32,18 @@ pub struct ReloadArgs {
 /// # Errors
 /// Fails unless the successor takes over. After a failure, the running agent goes on.
 pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
-    let process = PathBuf::from(format!("/proc/{}", args.process));
-    let owner = fs::metadata(&process)
+    let proc_dir = PathBuf::from(format!("/proc/{}", args.process));
+    let owner_uid = fs::metadata(&proc_dir)
         .with_context(|| format!("no process has the PID {}", args.process))?
         .uid();
     ensure!(
-        owner == geteuid().as_raw(),
+        owner_uid == geteuid().as_raw(),
         "only the agent's own user can reload it; under systemd, run systemctl reload darter"
     );
-    let line = fs::read(process.join("cmdline"))?;
-    let words = line
+    let command_line = fs::read(proc_dir.join("cmdline"))?;
+    let words = command_line
         .strip_suffix(b"\0")
-        .unwrap_or(&line)
+        .unwrap_or(&command_line)
         .split(|byte| *byte == 0);
     let words: Vec<_> = words.map(OsStr::from_bytes).collect();
     ensure!(
@@ -51,18 +51,19 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
             && HotRestart::has_socket(&args.handover_dir),
         "this process is not a darter agent, or it has another --handover-dir"
     );
-    let credentials = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
-    if credentials.is_some_and(|directory| directory.join("secret").exists()) {
+    let systemd_credentials_dir = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
+    if systemd_credentials_dir.is_some_and(|directory| directory.join("secret").exists()) {
         print_error(
             "the secret is the credential that systemd copied at the start: restart if it has changed",
         );
     }
-    // The shell exits at once, so the successor is reparented to the service manager. systemd only
-    // waits for a main process to stop if that process is a child of systemd.
+    // The shell starts the successor in the background and exits at once, so the successor becomes
+    // a child of systemd. That matters because systemd waits for a service's main process to stop
+    // only if that process is its child.
     let mut shell = Command::new("/bin/sh")
         .args(["-c", r#""$@" &"#, "sh"])
         .args(words)
-        .current_dir(fs::read_link(process.join("cwd"))?)
+        .current_dir(fs::read_link(proc_dir.join("cwd"))?)
         .env("HANDOVER_DIR", std::path::absolute(&args.handover_dir)?)
         .env("TAKE_OVER", "true")
         .stdout(Stdio::piped())
@@ -80,11 +81,11 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
             "{GAVE_UP_MESSAGE}; darter status says why"
         );
     }
-    // The successor has crashed before it could tell the running agent, so this command tells the
-    // running agent of the failure.
+    // The successor's stdout has closed without either message, so it has crashed. This command
+    // reports the failure to the running agent in the successor's place.
     let reason = "the new agent has ended half-way";
-    if let Some(mut running) = HotRestart::connect(&args.handover_dir).await? {
-        running.send_failure(reason).await;
+    if let Some(mut running_agent) = HotRestart::connect(&args.handover_dir).await? {
+        running_agent.send_failure(reason).await;
     }
     bail!("{reason}, so the old one keeps running")
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::lock::lock;
 
 /// A map that forgets an entry a fixed time after it was inserted. When it is full, it evicts the
-/// least recently used entry.
+/// least recently used entry. With the default `V`, it is a set of keys.
 #[derive(Debug)]
 pub struct Expiring<K: Hash + Eq, V = ()> {
     /// Each value with the time of its insertion. An expired entry stays until it is evicted or
@@ -29,7 +29,7 @@ impl<K: Hash + Eq, V: Clone> Expiring<K, V> {
         Self { entries, lifetime }
     }
 
-    /// Returns the value of a key, unless it has expired. Reading does not extend its life.
+    /// Returns the value of a key, unless it has expired. Reading does not postpone the expiry.
     pub fn get<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -43,21 +43,21 @@ impl<K: Hash + Eq, V: Clone> Expiring<K, V> {
         K: Borrow<Q>,
     {
         let mut entries = lock(&self.entries);
-        let (value, inserted) = entries.get(key)?;
-        let age = inserted.elapsed();
+        let (value, inserted_at) = entries.get(key)?;
+        let age = inserted_at.elapsed();
         (age < self.lifetime).then(|| (value.clone(), age))
     }
 
-    /// Returns the first result of `pick` among the values that have not expired.
+    /// Calls `pick` on the values that have not expired, and returns the first `Some`.
     pub fn find_map<T>(&self, pick: impl FnMut(&V) -> Option<T>) -> Option<T> {
         let entries = lock(&self.entries);
-        let alive = entries
+        let unexpired = entries
             .iter()
-            .filter(|(_, (_, inserted))| inserted.elapsed() < self.lifetime);
-        alive.map(|(_, (value, _))| value).find_map(pick)
+            .filter(|(_, (_, inserted_at))| inserted_at.elapsed() < self.lifetime);
+        unexpired.map(|(_, (value, _))| value).find_map(pick)
     }
 
-    /// Sets the value of a key for a full lifetime.
+    /// Sets the value of a key. Its lifetime starts now, even if the key was present.
     pub fn insert(&self, key: K, value: V) {
         lock(&self.entries).put(key, (value, Instant::now()));
     }
@@ -69,18 +69,19 @@ impl<K: Hash + Eq, V: Clone> Expiring<K, V> {
 }
 
 impl<K: Hash + Eq> Expiring<K> {
-    /// Returns whether a key was inserted within the lifetime.
+    /// Returns whether a key is present and has not expired.
     pub fn contains(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    /// Inserts a key unless it is present, and returns whether it was inserted. For one key, that
-    /// happens at most once per lifetime, unless the key is evicted or removed.
+    /// Inserts a key unless it is present, and returns whether it was inserted. An expired key
+    /// counts as absent. So one key is inserted at most once per lifetime, unless the key is
+    /// evicted or removed.
     pub fn insert_if_absent(&self, key: K) -> bool {
         let mut entries = lock(&self.entries);
         let is_new = entries
             .get(&key)
-            .is_none_or(|((), inserted)| inserted.elapsed() >= self.lifetime);
+            .is_none_or(|((), inserted_at)| inserted_at.elapsed() >= self.lifetime);
         if is_new {
             entries.put(key, ((), Instant::now()));
         }
@@ -94,12 +95,12 @@ mod tests {
 
     use super::*;
 
-    const TWO: NonZeroUsize = NonZeroUsize::new(2).unwrap();
+    const CAPACITY: NonZeroUsize = NonZeroUsize::new(2).unwrap();
     const LIFETIME: Duration = Duration::from_secs(60);
 
     #[tokio::test(start_paused = true)]
-    async fn only_an_insertion_extends_a_life() {
-        let keys = Expiring::new(TWO, LIFETIME);
+    async fn only_an_insertion_postpones_the_expiry() {
+        let keys = Expiring::new(CAPACITY, LIFETIME);
         assert!(keys.insert_if_absent('a') && keys.insert_if_absent('b'));
         advance(LIFETIME / 2).await;
         assert!(keys.contains(&'a') && !keys.insert_if_absent('a'));
@@ -114,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_full_map_evicts_the_least_recently_used() {
-        let map = Expiring::new(TWO, LIFETIME);
+        let map = Expiring::new(CAPACITY, LIFETIME);
         map.insert('a', 1);
         map.insert('b', 2);
         assert_eq!(map.get(&'a'), Some(1));

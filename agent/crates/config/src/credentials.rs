@@ -12,15 +12,15 @@ use super::validity::CertificateValidity;
 
 impl Config {
     /// Returns the files of secrets, tokens, certificates, keys and CAs that an agent reads only at
-    /// its start, and whose change therefore needs a reload. A path can be missing, a symbolic
-    /// link, or a directory whose files all count.
+    /// its start, and whose change therefore needs a reload. A path may not exist, or may be a
+    /// symbolic link. It may also be a directory, which stands for all files in it.
     #[must_use]
     pub fn credential_files(&self) -> Vec<PathBuf> {
-        let mut files = system_authorities();
+        let mut files = system_ca_paths();
         files.extend(self.secret_file.clone());
         files.extend(self.admin.token_file.clone());
         files.extend_from_slice(&self.imported_cas.watched_files);
-        for (_, identity) in self.identities() {
+        for (_, identity) in self.tls_identities() {
             files.extend([identity.cert_file.clone(), identity.key_file.clone()]);
         }
         files.extend(
@@ -51,7 +51,7 @@ impl Config {
     #[must_use]
     pub fn certificate_validities(&self) -> Vec<CertificateValidity> {
         let mut periods = Vec::new();
-        for (setting, identity) in self.identities() {
+        for (setting, identity) in self.tls_identities() {
             periods.extend(CertificateValidity::of_chain(
                 &setting,
                 &identity.cert_file,
@@ -70,8 +70,8 @@ impl Config {
         }
         for ca in &self.imported_cas.cas {
             // These CAs are imported from the container runtime's configuration, which may still
-            // have those of registries that nobody uses. So only the CAs of hosts in `registries`
-            // or `hijack.hosts` count.
+            // have the CAs of registries that nobody uses. So only the CAs of hosts in `registries`
+            // or `hijack.hosts` are included.
             let intercepted = self.hijack.hosts.iter().map(|pattern| &pattern.host);
             let mut configured = self.registries.keys().chain(intercepted);
             if configured.any(|host| host.host == ca.server.host) {
@@ -83,8 +83,8 @@ impl Config {
                 ));
             }
         }
-        // A server may have several CA files that were imported from the runtime. Only the period
-        // that ends last is returned.
+        // A server may have several CA files that were imported from the runtime. They have the
+        // same `setting`, and only the period that ends last is returned.
         periods.sort_by_key(|period| {
             (
                 period.setting.clone(),
@@ -97,33 +97,33 @@ impl Config {
 
     /// Returns each certificate that the agent presents or signs with, and the name of the setting
     /// that configures it.
-    fn identities(&self) -> impl Iterator<Item = (String, &TlsIdentity)> {
-        let servers = [
+    fn tls_identities(&self) -> impl Iterator<Item = (String, &TlsIdentity)> {
+        let server_identities = [
             ("proxy.tls.cert".to_owned(), &self.proxy.tls),
             ("hijack.cert".to_owned(), &self.hijack.identity),
         ];
         let registries = self.registries.iter();
-        let clients = registries.map(|(host, registry)| {
+        let client_identities = registries.map(|(host, registry)| {
             (
                 format!("registries.{host}.client.cert"),
                 &registry.client_tls_identity,
             )
         });
-        let all = servers.into_iter().chain(clients);
+        let all = server_identities.into_iter().chain(client_identities);
         all.filter_map(|(setting, identity)| Some((setting, identity.as_deref()?)))
     }
 }
 
 /// Returns the file and the directories from which the system's CAs are loaded.
-fn system_authorities() -> Vec<PathBuf> {
+fn system_ca_paths() -> Vec<PathBuf> {
     let dirs = env::var_os(openssl_probe::ENV_CERT_DIR).unwrap_or_default();
     let mut paths: Vec<_> = env::split_paths(&dirs).collect();
     paths.retain(|path| !path.as_os_str().is_empty());
     paths.extend(env::var_os(openssl_probe::ENV_CERT_FILE).map(PathBuf::from));
     if paths.is_empty() {
-        let usual = openssl_probe::probe();
-        paths.extend(usual.cert_file);
-        paths.extend(usual.cert_dir);
+        let platform_defaults = openssl_probe::probe();
+        paths.extend(platform_defaults.cert_file);
+        paths.extend(platform_defaults.cert_dir);
     }
     paths
 }

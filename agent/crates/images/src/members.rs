@@ -4,7 +4,8 @@
 //! A member whose release lacks these requests closes the stream, which counts as no response.
 //!
 //! An *order* asks a member to keep an image. It comes from an operator's command, or from a
-//! *rule*, which is the `keep` setting of a repository.
+//! *rule*, which is the `keep` setting of a repository. The *sender* is the member that makes a
+//! request, and the *receiver* the one that replies.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -36,20 +37,22 @@ const LISTED_MAX: usize = 16384;
 /// How long a member may be silent while it works on a request.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a member has to name the upstreams that are down. `darter status --cluster` waits no
-/// longer for a member's report either.
+/// The timeout for a member's reply to `ListUpstreamsDown`. `darter status --cluster` does not wait
+/// longer than this for a member's report either.
 const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The longest time between two reports of an unpack's state. They serve as a keepalive.
+/// The longest time between two reports of an unpack's state. The reports also serve as a
+/// keepalive.
 const PROGRESS_INTERVAL: Duration = times::BACKOFF;
 
 /// The request that follows `OpeningFrame::Images`, the first frame of a stream about images.
-/// Variants are only ever added at the end. The crate `darter_facts` sends four of them with an
-/// enum of its own, whose variants must have the same positions.
+/// Variants are only ever added at the end. The crate `darter_facts` sends `Facts`, `SelectFacts`,
+/// `Probe` and `LoginKeys` with an enum of its own, in which these variants must have the same
+/// positions.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ImageRequest {
-    /// Requests the receiver's own image that has this tag, or a manifest or blob with this digest.
-    /// The reply is an `Option<Image>`.
+    /// Requests an image on the receiver's node: the one that has this tag, or that contains a
+    /// manifest or blob with this digest. The reply is an `Option<Image>`.
     FindLocally(ImageName),
     /// Asks the receiver, as the home of the image's name, to search the whole cluster. The reply
     /// is an `Option<Image>`.
@@ -59,20 +62,20 @@ pub(crate) enum ImageRequest {
     /// Orders the receiver to keep an image. The reply is `None` once a second as a keepalive, then
     /// `Some(KeepReply)`.
     Keep(KeepOrder),
-    /// Like `List`, but each item is a `Some((ImageSummary, Platforms))`.
+    /// Like `List`, but each item is a `Some((ImageSummary, IsKeptByPlatform))`.
     ListPlatforms,
     /// Exchanges facts. The reply is a `FactReply`.
     Facts(FactRequest),
     /// Orders the receiver to unpack an image. The reply is an `UnpackState` at once and at least
     /// once a second, until one is final.
     Unpack(UnpackPlan),
-    /// Asks the repository's home to send `RolloutBegun` to all members, unless it has just done
-    /// so. The reply is `false` if the home's configuration does not set `unpack` for the
-    /// repository.
+    /// Asks the receiver, as the home of the image's repository, to send `RolloutBegun` to all
+    /// members, unless it has just done so. The reply is `false` if the home's configuration does
+    /// not set `unpack` for the repository.
     BroadcastRollout(UnpackPlan),
     /// Tells the receiver that a rolling update of pods to this image has begun, so that it can
     /// unpack the image ahead of its own pull. The reply is whether the receiver's configuration
-    /// sets `unpack` for the repository, and the update is news to it.
+    /// sets `unpack` for the repository, and the receiver did not know of the update yet.
     RolloutBegun(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
     ListUpstreamsDown,
@@ -98,13 +101,14 @@ pub(crate) enum ImageRequest {
 /// A member's reply to a [`KeepOrder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeepReply {
-    /// The member has carried it out.
+    /// The member has carried out the order.
     Done,
-    /// This order is void. The member has a later order for the name, or a command that outranks
-    /// this rule's order, or as many later images as the rule keeps.
+    /// The order is void, because the member has a later order for the image's name. A rule's order
+    /// is also void if the member has an operator's order that outranks it, or already has as many
+    /// later images as the rule keeps.
     Superseded,
-    /// The member has no space, has reached a limit of its list of orders, could not fetch the
-    /// blobs, or has another `keep` setting than the rule that the order comes from.
+    /// The member has no space, can store no further orders, or could not fetch the blobs. A rule's
+    /// order also fails if the member's own `keep` setting differs from that rule.
     Failed,
 }
 
@@ -118,8 +122,9 @@ pub(crate) async fn request_image(
     client.send(member, request).await?.receive().await.ok()?
 }
 
-/// Returns a member's images. Earlier releases know only the older requests, whose replies lack the
-/// `details` of an [`ImageCopy`], or its `platforms` too.
+/// Returns a member's images. For a member of an earlier release, it falls back to `ListPlatforms`,
+/// whose reply lacks the `details` of an [`ImageCopy`], and then to `List`, whose reply also lacks
+/// the `platforms`.
 pub(crate) async fn request_image_list(
     client: &MemberClient,
     member: Member,
@@ -127,20 +132,20 @@ pub(crate) async fn request_image_list(
     if let Some(copies) = request_items(client, member, ImageRequest::ListCopies).await {
         return Some(copies);
     }
-    let copy = |(summary, platforms)| ImageCopy {
+    let to_image_copy = |(summary, platforms)| ImageCopy {
         summary,
         platforms,
         details: None,
     };
     if let Some(images) = request_items(client, member, ImageRequest::ListPlatforms).await {
-        return Some(images.into_iter().map(copy).collect());
+        return Some(images.into_iter().map(to_image_copy).collect());
     }
     let images = request_items(client, member, ImageRequest::List)
         .await?
         .into_iter();
     Some(
         images
-            .map(|image| copy((image, IsKeptByPlatform::new())))
+            .map(|image| to_image_copy((image, IsKeptByPlatform::new())))
             .collect(),
     )
 }
@@ -182,7 +187,7 @@ pub(crate) async fn request_keep(
     }
 }
 
-/// Returns the upstreams that are down for each other member.
+/// Asks all peers which upstreams are down for them. Peers that do not reply in time are left out.
 pub(crate) async fn request_upstreams_down(
     client: &MemberClient,
 ) -> BTreeMap<NodeId, Vec<DownUpstream>> {
@@ -193,20 +198,19 @@ pub(crate) async fn request_upstreams_down(
     BTreeMap::from_iter(client.query_all(UPSTREAMS_DOWN_TIMEOUT, ask).await)
 }
 
-/// Has a member unpack an image. Returns the final state, and calls `report` with each state before
-/// it.
+/// Has a member unpack an image. Returns the final state, and calls `report` with each earlier one.
 pub(crate) async fn request_unpack(
     client: &MemberClient,
     member: Member,
     plan: &UnpackPlan,
     report: impl Fn(UnpackState),
 ) -> UnpackState {
-    let silent = || UnpackState::Failed("the agent did not answer".to_owned());
+    let no_reply_state = || UnpackState::Failed("the agent did not answer".to_owned());
     let Some(mut stream) = client
         .send(member, ImageRequest::Unpack(plan.clone()))
         .await
     else {
-        return silent();
+        return no_reply_state();
     };
     let mut has_answered = false;
     loop {
@@ -216,7 +220,7 @@ pub(crate) async fn request_unpack(
             Ok(Ok(None)) if !has_answered => {
                 return UnpackState::Skipped("an earlier release runs there".to_owned());
             }
-            _ => return silent(),
+            _ => return no_reply_state(),
         }
         has_answered = true;
     }
@@ -240,38 +244,39 @@ pub(crate) async fn send_when_done(
     work: impl Future<Output = KeepReply>,
 ) -> Result<(), NetError> {
     let mut work = pin!(work.map(Some).fuse());
-    let sent = members::respond_with_keepalive(&mut stream, None, &mut work).await;
+    let keepalive = None;
+    let sent = members::respond_with_keepalive(&mut stream, keepalive, &mut work).await;
     if !work.is_terminated() {
         work.await;
     }
     sent
 }
 
-/// Answers [`ImageRequest::Unpack`]. The work ends if the sender stops listening.
+/// Answers [`ImageRequest::Unpack`]. `work` is cancelled if the sender stops listening.
 pub(crate) async fn send_progress(
     mut stream: PeerStream,
     mut states: watch::Receiver<UnpackState>,
     work: impl Future<Output = UnpackState>,
 ) -> Result<(), NetError> {
-    let ended = watch::Sender::new(None);
-    let mut end = ended.subscribe();
+    let final_state_sender = watch::Sender::new(None);
+    let mut final_state_receiver = final_state_sender.subscribe();
     let work = async {
-        ended.send_replace(Some(work.await));
+        final_state_sender.send_replace(Some(work.await));
         Ok(())
     };
-    // Reporting is a future of its own, so that the work goes on during a send, and its end does
-    // not cancel a half-sent frame.
+    // Reporting is a future of its own, so that the work goes on during a send, and the end of the
+    // work does not cancel a half-sent frame.
     let report = async {
         loop {
-            let last = end.borrow_and_update().clone();
-            if let Some(last) = last {
-                return stream.send_last(&last).await;
+            let final_state = final_state_receiver.borrow_and_update().clone();
+            if let Some(final_state) = final_state {
+                return stream.send_last(&final_state).await;
             }
             let state = states.borrow_and_update().clone();
             stream.send(&state).await?;
             tokio::select! {
                 _ = states.changed() => {}
-                _ = end.changed() => {}
+                _ = final_state_receiver.changed() => {}
                 () = sleep(PROGRESS_INTERVAL) => {}
             }
         }
@@ -292,10 +297,10 @@ mod tests {
             server: "https://r.example:443".to_owned(),
             url: "https://r.example/v2/".to_owned(),
         };
-        // Every field of a request about no facts is encoded as one zero.
-        let no_facts = postcard::from_bytes(&[0; 6]).unwrap();
+        // In an empty `FactRequest`, every field is encoded as one zero byte.
+        let empty_fact_request = postcard::from_bytes(&[0; 6]).unwrap();
         for sent in [
-            MemberRequest::Facts(no_facts),
+            MemberRequest::Facts(empty_fact_request),
             MemberRequest::SelectFacts(FactFilter::new(&["a".to_owned()])),
             MemberRequest::Probe(probe),
             MemberRequest::LoginKeys(Vec::new()),

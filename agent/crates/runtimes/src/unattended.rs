@@ -1,8 +1,9 @@
-//! Configures a node from an init container. It configures as many registries as it can, and saves
-//! the problems of the others for the agent's health checks.
+//! Makes a node's runtime pull through the agent, from an init container of the agent's pod. It
+//! does so for as many registries as it can, and saves the problems of the other registries for the
+//! agent's health checks.
 //!
-//! The agent of the pod that this one replaces may still serve, so a runtime's file that stays the
-//! same is not touched.
+//! The runtime may still be pulling through the agent of the previous pod, so its files are not
+//! touched unless their contents change.
 
 use std::io;
 
@@ -20,11 +21,11 @@ use super::root::FsRoot;
 use super::setup::{ALL_REGISTRIES_LABEL, RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 use super::{company_proxy, connection, containerd, plan, report_lines, tls};
 
-/// Restores the original files, and returns a report.
+/// Restores the runtime's original configuration files, and returns a report.
 pub(crate) fn undo(args: &NodeConfigureArgs) -> String {
     let root = FsRoot::new(&args.root);
     let undone = record::undo_unedited(&root, args.runtime, &[])
-        .map(|done| report_lines(&root, args.runtime, &done, None));
+        .map(|file_outcomes| report_lines(&root, args.runtime, &file_outcomes, None));
     match undone {
         Ok(lines) => lines.join("\n"),
         Err(error) => format!("this node's runtime still asks the agent first: {error:#}"),
@@ -39,18 +40,19 @@ pub(crate) async fn configure(
     rerun_step: &str,
 ) -> String {
     let root = FsRoot::new(&args.root);
-    let cache = config.cache.dir.clone();
+    let cache_dir = config.cache.dir.clone();
     let mut lines = Vec::new();
     let mut problems = Vec::new();
-    let mut is_unobserved = false;
-    match write(args, config, &mut problems).await {
+    let mut was_test_unobservable = false;
+    match write_and_test(args, config, &mut problems).await {
         Ok(written) => {
             lines = written.lines;
-            is_unobserved = written.is_unobserved;
+            was_test_unobservable = written.was_test_unobservable;
         }
         Err(error) => {
             problems.push(Problem::from_error(&error, ALL_REGISTRIES_LABEL));
-            // No file is wanted then, so this undoes the earlier changes to the runtime's files.
+            // After such a failure no file is wanted, so all recorded changes to the runtime's
+            // files are undone.
             lines.extend(undo_unwanted(&root, args.runtime, &[]));
         }
     }
@@ -58,32 +60,32 @@ pub(crate) async fn configure(
         .into_iter()
         .map(|problem| problem.with_remedy_step(rerun_step))
         .collect();
-    // An empty list would tell the agent that the runtime pulls through it, which has not been
-    // tested. So the list is removed instead.
-    let saved = if is_unobserved && problems.is_empty() {
-        problem::forget_problems(&cache).context(PROBLEMS_FILE)
+    // An empty list of problems would tell the agent that the runtime pulls through it. If that
+    // could not be tested, the list's file is removed instead.
+    let saved = if was_test_unobservable && problems.is_empty() {
+        problem::forget_problems(&cache_dir).context(PROBLEMS_FILE)
     } else {
-        problem::save(&cache, &problems)
+        problem::save(&cache_dir, &problems)
     };
     if let Err(error) = saved {
         lines.push(format!("{error:#}"));
     }
-    let report: Vec<_> = problems.iter().map(ToString::to_string).collect();
-    [report, lines].concat().join("\n")
+    let problem_lines: Vec<_> = problems.iter().map(ToString::to_string).collect();
+    [problem_lines, lines].concat().join("\n")
 }
 
-/// The result of [`write()`].
+/// The result of `write_and_test`.
 struct Written {
     /// The lines of the report.
     lines: Vec<String>,
     /// Whether the test that the runtime pulls through the agent (`connection`) was left out,
     /// because no agent could report the runtime's requests. That is no fault of the node.
-    is_unobserved: bool,
+    was_test_unobservable: bool,
 }
 
 /// Writes the files of the registries that can be configured, and tests that the runtime uses the
 /// agent. Adds to `problems` the reasons why pulls still bypass the agent.
-async fn write(
+async fn write_and_test(
     args: &NodeConfigureArgs,
     config: Config,
     problems: &mut Vec<Problem>,
@@ -91,8 +93,9 @@ async fn write(
     let mut setup = RuntimeSetup::new(args, config)?;
     setup.is_in_pod = true;
     setup.query_runtime_version().await;
-    // The plan is made as if this container's earlier changes had been undone. A registry that has
-    // left the configuration then loses its files. `root` remains the real file system.
+    // The plan is made as if the recorded changes of earlier runs had been undone, so that it has
+    // no files for a registry that the agent's configuration no longer names. `root` remains the
+    // real file system.
     let root = setup.root.clone();
     setup.root = setup.record.view_after_undo(&root);
     let mut plan = plan(&setup)?;
@@ -130,35 +133,41 @@ async fn write(
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));
     let mut record = ChangeRecord::load(&root, args.runtime)?;
     record.mark_and_record_changes(&root, &mut plan.files)?;
-    let done = record.write_changed_files(&root, args.runtime, &plan.files)?;
-    if let Err(error) = list_images(&setup).await {
+    let file_outcomes = record.write_changed_files(&root, args.runtime, &plan.files)?;
+    if let Err(error) = save_image_list(&setup).await {
         lines.push(format!(
             "an outage may not cover the images that containerd already has: {error}"
         ));
     }
-    let connection = connection::test(&setup, &plan).await;
+    let connection_test = connection::test(&setup, &plan).await;
     problems.extend(plan.problems);
-    problems.extend(connection.problems);
-    // A problem or the test already says what remains to be done, and CRI-O gets no next step in
-    // any case. An empty text keeps `report_lines` from adding the usual one.
+    problems.extend(connection_test.problems);
+    // The report ends with the operator's next step, such as a restart of the runtime. It is
+    // omitted for CRI-O, and if a problem or the test already says what remains to be done. For
+    // `report_lines`, an empty text means no next step, and `None` the runtime's usual one.
     let omits_next_step =
-        connection.is_tested || !problems.is_empty() || args.runtime == RuntimeKind::Crio;
+        connection_test.is_tested || !problems.is_empty() || args.runtime == RuntimeKind::Crio;
     let next_steps = if omits_next_step {
         Some(String::new())
     } else {
         plan.next_steps
     };
     problems.extend(company_proxy::find(&setup));
-    lines.splice(..0, connection.summary);
-    lines.extend(report_lines(&setup.root, args.runtime, &done, next_steps));
+    lines.splice(..0, connection_test.summary);
+    lines.extend(report_lines(
+        &setup.root,
+        args.runtime,
+        &file_outcomes,
+        next_steps,
+    ));
     Ok(Written {
         lines,
-        is_unobserved: connection.was_skipped_as_unobservable,
+        was_test_unobservable: connection_test.was_skipped_as_unobservable,
     })
 }
 
-/// Undoes the recorded changes to all files but the `wanted` ones, and returns the report of a
-/// failure.
+/// Undoes the recorded changes to all files but the `wanted` ones, and returns a line for the
+/// report if that fails.
 fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) -> Option<String> {
     let error = record::undo_unedited(root, runtime, wanted).err()?;
     Some(format!("{error:#}"))
@@ -167,7 +176,7 @@ fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) ->
 /// Saves a list of containerd's images in the cache directory, so that the agent can prepare to
 /// serve them in an outage of their registry. It lists only the images of registries that use the
 /// agent.
-async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
+async fn save_image_list(setup: &RuntimeSetup<'_>) -> io::Result<()> {
     // The version is unknown if the runtime is not containerd, or containerd does not respond.
     if setup.containerd_version.is_none() {
         return Ok(());
@@ -181,5 +190,6 @@ async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
     };
     let text = listed::text_from_containerd(&containerd::socket(setup), uses_agent).await?;
     let path = setup.config.cache.dir.join(listed::FILE_NAME);
-    atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, true)
+    let overwrite = true;
+    atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, overwrite)
 }

@@ -25,7 +25,8 @@ const HOP_BY_HOP: [HeaderName; 9] = [
 ];
 
 /// Client headers about ranges, conditions, encoding or a body, which do not apply to the agent's
-/// own request. The host comes only from the URL, so it is always the one that was checked.
+/// own request for a blob. `Host` is listed too, so that such a request always names the host of
+/// its URL, whatever the client has sent.
 const REQUEST_SPECIFIC: [HeaderName; 11] = [
     ACCEPT_ENCODING,
     CONTENT_LENGTH,
@@ -41,7 +42,8 @@ const REQUEST_SPECIFIC: [HeaderName; 11] = [
 ];
 
 /// The only headers of a client that are sent to another host after a redirect. This is an
-/// allowlist, because registries accept credentials in more than `Authorization` and `Cookie`.
+/// allowlist, because registries accept credentials in other headers besides `Authorization` and
+/// `Cookie`.
 const CROSS_ORIGIN: [HeaderName; 9] = [
     ACCEPT,
     ACCEPT_ENCODING,
@@ -54,9 +56,9 @@ const CROSS_ORIGIN: [HeaderName; 9] = [
     USER_AGENT,
 ];
 
-/// Headers that describe a request or a program, and not who sends it. A header that
-/// [`is_credential`] finds on none of its lists counts as a credential, because a gateway may take
-/// an identity from any header.
+/// Headers that describe a request or a program, and not who sends it. A header that is on none of
+/// the lists that [`is_credential`] consults counts as a credential, because a gateway may take an
+/// identity from any header.
 const ANONYMOUS: [HeaderName; 28] = [
     ACCEPT,
     ACCEPT_CHARSET,
@@ -93,8 +95,8 @@ const ANONYMOUS: [HeaderName; 28] = [
 const ANONYMOUS_PREFIXES: [&str; 5] =
     ["ot-tracer-", "x-b3-", "x-datadog-", "pacote-", "sec-fetch-"];
 
-/// The endings of headers that hold an ID of the request. If they counted as credentials, each
-/// request would seem to come from another client, and none could use a cached grant.
+/// The endings of the names of headers that carry a request's ID. If they counted as credentials,
+/// each request would seem to come from another client, and none could use a cached grant.
 const ANONYMOUS_SUFFIXES: [&str; 4] = [
     "-request-id",
     "-trace-id",
@@ -105,7 +107,7 @@ const ANONYMOUS_SUFFIXES: [&str; 4] = [
 /// Returns whether a header could tell an upstream who the client is.
 pub(crate) fn is_credential(name: &HeaderName) -> bool {
     let text = name.as_str();
-    let is_harmless = HOP_BY_HOP.contains(name)
+    let is_anonymous = HOP_BY_HOP.contains(name)
         || REQUEST_SPECIFIC.contains(name)
         || ANONYMOUS.contains(name)
         || ANONYMOUS_PREFIXES
@@ -114,7 +116,7 @@ pub(crate) fn is_credential(name: &HeaderName) -> bool {
         || ANONYMOUS_SUFFIXES
             .iter()
             .any(|suffix| text.ends_with(suffix));
-    !is_harmless
+    !is_anonymous
 }
 
 /// Removes every header that could identify the client.
@@ -137,8 +139,8 @@ pub fn retain_headers(headers: &mut HeaderMap, keep: impl Fn(&HeaderName) -> boo
 
 /// Removes hop-by-hop headers, including those named by `Connection`.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, 6.3). If only the encoding were
-    // removed, the recipient would stop reading at a length that may be wrong.
+    // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, 6.3). If only `Transfer-Encoding`
+    // were removed, the recipient would stop reading at a length that may be wrong.
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
@@ -149,20 +151,20 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns the headers for the agent's own blob request on behalf of a client, whose headers are in
-/// `client`.
-pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
-    let mut headers = client.clone();
+/// Returns the headers for the agent's own blob request on behalf of a client.
+pub(super) fn for_blob(client_headers: &HeaderMap) -> HeaderMap {
+    let mut headers = client_headers.clone();
     strip_hop_by_hop(&mut headers);
     for name in &REQUEST_SPECIFIC {
         headers.remove(name);
     }
-    // Pieces are ranges of the blob itself, not of a compressed form.
+    // Pieces are ranges of the blob itself, not of a compressed encoding of it.
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     headers
 }
 
-/// Returns the headers that another host may see after a redirect (security rule S25).
+/// Returns the headers that another host may see after a redirect (security rule S25 in
+/// `docs/dev/requirements.md`).
 pub(super) fn for_cross_origin(headers: &HeaderMap) -> HeaderMap {
     let mut kept = headers.clone();
     retain_headers(&mut kept, |name| CROSS_ORIGIN.contains(name));
@@ -177,7 +179,7 @@ pub struct RedactedHeaders<'a>(pub &'a HeaderMap);
 
 impl fmt::Debug for RedactedHeaders<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let harmless = [
+        let safe_to_log = [
             ACCEPT,
             ACCEPT_ENCODING,
             CONTENT_LENGTH,
@@ -188,7 +190,7 @@ impl fmt::Debug for RedactedHeaders<'_> {
         ];
         f.debug_map()
             .entries(self.0.iter().map(|(name, value)| {
-                let shown = if harmless.contains(name) {
+                let shown = if safe_to_log.contains(name) {
                     value.to_str().unwrap_or("(not text)")
                 } else {
                     "(redacted)"
@@ -255,9 +257,9 @@ mod tests {
             ("x-registry-key", "k"),
             ("user-agent", "docker"),
         ]);
-        let own = for_blob(&client);
+        let blob_headers = for_blob(&client);
         assert_eq!(
-            names(&own),
+            names(&blob_headers),
             [
                 "accept-encoding",
                 "authorization",
@@ -266,66 +268,66 @@ mod tests {
                 "x-registry-key"
             ]
         );
-        assert_eq!(own[ACCEPT_ENCODING], "identity");
+        assert_eq!(blob_headers[ACCEPT_ENCODING], "identity");
         assert_eq!(
-            names(&for_cross_origin(&own)),
+            names(&for_cross_origin(&blob_headers)),
             ["accept-encoding", "user-agent"]
         );
     }
 
     #[test]
     fn the_credential_hash_covers_all_identifying_headers() {
-        let of = |pairs: &[(&str, &str)]| CredentialHash::of_headers(&headers(pairs));
-        let anonymous = of(&[]);
+        let hash_of = |pairs: &[(&str, &str)]| CredentialHash::of_headers(&headers(pairs));
+        let anonymous = hash_of(&[]);
         assert_eq!(
-            of(&[
+            hash_of(&[
                 ("user-agent", "docker"),
                 ("range", "bytes=0-1"),
                 ("host", "h")
             ]),
             anonymous
         );
-        let a = of(&[("authorization", "Bearer a")]);
+        let with_token_a = hash_of(&[("authorization", "Bearer a")]);
         assert_eq!(
-            of(&[("user-agent", "skopeo"), ("authorization", "Bearer a")]),
-            a
+            hash_of(&[("user-agent", "skopeo"), ("authorization", "Bearer a")]),
+            with_token_a
         );
         for other in [
-            of(&[("authorization", "Bearer b")]),
-            of(&[("cookie", "Bearer a")]),
-            of(&[("x-api-key", "Bearer a")]),
-            of(&[("authorization", "Bearer a"), ("cookie", "s=1")]),
-            a.with_query(Some("token=1")),
+            hash_of(&[("authorization", "Bearer b")]),
+            hash_of(&[("cookie", "Bearer a")]),
+            hash_of(&[("x-api-key", "Bearer a")]),
+            hash_of(&[("authorization", "Bearer a"), ("cookie", "s=1")]),
+            with_token_a.with_query(Some("token=1")),
             anonymous,
         ] {
-            assert_ne!(other, a);
+            assert_ne!(other, with_token_a);
         }
-        assert_eq!(a.with_query(None), a);
+        assert_eq!(with_token_a.with_query(None), with_token_a);
     }
 
     #[test]
     fn request_ids_are_no_credential_but_unknown_headers_are() {
-        let of = |pairs: &[(&str, &str)]| CredentialHash::of_headers(&headers(pairs));
-        let with_ids = |number: &'static str| {
+        let hash_of = |pairs: &[(&str, &str)]| CredentialHash::of_headers(&headers(pairs));
+        let with_ids = |id: &'static str| {
             [
-                ("x-amzn-trace-id", number),
-                ("x-hf-download-counter", number),
-                ("x-nuget-session-id", number),
-                ("amz-sdk-invocation-id", number),
-                ("baggage", number),
-                ("sentry-trace", number),
-                ("x-b3-traceid", number),
-                ("x-cloud-trace-context", number),
-                ("x-ot-span-context", number),
-                ("grpc-trace-bin", number),
-                ("ot-tracer-spanid", number),
-                ("x-datadog-trace-id", number),
-                ("x-ms-client-request-id", number),
-                ("x-goog-api-client", number),
+                ("x-amzn-trace-id", id),
+                ("x-hf-download-counter", id),
+                ("x-nuget-session-id", id),
+                ("amz-sdk-invocation-id", id),
+                ("baggage", id),
+                ("sentry-trace", id),
+                ("x-b3-traceid", id),
+                ("x-cloud-trace-context", id),
+                ("x-ot-span-context", id),
+                ("grpc-trace-bin", id),
+                ("ot-tracer-spanid", id),
+                ("x-datadog-trace-id", id),
+                ("x-ms-client-request-id", id),
+                ("x-goog-api-client", id),
             ]
         };
-        assert_eq!(of(&with_ids("1")), of(&with_ids("2")));
-        assert_eq!(of(&with_ids("1")), of(&[]));
+        assert_eq!(hash_of(&with_ids("1")), hash_of(&with_ids("2")));
+        assert_eq!(hash_of(&with_ids("1")), hash_of(&[]));
         for name in [
             "authorization",
             "cookie",
@@ -341,7 +343,7 @@ mod tests {
             "x-forwarded-for",
             "referer",
         ] {
-            assert_ne!(of(&[(name, "a")]), of(&[(name, "b")]), "{name}");
+            assert_ne!(hash_of(&[(name, "a")]), hash_of(&[(name, "b")]), "{name}");
             let mut stripped = headers(&[(name, "a"), ("range", "bytes=1-")]);
             strip_credentials(&mut stripped);
             assert_eq!(names(&stripped), ["range"]);

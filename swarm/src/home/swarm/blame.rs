@@ -1,10 +1,10 @@
-//! Complaints about members that failed a peer or lacked a piece they were listed for.
+//! A home's handling of complaints about members that have failed to deliver to a peer, or that
+//! lacked a piece which the home had listed for them.
 //!
 //! After a single complaint, the home only stops naming the accused member to the complainant, or
-//! *delists* a few pieces, which removes them from the accused member's bitmap. Once two members
-//! have complained, or the only one that still downloads, the accused member is *banned*: the home
-//! names it to nobody as a holder or a neighbour. A member's *distrusted* set consists of the
-//! banned members, those that it has complained about, and itself.
+//! *delists* a few pieces, which removes them from the home's bitmap of that member's pieces. Once
+//! two members have complained, or the only member that still downloads has, the accused member is
+//! *banned*: the home names it to nobody as a holder or a neighbour.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -15,11 +15,13 @@ use super::Swarm;
 use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
-/// A member with this many distinct complainants is banned for [`times::FORGET_AFTER`]. One
-/// complainant is enough only if at most one member still lacks pieces.
+/// A member with this many distinct complainants is banned while their complaints are fresh, which
+/// each is for [`times::FORGET_AFTER`]. One complainant is enough only if at most one member still
+/// lacks pieces.
 const BLAME_QUORUM: usize = 2;
 
-/// Limit on complaints kept per member, enough for all its neighbours. The latest are kept.
+/// Limit on the stored complaints about one member, enough for one from each of its neighbours. At
+/// the limit, the oldest is dropped.
 const COMPLAINTS_MAX: usize = DEGREE_MAX;
 
 /// One report that a holder lacks a piece is enough to remove the piece from that holder's bitmap.
@@ -32,10 +34,11 @@ const DELISTED_DIVISOR: u32 = 16;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Complaint {
     at: Instant,
-    /// Whether this is a first, brief silence. The member may only have stalled, so the complaint
-    /// counts for the complainant alone while this home still sees the accused member alive. On a
-    /// busy host, a healthy fetcher can be silent to several peers for a second.
-    silent: bool,
+    /// Whether the complaint is only about a first, brief silence. The accused member may only have
+    /// stalled, so while this home still sees it alive, the complaint hides it from the complainant
+    /// but does not count towards a ban. On a busy host, a healthy fetcher can be silent to several
+    /// peers for a second.
+    is_first_silence: bool,
 }
 
 impl Complaint {
@@ -71,18 +74,18 @@ impl Swarm {
             return Ok(());
         }
         if request.peer != from {
-            self.blame(request.peer, from, request.kind == ErrorKind::Silent, now);
+            let is_mere_silence = request.kind == ErrorKind::Silent;
+            self.blame(request.peer, from, is_mere_silence, now);
         }
         Ok(())
     }
 
-    /// Records that `accused` has failed `complainant`. `silent` means that silence was the only
-    /// failure.
+    /// Records that `accused` has failed `complainant`.
     pub(in crate::home) fn blame(
         &mut self,
         accused: NodeId,
         complainant: NodeId,
-        silent: bool,
+        is_mere_silence: bool,
         now: Instant,
     ) {
         if let Some(member) = self.members.get_mut(&accused) {
@@ -92,9 +95,11 @@ impl Swarm {
             // If the accused member is silent towards the complainant again, although this home has
             // heard from it in between, the network path between those two members is probably bad.
             // Such a silence counts as a full complaint.
-            let is_repeated =
-                |before: &Complaint| !before.silent || member.last_seen > Some(before.at);
-            let silent = silent && !member.blamed_by.get(&complainant).is_some_and(is_repeated);
+            let previous = member.blamed_by.get(&complainant);
+            let is_repeated = previous.is_some_and(|previous| {
+                !previous.is_first_silence || member.last_seen > Some(previous.at)
+            });
+            let is_first_silence = is_mere_silence && !is_repeated;
             let oldest = member
                 .blamed_by
                 .iter()
@@ -106,9 +111,11 @@ impl Swarm {
             {
                 member.blamed_by.remove(&oldest);
             }
-            member
-                .blamed_by
-                .insert(complainant, Complaint { at: now, silent });
+            let complaint = Complaint {
+                at: now,
+                is_first_silence,
+            };
+            member.blamed_by.insert(complainant, complaint);
             self.blamed.insert(accused);
             // A banned member is named to nobody, so the pieces that it fetches under its leases
             // would never spread.
@@ -118,7 +125,8 @@ impl Swarm {
         }
     }
 
-    /// Removes pieces from a member's bitmap. Returns false once too many have been removed.
+    /// Removes pieces from a member's bitmap. Returns false if it stops at the limit that
+    /// `DELISTED_DIVISOR` sets.
     fn delist(&mut self, node: NodeId, pieces: &[PieceRange]) -> bool {
         let Some(member) = self.members.get_mut(&node) else {
             return true;
@@ -126,12 +134,12 @@ impl Swarm {
         let Some(have) = &mut member.have else {
             return true;
         };
-        let total = have.pieces();
+        let piece_count = have.pieces();
         let pieces = pieces
             .iter()
-            .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
-        for piece in pieces.take(total as usize) {
-            if self.delisted_pieces > total / DELISTED_DIVISOR {
+            .flat_map(|range| range.iter().take_while(|piece| piece.0 < piece_count));
+        for piece in pieces.take(piece_count as usize) {
+            if self.delisted_pieces > piece_count / DELISTED_DIVISOR {
                 return false;
             }
             if have.remove(piece) {
@@ -144,8 +152,8 @@ impl Swarm {
     }
 
     /// Returns the members not to name to `requester`: itself, those that failed it, and the banned
-    /// ones. The set is small, so subtracting it from a piece's holder count is cheaper than
-    /// scanning a thousand members.
+    /// ones. Callers call this the *distrusted* set. It is small, so subtracting it from a piece's
+    /// holder count is cheaper than scanning all members, of which there may be a thousand.
     pub(super) fn members_hidden_from(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_requester = |node: &&NodeId| {
             let complaint = self
@@ -154,10 +162,10 @@ impl Swarm {
                 .and_then(|member| member.blamed_by.get(&requester));
             complaint.is_some_and(|complaint| complaint.is_fresh(now))
         };
-        let failing = self.blamed.iter().filter(failed_requester).copied();
+        let accused_by_requester = self.blamed.iter().filter(failed_requester).copied();
         self.banned(now)
             .into_iter()
-            .chain(failing)
+            .chain(accused_by_requester)
             .chain([requester])
             .collect()
     }
@@ -168,25 +176,27 @@ impl Swarm {
             return BTreeSet::new();
         }
         // If only one member is left to complain, its complaint is enough.
-        let downloaders = self
+        let quorum = self
             .members
             .values()
             .filter(|member| !member.is_complete())
             .take(BLAME_QUORUM)
-            .count();
-        let failed_many = |node: &&NodeId| {
+            .count()
+            .max(1);
+        let is_banned = |node: &&NodeId| {
             let Some(member) = self.members.get(*node) else {
                 return false;
             };
-            let alive = member
+            let is_alive = member
                 .last_seen
                 .is_some_and(|last_seen| !self.leases.is_silent(**node, last_seen, now));
             // A first silence does not count while this home sees the member alive.
-            let counts =
-                |complaint: &&Complaint| complaint.is_fresh(now) && !(complaint.silent && alive);
-            member.blamed_by.values().filter(counts).count() >= downloaders.max(1)
+            let counts_towards_ban = |complaint: &&Complaint| {
+                complaint.is_fresh(now) && !(complaint.is_first_silence && is_alive)
+            };
+            member.blamed_by.values().filter(counts_towards_ban).count() >= quorum
         };
-        self.blamed.iter().filter(failed_many).copied().collect()
+        self.blamed.iter().filter(is_banned).copied().collect()
     }
 }
 
@@ -220,9 +230,10 @@ mod tests {
         let zone = 0;
         let sort_key = 0;
         swarm.learn_holder(&holder, (zone, sort_key), now);
+        let is_mere_silence = false;
         for byte in 1..=200 {
             now += Duration::from_millis(1);
-            swarm.blame(node(0), node(byte), false, now);
+            swarm.blame(node(0), node(byte), is_mere_silence, now);
         }
         let complaints = &swarm.members[&node(0)].blamed_by;
         assert_eq!(complaints.len(), COMPLAINTS_MAX);

@@ -12,8 +12,8 @@ use super::pulls::Pulls;
 use super::run::sign_and_store;
 
 impl Pulls {
-    /// Stores a blob and registers it with its home in the background. Does nothing if the blob is
-    /// cached or being pulled.
+    /// In the background, stores a blob and tells its home that this node has it. Does nothing if
+    /// the blob is cached or being pulled.
     pub fn store_in_background(self: &Arc<Self>, task: TaskId, bytes: Bytes) {
         if self.find_complete(&task).is_some() || self.running.get(&task).is_some() {
             return;
@@ -26,11 +26,11 @@ impl Pulls {
         });
     }
 
-    /// Like [`Self::store_in_background`], but waits until the blob is cached. It also stores a
-    /// blob that is being pulled.
+    /// Like [`Self::store_in_background`], but waits until the blob is cached. Unlike that method,
+    /// it stores the bytes even if the blob is being pulled.
     ///
     /// # Errors
-    /// Fails if the swarm cannot handle a blob of this length, if the cache has no room or rejects
+    /// Fails if the swarm cannot handle a blob of this length, if the cache has no space or rejects
     /// the write, or if the agent is stopping.
     pub async fn store_and_register(&self, task: TaskId, bytes: Bytes) -> Result<(), PullError> {
         if self.find_complete(&task).is_some() {
@@ -47,24 +47,21 @@ impl Pulls {
         Ok(())
     }
 
-    /// Signs and stores `bytes` as the first `count` pieces of a blob. Then waits until the blob is
-    /// complete or has failed, and returns whether it is complete.
+    /// Signs and stores `bytes` as the first `piece_count` pieces of a blob. Then waits until the
+    /// blob is complete or has failed, and returns whether it is complete.
     pub(super) async fn store_pieces_until_complete(
         &self,
         blob: &Arc<Blob>,
-        count: u32,
+        piece_count: u32,
         bytes: Bytes,
     ) -> Result<bool, PullError> {
-        let first = PieceIndex(0);
-        sign_and_store(
-            &self.context,
-            blob,
-            PieceRange { first, count },
-            vec![bytes],
-        )
-        .await?;
-        let mut state = blob.subscribe();
-        let ended = state.wait_for(|progress| progress.status != BlobStatus::Incomplete);
+        let pieces = PieceRange {
+            first: PieceIndex(0),
+            count: piece_count,
+        };
+        sign_and_store(&self.context, blob, pieces, vec![bytes]).await?;
+        let mut updates = blob.subscribe();
+        let ended = updates.wait_for(|progress| progress.status != BlobStatus::Incomplete);
         Ok(ended
             .await
             .is_ok_and(|progress| progress.status == BlobStatus::Complete))

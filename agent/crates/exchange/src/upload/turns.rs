@@ -1,5 +1,5 @@
-//! Offers turns to a peer, one at a time, for as long as it requests them. A *turn* is this node's
-//! offer to upload pieces to that peer now. The node's loop decides whose turn is next.
+//! Gives turns to a peer, one at a time, for as long as it requests them. The node's loop decides
+//! whose turn is next.
 
 use std::collections::VecDeque;
 
@@ -14,12 +14,12 @@ use super::Uploader;
 use super::requests::{PeerRequest, QueuedTurn};
 use crate::members::with_member_timeout;
 
-/// How many of a stream's latest turns are given back for other peers when the stream ends. Older
-/// turns have been used or have expired.
+/// How many of a stream's latest turns are returned to the node's loop when the stream ends, so
+/// that any unused ones go to other peers. Older turns have been used or have expired.
 const RECENT_TURNS: usize = 5;
 
 /// A stream on which a peer requests turns for one task. The stream is closed if the peer stops
-/// reading.
+/// reading this node's replies.
 struct TurnServer<'a> {
     uploader: &'a Uploader,
     transport: &'a Transport,
@@ -27,18 +27,17 @@ struct TurnServer<'a> {
     task: TaskId,
     sender: FrameSender,
     receiver: FrameReceiver,
-    /// The latest turns, oldest first.
-    recent: VecDeque<TurnTicket>,
+    /// Oldest first.
+    recent_turns: VecDeque<TurnTicket>,
 }
 
 impl Uploader {
     /// Serves a stream of requests for turns. When it ends, its unused turns go to other peers.
-    /// `holds` is the number of pieces that the peer has.
     pub(super) async fn serve_turns(
         &self,
         peer: NodeId,
         task: TaskId,
-        stored_piece_count: u32,
+        peer_piece_count: u32,
         stream: PeerStream,
         transport: &Transport,
     ) -> Result<(), NetError> {
@@ -50,10 +49,10 @@ impl Uploader {
             task,
             sender,
             receiver,
-            recent: VecDeque::new(),
+            recent_turns: VecDeque::new(),
         };
-        let outcome = server.run(stored_piece_count).await;
-        for ticket in server.recent.drain(..) {
+        let outcome = server.run(peer_piece_count).await;
+        for ticket in server.recent_turns.drain(..) {
             self.node_queue.tell(PeerRequest::DeclineTurn(ticket)).await;
         }
         outcome
@@ -61,21 +60,21 @@ impl Uploader {
 }
 
 impl TurnServer<'_> {
-    /// Offers one turn for each request. Each request updates `holds`, the number of pieces that
-    /// the peer has.
-    async fn run(&mut self, mut stored_piece_count: u32) -> Result<(), NetError> {
-        let node = &self.uploader.node_queue;
+    /// Gives the peer one turn for each request.
+    async fn run(&mut self, mut peer_piece_count: u32) -> Result<(), NetError> {
+        let node_queue = &self.uploader.node_queue;
         loop {
-            let asked = node.ask(|reply| {
-                PeerRequest::RequestTurn(self.peer, self.task, stored_piece_count, reply)
+            let asked = node_queue.ask(|reply| {
+                PeerRequest::RequestTurn(self.peer, self.task, peer_piece_count, reply)
             });
             let turn = match asked.await.unwrap_or(Err(None)) {
                 Ok(turn) => turn,
                 Err(refusal) => {
-                    // The turns that were already offered are not given back, so the peer may still
-                    // use them until they expire.
-                    self.recent.clear();
-                    // A refusal of `None` means that this node is busy.
+                    // The peer's earlier turns are not returned to the node's loop, so the peer may
+                    // still use them until they expire.
+                    self.recent_turns.clear();
+                    // A refusal of `None` means that this node is busy, or that its loop has not
+                    // replied. Any other means that it has nothing of the task.
                     let reply = match refusal {
                         Some(_) => TurnReply::NotHeld,
                         None => TurnReply::Busy,
@@ -84,23 +83,23 @@ impl TurnServer<'_> {
                 }
             };
             let ticket = turn.ticket;
-            if self.recent.len() == RECENT_TURNS {
-                self.recent.pop_front();
+            if self.recent_turns.len() == RECENT_TURNS {
+                self.recent_turns.pop_front();
             }
-            self.recent.push_back(ticket);
-            let Some(offer) = self.wait_for_turn(turn).await? else {
+            self.recent_turns.push_back(ticket);
+            let Some(reply) = self.wait_for_turn(turn).await? else {
                 return Ok(());
             };
-            with_member_timeout(self.sender.send(&offer)).await?;
-            stored_piece_count = loop {
-                // Close the stream if the peer sends no further frame within two seconds (`GONE`).
+            with_member_timeout(self.sender.send(&reply)).await?;
+            peer_piece_count = loop {
+                // The stream ends if the peer sends no further frame within two seconds (`GONE`).
                 match timeout(times::GONE, self.receiver.receive()).await {
                     Ok(Ok(Some(TurnFrame::RequestNextTurn { stored_piece_count }))) => {
                         break stored_piece_count;
                     }
                     Ok(Ok(Some(TurnFrame::Pass))) => {
-                        if let Some(ticket) = self.recent.pop_back() {
-                            node.tell(PeerRequest::DeclineTurn(ticket)).await;
+                        if let Some(ticket) = self.recent_turns.pop_back() {
+                            node_queue.tell(PeerRequest::DeclineTurn(ticket)).await;
                         }
                     }
                     Ok(Ok(None)) | Err(_) => return Ok(()),
@@ -110,11 +109,11 @@ impl TurnServer<'_> {
         }
     }
 
-    /// Waits for the peer's turn, sending `Queued` periodically. Returns the reply to send, or
+    /// Waits for the peer's turn, sending `Queued` as a keepalive. Returns the reply to send, or
     /// `None` if the peer stops waiting.
     async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Result<Option<TurnReply>, NetError> {
         let TurnTicket(ticket) = turn.ticket;
-        let mut offered = std::pin::pin!(wait_for_offer(self.uploader, turn));
+        let mut turn_due = std::pin::pin!(wait_until_due(self.uploader, turn));
         // The number of QUIC packets sent to the peer, and when the peer was last sent a packet or
         // a keepalive.
         let mut last_traffic = None;
@@ -123,34 +122,36 @@ impl TurnServer<'_> {
                 biased;
                 // A waiting peer sends nothing, so any input means that it has left.
                 _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
-                suggested = &mut offered => {
-                    let offer = |preferred| TurnReply::Turn { ticket, preferred: Added(preferred) };
-                    return Ok(Some(suggested.map_or(TurnReply::Busy, offer)));
+                suggested = &mut turn_due => {
+                    // `Added` wraps a field that earlier releases lack.
+                    let reply = |preferred| TurnReply::Turn { ticket, preferred: Added(preferred) };
+                    return Ok(Some(suggested.map_or(TurnReply::Busy, reply)));
                 }
                 () = sleep(times::PULSE) => {}
             }
             // Any traffic to the peer shows that this node is alive. A keepalive is sent only if
             // there was none, so one keepalive covers all streams of that peer.
-            let count = self.transport.quic_packets_sent(self.peer);
+            let packet_count = self.transport.quic_packets_sent(self.peer);
             let now = Instant::now();
             // On the first pass, the wait has already lasted one `PULSE`.
-            let (before, since) = last_traffic.get_or_insert((count, now - times::PULSE));
-            if std::mem::replace(before, count) < count {
-                *since = now;
-            } else if now >= *since + times::SIGN_OF_LIFE {
+            let (previous_packet_count, last_sent_at) =
+                last_traffic.get_or_insert((packet_count, now - times::PULSE));
+            if std::mem::replace(previous_packet_count, packet_count) < packet_count {
+                *last_sent_at = now;
+            } else if now >= *last_sent_at + times::SIGN_OF_LIFE {
                 with_member_timeout(self.sender.send(&TurnReply::Queued)).await?;
-                *since = now;
+                *last_sent_at = now;
             }
         }
     }
 }
 
-/// Waits for a turn. Returns `None` if the node has cancelled the turn, and otherwise the piece to
-/// suggest, if there is one.
+/// Waits until a queued turn may be sent to the peer. Returns `None` if the node's loop has
+/// cancelled the turn, and otherwise the piece to suggest, if there is one.
 ///
-/// At this node's upload rate limit, the turn is delayed instead of the piece. The peer can then
-/// use other members in the meantime.
-async fn wait_for_offer(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
+/// If this node has reached its upload rate limit, it delays the turn rather than the piece's
+/// bytes, so that the peer can download from other members in the meantime.
+async fn wait_until_due(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
     let suggested = turn.offered.await.ok()?;
     let limit = &uploader.pulls.context.limits.upload;
     let mut capacity = std::pin::pin!(limit.wait_for_capacity());

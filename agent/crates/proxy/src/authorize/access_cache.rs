@@ -16,39 +16,40 @@ use super::grant_cache::{CachedGrant, GrantCache};
 use super::principal::OutageIdentity;
 use super::query::{AccessQuery, AccessResult, Repository, RepositoryItem};
 
-/// Lifetime of a grant, counted from the request to the registry. A revocation takes effect within
-/// this time.
+/// Lifetime of a grant, counted from the request to the registry. If a registry revokes a client's
+/// access, the cached grant thus ends within this time.
 pub(crate) const GRANT_TTL: Duration = Duration::from_secs(60);
 
 /// Lifetime of a refusal. It keeps a client that retries at once from hammering the registry.
 pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
 
-/// The number of refused clients, and of blobs' lengths, that are cached. If a refusal is evicted,
-/// the client's grants still expire by themselves. If a length is evicted, the one in the manifest
-/// counts.
+/// The capacity of `AccessCache::client_refusals` and of `AccessCache::blob_lengths`. If a refusal
+/// is evicted, the client's earlier grants still expire by themselves. If a blob's length is
+/// evicted, the length that its manifest lists is used.
 const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
-/// Cached results.
+/// The results of access checks at registries, with what revokes or corrects them.
 pub(super) struct AccessCache {
     access_results: GrantCache<AccessQuery, AccessResult>,
-    /// When each client was last refused, by a repository or a whole registry (the `Scope`). No
-    /// earlier grant counts. A client is known by its `OutageIdentity`, which unlike its token
-    /// usually stays the same from one pull to the next.
+    /// When each client was last refused access to a repository or to a whole registry (the
+    /// `Scope`). The client's grants from before that time are void. A client is identified by its
+    /// `OutageIdentity`, the name of its credentials in facts, which unlike its token usually stays
+    /// the same from one pull to the next.
     ///
     /// Removing the client's grants would not do: a check that is still in flight would add one
     /// afterwards, and each removal would scan the cache. Refusals are frequent, because the
-    /// challenge (a 401) that begins each pull is one too.
-    refused: LruCache<(Scope, OutageIdentity), Instant>,
+    /// challenge (a 401) that begins each pull is a refusal too.
+    client_refusals: LruCache<(Scope, OutageIdentity), Instant>,
     /// The lengths of blobs in the registry's own responses.
-    lengths: LruCache<(Repository, Digest), u64>,
+    blob_lengths: LruCache<(Repository, Digest), u64>,
 }
 
 impl AccessCache {
     pub(super) fn new(sizes: &Sizes) -> Self {
         Self {
             access_results: GrantCache::new(sizes.access_results_max),
-            refused: LruCache::new(REMEMBERED_MAX),
-            lengths: LruCache::new(REMEMBERED_MAX),
+            client_refusals: LruCache::new(REMEMBERED_MAX),
+            blob_lengths: LruCache::new(REMEMBERED_MAX),
         }
     }
 
@@ -78,16 +79,16 @@ impl AccessCache {
         now: Instant,
     ) {
         // A result that cannot be cached still replaces the previous one, with a placeholder that
-        // expires at once. `PassThrough`, which otherwise means that the client's own request must
+        // expires at once. `MustForward`, which otherwise means that the client's own request must
         // go to the registry, serves as that placeholder.
         let access_result = cacheable(access_result).unwrap_or(AccessResult::MustForward);
         let expires_at = match &access_result {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,
-            // The registry objects to the form of this one request, which says nothing about the
-            // client's access.
+            // The registry objects to this one request, for example with a 400, which says nothing
+            // about the client's access.
             _ if access_result.refuses_only_this_request() => return,
-            // This includes a missing blob. If the blob is pushed right afterwards, the grant from
-            // a manifest that lists it replaces this refusal.
+            // A 404 for a missing blob is a refusal too. If the blob is pushed right afterwards,
+            // the grant from a manifest that lists it replaces this refusal.
             AccessResult::Refused(_) => now + REFUSAL_TTL,
             AccessResult::MustForward
             | AccessResult::UnknownLength { .. }
@@ -111,14 +112,15 @@ impl AccessCache {
         identity: OutageIdentity,
         now: Instant,
     ) {
-        self.refused.put((repository.fact_scope(), identity), now);
+        self.client_refusals
+            .put((repository.fact_scope(), identity), now);
     }
 
-    /// Returns when the request for a query's cached result was sent, or when the registry last
+    /// Returns when the registry was asked for the query's cached result, or when the registry last
     /// refused the client, whichever is later.
     pub(super) fn last_asked_or_refused_at(&self, query: &AccessQuery) -> Option<Instant> {
-        let access_result = self.access_results.peek(query);
-        access_result
+        self.access_results
+            .peek(query)
             .map(|entry| entry.decided_at)
             .max(self.refused_at(query))
     }
@@ -139,21 +141,22 @@ impl AccessCache {
 
     /// Records a blob's length from the registry's own response.
     pub(super) fn record_length(&mut self, repository: &Repository, digest: Digest, length: u64) {
-        self.lengths.put((repository.clone(), digest), length);
+        self.blob_lengths.put((repository.clone(), digest), length);
     }
 
-    /// Returns the length of a blob that a manifest lists. The registry's own response takes
-    /// precedence.
+    /// Returns the length of a blob that a manifest lists. A length from the registry's own
+    /// response for the blob takes precedence over the manifest's.
     pub(super) fn blob_length(&mut self, repository: &Repository, blob: Descriptor) -> u64 {
-        let confirmed = self.lengths.get(&(repository.clone(), blob.digest));
+        let confirmed = self.blob_lengths.get(&(repository.clone(), blob.digest));
         confirmed.copied().unwrap_or(blob.size)
     }
 
-    /// Returns the client's last refusal, by the repository or by the registry as a whole.
+    /// Returns when the client was last refused access to the query's repository or to its whole
+    /// registry.
     fn refused_at(&self, query: &AccessQuery) -> Option<Instant> {
         let scope = query.repository.fact_scope();
-        let refusals =
-            [scope.server_scope(), scope].map(|scope| self.refused.peek(&(scope, query.identity)));
+        let refusals = [scope.server_scope(), scope]
+            .map(|scope| self.client_refusals.peek(&(scope, query.identity)));
         refusals.into_iter().flatten().max().copied()
     }
 }
@@ -161,7 +164,10 @@ impl AccessCache {
 /// Returns the result if it is a grant or a refusal, and small enough to cache.
 pub(super) fn cacheable(access_result: AccessResult) -> Option<AccessResult> {
     let fits = match &access_result {
-        AccessResult::Granted { headers, .. } => fit_in_cache_entry(headers, 0),
+        AccessResult::Granted { headers, .. } => {
+            let body_bytes = 0;
+            fit_in_cache_entry(headers, body_bytes)
+        }
         AccessResult::Refused(response) => {
             fit_in_cache_entry(response.headers(), response.body().len())
         }

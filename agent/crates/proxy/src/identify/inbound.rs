@@ -23,7 +23,8 @@ pub(super) const GATEWAY_HEADERS: [&str; 5] = [
     "x-real-ip",
 ];
 
-/// Longest `Host`: a DNS name and a port. Every link on a page of a package index repeats it.
+/// Longest `Host`: a DNS name and a port. The limit matters because the agent repeats the host in
+/// every link on a page of a package index.
 const HOST_BYTES_MAX: usize = 253 + 6;
 
 /// Returns whether a request has passed a gateway. A gateway that adds no header may still show
@@ -36,7 +37,8 @@ pub(super) fn came_through_gateway(version: Version, headers: &HeaderMap) -> boo
 }
 
 /// Returns whether a client gets heartbeats, which are interim responses (`listener::heartbeat`),
-/// while it waits. Other clients, and some gateways, mistake an interim response for the final one.
+/// while it waits. Only clients with the quirk `NeedsHeartbeats` get them, because other clients,
+/// and some gateways, mistake an interim response for the final one.
 pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
     version == Version::HTTP_11
         && !came_through_gateway(version, headers)
@@ -47,34 +49,34 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 /// the fields that say who makes them.
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
-    /// Whether the client is known to be on this machine, so that it may reach any host. That is so
-    /// if client and listener are both on loopback, for any loopback client if
-    /// `is_pass_through_mode` is set, and for the requests that the agent builds for a preheat or a
-    /// forecast.
+    /// Whether the client is known to be on this machine, and so may reach hosts that the
+    /// configuration does not name. A loopback client is trusted if the listener is on loopback
+    /// too, or if `is_pass_through_mode` is set. So are the requests that the agent builds for a
+    /// preheat or a forecast.
     pub(crate) is_trusted_client: bool,
-    /// Whether the client connected over loopback. A hostile web page can do that too.
+    /// Whether the client connected over loopback. A browser on this machine does that too,
+    /// possibly for a hostile web page.
     pub(crate) is_loopback_client: bool,
     /// Whether the client is on this host, and has connected to the address that
     /// `darter node configure` gives a runtime: loopback, or the listener's only address.
     pub(crate) is_at_runtime_address: bool,
-    /// Whether the listener has TLS. A browser then accepts only the names in its certificate.
+    /// Whether the listener has TLS. A browser then accepts only the host names in the listener's
+    /// certificate, which prevents DNS rebinding.
     pub(crate) is_tls: bool,
     /// The address that the client has connected to.
     pub(crate) agent_address: Option<SocketAddr>,
-    /// Whether the client is this agent's *preheat*, which downloads content before any other
-    /// client asks for it.
+    /// Whether the agent itself makes the request, for a preheat.
     pub(crate) is_preheat: bool,
-    /// Whether the preheat reads in order to fill the cache, and not to fill a *held folder*: the
-    /// directory with a model's files that pods mount.
+    /// Whether the preheat reads in order to fill the cache, and not to fill a held folder.
     pub(crate) preheat_fills_cache: bool,
     /// Whether the agent signs in for the client. Only its own requests set this: those of a
-    /// preheat and of `confirm`.
+    /// preheat and those with `is_image_confirmation`.
     pub(crate) agent_signs_in: bool,
-    /// Whether the agent is asking the registry about an image that containerd already has
-    /// (`confirm`). `darter status` leaves such requests out.
+    /// Whether the agent is asking the registry about an image that containerd already has (see the
+    /// module `confirm`). `darter status` leaves such requests out.
     pub(crate) is_image_confirmation: bool,
     /// The registry that this listener mirrors, if it is a port for that one registry. On any other
-    /// port, the mirror's settings apply.
+    /// port, the `ns` parameter or `registry_mirror.remote` names the registry.
     pub(crate) mirror_port_registry: Option<Server>,
     /// Whether the listener is `endpoints.listen`, which serves only the endpoints and S3.
     pub(crate) endpoints_only: bool,
@@ -85,8 +87,8 @@ pub(crate) struct Inbound {
 }
 
 impl Inbound {
-    /// Returns whether the client may use the endpoints. Remote clients need the listener that the
-    /// operator has opened for them.
+    /// Returns whether the client may use the endpoints. An untrusted client may do so only at
+    /// `endpoints.listen`.
     pub(crate) fn may_use_endpoints(&self) -> bool {
         self.is_trusted_client || self.endpoints_only
     }
@@ -97,9 +99,9 @@ impl Inbound {
         self.intercepted_host.is_none() && request.uri.authority().is_none()
     }
 
-    /// Returns the origin at which a client can fetch its tokens from the agent. `url` is the
-    /// absolute URL that a client of the HTTP proxy has asked for, and `None` for a mirror's
-    /// client.
+    /// Returns the origin (scheme, host and port) at which a client can fetch its tokens from the
+    /// agent. `proxied_url` is the absolute URL that a client of the HTTP proxy has asked for, and
+    /// `None` for a mirror's client.
     ///
     /// Returns `None` if the client's password would cross a network in the clear, if a gateway
     /// hides the agent's address, or if the client's quirks tie it to the registry's own token
@@ -108,7 +110,7 @@ impl Inbound {
         &self,
         request: &Parts,
         quirks: Quirks,
-        url: Option<&Uri>,
+        proxied_url: Option<&Uri>,
     ) -> Option<String> {
         let headers = &request.headers;
         let is_confidential =
@@ -119,12 +121,12 @@ impl Inbound {
         }
         // A client with `IgnoresCertsDForTokens` fetches tokens without the CAs in its `certs.d`
         // directory, so it would reject the agent's certificate.
-        let has_agents_certificate =
-            self.intercepted_host.is_some() || self.is_tls && url.is_none();
-        if has_agents_certificate && quirks.has(Quirk::IgnoresCertsDForTokens) {
+        let sees_agents_certificate =
+            self.intercepted_host.is_some() || self.is_tls && proxied_url.is_none();
+        if sees_agents_certificate && quirks.has(Quirk::IgnoresCertsDForTokens) {
             return None;
         }
-        let Some(url) = url else {
+        let Some(url) = proxied_url else {
             // A mirror's client knows the agent by its `Host` header.
             if !headers.contains_key(HOST) {
                 return None;
@@ -134,8 +136,8 @@ impl Inbound {
         if quirks.has(Quirk::NeedsRegistryRealmByProxy) {
             return None;
         }
-        // A proxy's client sends every request to the agent, so the realm can lie on the registry's
-        // own origin.
+        // A proxy's client sends every request to the agent, so the agent can serve a realm whose
+        // URL has the registry's own origin.
         let server = Server::from_url(url).ok()?;
         Some(format!("{}://{}", url.scheme_str()?, server.authority()))
     }
@@ -151,7 +153,8 @@ impl Inbound {
     }
 }
 
-/// Returns the agent's scheme and host as the client sees them. Clients need absolute links.
+/// Returns the agent's scheme and host as the client sees them. The links in the agent's responses
+/// begin with them, because clients need absolute links.
 pub(super) fn agent_origin(scheme: &str, headers: &HeaderMap) -> Result<String, Refusal> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host.unwrap_or_default();
@@ -166,8 +169,8 @@ pub(super) fn agent_origin(scheme: &str, headers: &HeaderMap) -> Result<String, 
 /// host, because the certificate and the access check cover only that host.
 pub(super) fn tunnel_url(request: &Parts, tunnel: &Server) -> Result<Uri, Refusal> {
     let is_tunnel_host = |text: &str| Server::https(text).is_ok_and(|server| server == *tunnel);
-    // HTTP/1.1 requires a `Host` and allows a URL; HTTP/2 is the reverse. Each one present must
-    // match the tunnel (RFC 9113, 8.3.1).
+    // HTTP/1.1 requires a `Host` header and allows an authority in the request's URI. HTTP/2 needs
+    // only one of the two. Whichever is present must match the tunnel (RFC 9113, 8.3.1).
     let mut hosts = request.headers.get_all(HOST).iter();
     let uri = &request.uri;
     let host_matches = match (hosts.next(), hosts.next()) {
@@ -187,7 +190,7 @@ pub(super) fn tunnel_url(request: &Parts, tunnel: &Server) -> Result<Uri, Refusa
         let host = tunnel.address().to_string();
         return Err(Refusal::Misdirected { host });
     }
-    // HTTP/2 sends the path separately, so it can begin with any character.
+    // HTTP/2 sends the path separately, so the path need not begin with `/`.
     let path = uri
         .path_and_query()
         .filter(|target| target.path().starts_with('/'));
@@ -207,7 +210,7 @@ mod tests {
             is_tls: true,
             ..Inbound::default()
         };
-        for (name, value, is_named) in [
+        for (header_name, value, is_realm_named) in [
             (
                 "user-agent",
                 "docker/20.10 UpstreamClient(Go-http-client/1.1)",
@@ -219,12 +222,12 @@ mod tests {
         ] {
             let request = http::Request::builder()
                 .header(HOST, "agent")
-                .header(name, value);
-            let head = request.body(()).map(|it| it.into_parts().0);
+                .header(header_name, value);
+            let head = request.body(()).map(|request| request.into_parts().0);
             let origin = head.ok().and_then(|head| {
                 inbound.realm_origin(&head, Quirks::from_headers(&head.headers), None)
             });
-            assert_eq!(origin.is_some(), is_named, "{value}");
+            assert_eq!(origin.is_some(), is_realm_named, "{value}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Registry mirror mode, in which a request has only a path. The registry comes from containerd's
-//! `ns` parameter, the listener's port or the configuration. The agent may ask a pull-through cache
-//! (`via`) in that registry's place.
+//! `ns` parameter (its *namespace*), the listener's port or the setting `registry_mirror.remote`.
+//! The agent may ask a pull-through cache (`via`) in that registry's place.
 
 use darter_common::host::{DOCKER_HUB_HOSTS, HostPort};
 use darter_common::quirks::{Quirk, Quirks};
@@ -17,17 +17,18 @@ use crate::outcome::Refusal;
 /// The mirror's settings.
 #[derive(Clone, Debug)]
 pub struct MirrorSettings {
-    /// The registry for requests that name none, such as `https://index.docker.io`. `None` refuses
-    /// these requests.
+    /// The registry for requests that name none, such as `https://index.docker.io`. With `None`,
+    /// these requests are refused.
     pub remote: Option<String>,
     /// Whether the operator has set `remote`. Its default, Docker Hub, applies only to Docker,
     /// which uses mirrors only for Docker Hub. Other clients may mean any registry, and would leak
-    /// its credentials to Docker Hub.
+    /// that registry's credentials to Docker Hub.
     pub is_remote_explicit: bool,
-    /// Keeps mirrored blobs out of the swarm.
+    /// Whether the mirror's requests for blobs are forwarded to the registry, without the swarm.
     pub bypasses_swarm: bool,
     /// Pull-through caches: the URL of each, with a pattern for the registry behind it. A registry
-    /// with several names has an entry for each. The URL's path replaces `/v2`.
+    /// with several names has an entry for each. The URL's path replaces the `/v2` at the start of
+    /// a request's path.
     pub via: Vec<(HostPattern, Uri)>,
     /// The names that a loopback client may send in `Host`. Others are refused, to prevent DNS
     /// rebinding.
@@ -46,8 +47,9 @@ pub(crate) fn api_server(registry: Server) -> Result<Server, ServerError> {
 /// A pull-through cache: a registry that is asked in place of another.
 #[derive(Debug)]
 struct ViaRegistry {
-    /// The registry behind it.
+    /// The registry in whose place it is asked.
     behind: HostPattern,
+    /// The pull-through cache's own server.
     server: Server,
     /// The path that replaces [`API_ROOT_PATH`] (`/v2`).
     base_path: String,
@@ -56,9 +58,9 @@ struct ViaRegistry {
 /// Maps requests that have only a path to registry URLs.
 #[derive(Debug)]
 pub(crate) struct Mirror {
+    /// The registry for requests that name none.
     remote: Option<Server>,
-    /// Whether the operator has set `remote`.
-    is_explicit: bool,
+    is_remote_explicit: bool,
     via: Vec<ViaRegistry>,
 }
 
@@ -67,7 +69,7 @@ pub(crate) struct Mirror {
 pub(super) struct MirroredRequest {
     /// The registry that the client has named.
     pub(super) named_server: Server,
-    /// The URL there, without the `ns` parameter.
+    /// The request's URL at `named_server`, without the `ns` parameter.
     pub(super) named_url: Uri,
     /// The URL to contact, which differs from `named_url` if a pull-through cache is asked in the
     /// registry's place.
@@ -92,7 +94,7 @@ impl Mirror {
             .map(|remote| api_server(remote.parse()?));
         Ok(Self {
             remote: remote.transpose()?,
-            is_explicit: settings.is_remote_explicit,
+            is_remote_explicit: settings.is_remote_explicit,
             via: via.collect::<Result<_, ServerError>>()?,
         })
     }
@@ -105,7 +107,8 @@ impl Mirror {
         servers.map(|server| server.address().into())
     }
 
-    /// Returns whether there is a pull-through cache whose API is below `prefix` on `server`.
+    /// Returns whether there is a pull-through cache on `server` whose API root is `prefix`
+    /// followed by `/v2/`.
     pub(super) fn has_pull_through_cache_under(&self, server: &Server, prefix: &str) -> bool {
         let root = format!("{prefix}{API_ROOT_PATH}/");
         self.via.iter().any(|via| {
@@ -125,9 +128,10 @@ impl Mirror {
         remote.url(url.path_and_query()?.as_str())
     }
 
-    /// Returns whether a request or the operator names the server to mirror.
+    /// Returns whether the server to mirror is given by the request's `ns` parameter or by an
+    /// explicit `remote`.
     pub(super) fn is_server_specified(&self, uri: &Uri) -> bool {
-        self.is_explicit && self.remote.is_some() || has_ns_parameter(uri)
+        self.is_remote_explicit && self.remote.is_some() || has_ns_parameter(uri)
     }
 
     /// Maps a path to its registry. `port_registry` is the registry of the request's port, if that
@@ -139,7 +143,7 @@ impl Mirror {
         port_registry: Option<&Server>,
     ) -> Result<MirroredRequest, Refusal> {
         let (ns_parameter, query) = split_namespace(uri.query().unwrap_or_default())?;
-        let remote_applies = self.is_explicit || quirks.has(Quirk::ImpliesDockerHub);
+        let remote_applies = self.is_remote_explicit || quirks.has(Quirk::ImpliesDockerHub);
         let remote = self.remote.as_ref().filter(|_| remote_applies);
         let named_server = match &ns_parameter {
             Some(ns_parameter) => self
@@ -153,10 +157,10 @@ impl Mirror {
         let separator = if query.is_empty() { "" } else { "?" };
         let named_url = named_server.url(&format!("{}{separator}{query}", uri.path()));
         let named_url = named_url.ok_or(Refusal::Malformed("the path is invalid"))?;
-        let without_cache = || (named_url.clone(), links(API_ROOT_PATH));
+        let without_pull_through = || (named_url.clone(), link_map(API_ROOT_PATH));
         let (contacted_url, links) = self
             .pull_through_url(&named_server, &named_url)
-            .unwrap_or_else(without_cache);
+            .unwrap_or_else(without_pull_through);
         Ok(MirroredRequest {
             named_server,
             named_url,
@@ -168,18 +172,19 @@ impl Mirror {
         })
     }
 
-    /// Returns the URL that corresponds to `url` in the pull-through cache in front of `named`, if
-    /// there is one.
+    /// Returns the URL that corresponds to `url` at the pull-through cache in front of the registry
+    /// `named`, if there is one. The `LinkMap` maps the URLs in that cache's responses back to
+    /// paths of the agent.
     pub(super) fn pull_through_url(&self, named: &Server, url: &Uri) -> Option<(Uri, LinkMap)> {
         let via = self.via.iter().find(|via| named.matches(&via.behind))?;
         let path = rebase_path(url.path(), &via.base_path) + &query_suffix(url);
-        Some((via.server.url(&path)?, links(&via.base_path)))
+        Some((via.server.url(&path)?, link_map(&via.base_path)))
     }
 
     /// Returns the name by which the pull-through cache in front of `named` knows that registry, if
     /// there is such a cache.
     pub(super) fn pull_through_namespace(&self, named: &Server) -> Option<PullThroughNamespace> {
-        let cache = self.via.iter().find(|via| named.matches(&via.behind))?;
+        let named_via = self.via.iter().find(|via| named.matches(&via.behind))?;
         let name = named
             .authority()
             .parse::<HostPort>()
@@ -189,7 +194,7 @@ impl Mirror {
         let mut with_same_url = self
             .via
             .iter()
-            .filter(|via| via.server == cache.server && via.base_path == cache.base_path);
+            .filter(|via| via.server == named_via.server && via.base_path == named_via.base_path);
         Some(PullThroughNamespace {
             is_ambiguous: with_same_url.any(is_other_registry),
             name: name.to_string(),
@@ -197,27 +202,33 @@ impl Mirror {
     }
 
     /// Returns the server for the value of an `ns` parameter. That is `remote` if it names the same
-    /// registry, so that the configured scheme applies. `is_docker` says whether the client is
-    /// Docker or BuildKit, for which an explicit `remote` also replaces Docker Hub (`docker.io`).
-    fn registry_for_namespace(&self, namespace: &str, is_docker: bool) -> Option<Server> {
+    /// registry, so that the configured scheme applies. For a client that treats its mirror as
+    /// Docker Hub, as Docker and BuildKit do, an explicit `remote` also replaces Docker Hub
+    /// (`docker.io`).
+    fn registry_for_namespace(
+        &self,
+        namespace: &str,
+        treats_mirror_as_docker_hub: bool,
+    ) -> Option<Server> {
         let named = Server::https(&unescape(namespace)?).ok()?;
         // Docker treats its mirror as a replacement for Docker Hub, even if it names Docker Hub in
-        // `ns`, as version 29 does. A pull-through cache for Docker Hub takes precedence.
-        let replaces_docker_hub =
-            is_docker && self.is_explicit && !self.via.iter().any(|via| named.matches(&via.behind));
+        // `ns`, as Docker 29 does. A pull-through cache for Docker Hub takes precedence.
+        let remote_replaces_docker_hub = treats_mirror_as_docker_hub
+            && self.is_remote_explicit
+            && !self.via.iter().any(|via| named.matches(&via.behind));
         // `DOCKER_HUB_HOSTS` has all names of Docker Hub, and `docker.io` is the first.
-        let is_meant = |remote: &&Server| {
+        let serves_named_registry = |remote: &&Server| {
             remote.address() == named.address()
                 || named.host() == DOCKER_HUB_HOSTS[0]
-                    && (replaces_docker_hub || DOCKER_HUB_HOSTS.contains(&remote.host()))
+                    && (remote_replaces_docker_hub || DOCKER_HUB_HOSTS.contains(&remote.host()))
         };
-        let remote = self.remote.as_ref().filter(is_meant).cloned();
+        let remote = self.remote.as_ref().filter(serves_named_registry).cloned();
         remote.or_else(|| api_server(named).ok())
     }
 }
 
 /// Returns the map between the agent's `/v2` and `base_path` at the contacted registry.
-fn links(base_path: &str) -> LinkMap {
+fn link_map(base_path: &str) -> LinkMap {
     LinkMap {
         agent_path_prefix: API_ROOT_PATH.to_owned(),
         upstream_base_path: base_path.to_owned(),
@@ -240,8 +251,9 @@ fn rebase_path(path: &str, base_path: &str) -> String {
     }
 }
 
-/// Splits the `ns` parameter from a query, without decoding either. It may occur twice, because a
-/// client may append it to a URL that already has it.
+/// Returns the value of a query's `ns` parameter and the rest of the query, neither of them
+/// decoded. The parameter may occur twice with the same value, because a client may append it to a
+/// URL that already has it.
 fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
     let mut namespace = None;
     let mut rest = Vec::new();
@@ -252,7 +264,7 @@ fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
         };
         match &namespace {
             None => namespace = Some(value.to_owned()),
-            Some(before) if unescape(before) == unescape(value) => {}
+            Some(earlier) if unescape(earlier) == unescape(value) => {}
             Some(_) => return Err(Refusal::Malformed("ns names two registries")),
         }
     }
@@ -270,13 +282,17 @@ mod tests {
     const CONTAINERD: &str = "containerd/v2.1.4";
     const DOCKER: &str = "docker/29.1.0 go/go1.25.1 os/linux arch/amd64 containerd-client/2.1.4";
     /// The user agent of all BuildKit builders, including Docker's.
-    const BUILDER: &str = "buildkit/v0.32";
+    const BUILDKIT: &str = "buildkit/v0.32";
 
+    const REMOTE_IS_EXPLICIT: bool = true;
+    const REMOTE_IS_DEFAULT: bool = false;
+
+    /// `via` lists registries, each with the URL of its pull-through cache.
     fn mirror(remote: &str, is_remote_explicit: bool, via: &[(&str, &str)]) -> Mirror {
-        let names = |of| host_aliases(of).map(|name| name.parse().unwrap());
+        let names = |registry| host_aliases(registry).map(|name| name.parse().unwrap());
         let via = via
             .iter()
-            .flat_map(|(of, url)| names(of).map(|name| (name, url.parse().unwrap())))
+            .flat_map(|(registry, url)| names(registry).map(|name| (name, url.parse().unwrap())))
             .collect();
         Mirror::new(&MirrorSettings {
             remote: Some(remote.into()),
@@ -288,12 +304,13 @@ mod tests {
         .unwrap()
     }
 
-    fn ask(mirror: &Mirror, client: &str, asked: &str) -> Result<MirroredRequest, Refusal> {
-        let headers = HeaderMap::from_iter([(USER_AGENT, client.parse().unwrap())]);
+    fn ask(mirror: &Mirror, user_agent: &str, path: &str) -> Result<MirroredRequest, Refusal> {
+        let headers = HeaderMap::from_iter([(USER_AGENT, user_agent.parse().unwrap())]);
+        let port_registry = None;
         mirror.resolve(
-            &asked.parse().unwrap(),
+            &path.parse().unwrap(),
             Quirks::from_headers(&headers),
-            None,
+            port_registry,
         )
     }
 
@@ -355,7 +372,8 @@ mod tests {
                 "http://10.77.0.1:5000/v2/?nsx=ghcr.io",
             ),
         ] {
-            let mirrored = ask(&mirror(remote, true, &[]), CONTAINERD, asked).unwrap();
+            let mirror = mirror(remote, REMOTE_IS_EXPLICIT, &[]);
+            let mirrored = ask(&mirror, CONTAINERD, asked).unwrap();
             assert_eq!(
                 mirrored.contacted_url.to_string(),
                 expected,
@@ -376,14 +394,15 @@ mod tests {
             "a%00",
         ] {
             let asked = format!("/v2/?ns={}", namespace.replace(' ', "+"));
-            let answer = ask(&mirror(DOCKER_HUB, true, &[]), CONTAINERD, &asked);
+            let mirror = mirror(DOCKER_HUB, REMOTE_IS_EXPLICIT, &[]);
+            let answer = ask(&mirror, CONTAINERD, &asked);
             assert!(matches!(answer, Err(Refusal::Malformed(_))), "{namespace}");
         }
     }
 
     #[test]
     fn only_docker_defaults_to_docker_hub() {
-        let default = mirror("https://index.docker.io", false, &[]);
+        let default = mirror("https://index.docker.io", REMOTE_IS_DEFAULT, &[]);
         for client in [
             DOCKER,
             "docker/20.10.24+dfsg1 go/go1.19.8 UpstreamClient(Docker-Client/20.10.24)",
@@ -397,7 +416,7 @@ mod tests {
         for client in [
             CONTAINERD,
             "containers/5.23.1",
-            BUILDER,
+            BUILDKIT,
             "soci",
             "",
             "my docker/1",
@@ -406,30 +425,30 @@ mod tests {
                 matches!(ask(&default, client, "/v2/"), Err(Refusal::NoRegistryNamed)),
                 "{client}"
             );
-            let listener: Server = "https://quay.io".parse().unwrap();
-            let asked = default
+            let port_registry: Server = "https://quay.io".parse().unwrap();
+            let mirrored = default
                 .resolve(
                     &"/v2/a".parse().unwrap(),
                     Quirks::default(),
-                    Some(&listener),
+                    Some(&port_registry),
                 )
                 .unwrap();
-            assert_eq!(asked.contacted_url, "https://quay.io/v2/a");
+            assert_eq!(mirrored.contacted_url, "https://quay.io/v2/a");
         }
     }
 
     #[test]
-    fn docker_uses_the_configured_hub_replacement() {
-        let explicit = mirror("https://harbor.example", true, &[]);
-        for (client, name) in [
+    fn an_explicit_remote_replaces_docker_hub_for_docker() {
+        let explicit = mirror("https://harbor.example", REMOTE_IS_EXPLICIT, &[]);
+        for (client, docker_hub_name) in [
             (DOCKER, "docker.io"),
-            (BUILDER, "docker.io"),
+            (BUILDKIT, "docker.io"),
             (DOCKER, "registry-1.docker.io"),
         ] {
-            let hub = mirror(
+            let with_pull_through = mirror(
                 "https://harbor.example",
-                true,
-                &[(name, "https://cache.example/v2/hub")],
+                REMOTE_IS_EXPLICIT,
+                &[(docker_hub_name, "https://cache.example/v2/hub")],
             );
             let url = |mirror, asked| {
                 ask(mirror, client, asked)
@@ -444,7 +463,7 @@ mod tests {
             assert_eq!(url(&explicit, "/v2/a"), "https://harbor.example/v2/a");
             assert_eq!(url(&explicit, "/v2/a?ns=ghcr.io"), "https://ghcr.io/v2/a");
             assert_eq!(
-                url(&hub, "/v2/a?ns=docker.io"),
+                url(&with_pull_through, "/v2/a?ns=docker.io"),
                 "https://cache.example/v2/hub/a"
             );
         }
@@ -457,7 +476,7 @@ mod tests {
             ("quay.io", "http://art.example:8081/api/docker/quay/v2"),
             ("10.77.0.1:5000", "https://harbor.example/v2"),
         ];
-        let mirror = mirror("https://index.docker.io", false, &via);
+        let mirror = mirror("https://index.docker.io", REMOTE_IS_DEFAULT, &via);
         for (client, asked, url) in [
             (
                 CONTAINERD,

@@ -1,4 +1,5 @@
-//! Blind tunnels, whose bytes the agent copies without reading them, and the target of a CONNECT.
+//! Parses the target of a CONNECT, and relays blind tunnels, whose bytes the agent copies without
+//! interpreting them.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,20 +20,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::outcome::Refusal;
 
-/// Idle timeout of a tunnel. Docker and containerd keep idle connections for a minute or two. After
-/// much longer, one end has vanished and would hold its slot for ever.
+/// Idle timeout of a tunnel. Docker and containerd keep idle connections for a minute or two. If a
+/// tunnel is idle for much longer, one end has probably vanished. Without a timeout, the tunnel
+/// would then occupy one of the agent's connection slots for ever.
 const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Idle timeout while the agent is stopping. An idle tunnel may be unused, and must then not delay
-/// the stop for long. But its client may also be waiting for a registry that is storing a pushed
-/// layer.
+/// the stop for long. But the timeout cannot be very short, because the client may also be waiting
+/// for a registry that is storing a pushed layer.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Ports that local clients may tunnel to only on hosts that the configuration names: remote
-/// shells, mail, plain HTTP (which needs no tunnel) and Kubernetes control (etcd, API server,
-/// kubelet). Registries rarely use them, and the agent runs as a different user from its clients,
-/// so a tunnel could bypass per-user firewall rules. Local clients can reach all other ports
-/// directly anyway.
+/// A local client may tunnel to these ports only if the configuration names the host. They are the
+/// ports of remote shells, mail, plain HTTP (which needs no tunnel) and Kubernetes control (etcd,
+/// API server, kubelet). Registries rarely use them, and the agent runs as a different user from
+/// its clients, so a tunnel could bypass per-user firewall rules. Local clients can reach all other
+/// ports directly anyway.
 pub(super) const RESTRICTED_PORTS: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 10250];
 
 /// Returns the target of a CONNECT.
@@ -60,23 +62,23 @@ pub(super) async fn dial(
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
-/// After `stop`, the idle timeout is shorter. `guard` counts the server's bytes for the metrics.
-/// Returns the number of bytes in both directions.
+/// Once `stop` is cancelled, the idle timeout is `SHUTDOWN_IDLE_TIMEOUT`. `guard` counts the bytes
+/// from the server for the metrics. Returns the total number of bytes in both directions.
 pub(super) async fn relay(
     client: impl Io,
     server: UpstreamStream,
     guard: &TunnelGuard,
     stop: &CancellationToken,
 ) -> u64 {
-    let total = AtomicU64::new(0);
-    let active_at = Mutex::new(Instant::now());
-    let record = |bytes: &[u8]| {
-        total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        *lock(&active_at) = Instant::now();
+    let total_bytes = AtomicU64::new(0);
+    let last_active_at = Mutex::new(Instant::now());
+    let record_activity = |bytes: &[u8]| {
+        total_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        *lock(&last_active_at) = Instant::now();
     };
-    let mut client = InspectReader::new(client, record);
+    let mut client = InspectReader::new(client, record_activity);
     let mut server = InspectReader::new(server, |bytes: &[u8]| {
-        record(bytes);
+        record_activity(bytes);
         guard.record_received(bytes.len() as u64);
     });
     tokio::select! {
@@ -85,13 +87,13 @@ pub(super) async fn relay(
                 tracing::debug!(%error, "a tunnel broke");
             }
         }
-        () = wait_for_idle(|| *lock(&active_at), TUNNEL_IDLE_TIMEOUT) => {
+        () = wait_for_idle(|| *lock(&last_active_at), TUNNEL_IDLE_TIMEOUT) => {
             tracing::debug!("a tunnel was idle for too long");
         }
         () = async {
             stop.cancelled().await;
-            wait_for_idle(|| *lock(&active_at), SHUTDOWN_IDLE_TIMEOUT).await
+            wait_for_idle(|| *lock(&last_active_at), SHUTDOWN_IDLE_TIMEOUT).await
         } => {}
     }
-    total.load(Ordering::Relaxed)
+    total_bytes.load(Ordering::Relaxed)
 }

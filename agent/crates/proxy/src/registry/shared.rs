@@ -1,12 +1,12 @@
 //! Serves the images of `shared` repositories from other nodes, when the registry does not have
 //! them. The operator marks a repository as `shared` in the configuration.
 //!
-//! The registry is asked first, so its tags take precedence. A blob is served only if an image in
-//! the same repository contains it. Sharing a repository thus exposes no other repository (rule S39
-//! in `docs/dev/requirements.md`).
+//! The registry is asked before the nodes are searched, so its tags take precedence. A blob is
+//! served only if an image in the same repository contains it. Sharing a repository thus exposes no
+//! other repository (rule S39 in `docs/dev/requirements.md`).
 //!
-//! See the `images` crate for locating images, and `outage` for other repositories during an
-//! outage.
+//! The `images` crate finds the images on the nodes. During an outage, `registry::outage` serves
+//! the repositories that are not shared.
 
 use std::ops::Range;
 
@@ -28,9 +28,9 @@ use crate::outage::StaleResponse;
 use crate::outcome::{Failure, Refusal, Reply, ServedFrom};
 use crate::{body, range};
 
-/// Returns whether a client may write to the registry on the basis of a tag that it resolves. Given
-/// an outdated digest from a pull-through cache, such a client could delete or retag the wrong
-/// image.
+/// Returns whether a client might write to the registry on the basis of a tag that it resolves.
+/// Given an outdated digest from a pull-through cache, such a client could delete or retag the
+/// wrong image.
 pub(crate) fn might_delete_or_retag(request: &UpstreamRequest, quirks: Quirks) -> bool {
     quirks.has(Quirk::MayDeleteOrRetag)
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
@@ -45,25 +45,27 @@ pub(crate) fn is_pull(
     quirks: Quirks,
     is_manifest: bool,
 ) -> bool {
-    let accepted = MANIFEST_TYPES
+    let accepted_types = MANIFEST_TYPES
         .iter()
         .filter(|(_, kind)| accepts(headers, *kind));
-    let is_lookup = method == Method::HEAD && is_manifest && quirks.has(Quirk::ResolvesByHead);
-    method == Method::GET || (is_lookup && accepted.count() > 1)
+    let may_begin_pull = method == Method::HEAD && is_manifest && quirks.has(Quirk::ResolvesByHead);
+    method == Method::GET || (may_begin_pull && accepted_types.count() > 1)
 }
 
-/// Returns whether a failure means that the registry will not serve the manifest or blob, so that
-/// the nodes are searched for it. Many registries respond with 401 or 403 for a missing repository.
+/// Returns whether a failure means that the registry will not serve the manifest or blob, in which
+/// case the nodes are searched for it. Many registries respond with 401 or 403 for a missing
+/// repository.
 pub(super) fn is_missing_at_registry(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
     let Some(response) = failure.challenge() else {
-        // In an outage, only a digest counts as missing. `outage::failover` decides when a tag may
-        // be resolved without the registry.
+        // In an outage, only content that is requested by digest counts as missing.
+        // `outage::failover` decides when a tag may be resolved without the registry.
         return (failure.may_be_outage() && request.tag().is_none())
             || failure
                 .upstream_refusal_status()
                 .is_some_and(|status| status == 403 || status == 404);
     };
-    // A client that has not signed in yet, or whose token has expired, has to try again first.
+    // A client that has not signed in yet, or whose token has expired, has to sign in and ask the
+    // registry again before a 401 counts as missing content.
     request.client_request.upstream_request.has_authorization()
         && !token::challenge_has_error(response.headers(), "invalid_token")
 }
@@ -74,18 +76,19 @@ pub(super) fn is_missing_at_registry(request: &RegistryRequest<'_>, failure: &Fa
 pub(super) async fn serve_recently_found(
     request: &RegistryRequest<'_>,
 ) -> Result<Option<Reply>, Refusal> {
-    let Some((images, name)) = shared_name(request) else {
+    let Some((images, name)) = shared_image_name(request) else {
         return Ok(None);
     };
     serve(request, images, images.recently_found(&name)).await
 }
 
-/// Searches the nodes for the requested manifest or blob, and serves it. One that was found
-/// recently is skipped, because [`serve_recently_found`] has already tried it.
+/// Searches the nodes for the requested manifest or blob, and serves it. Returns `None` without a
+/// search if it was found recently, because [`serve_recently_found`] has then already tried to
+/// serve it.
 pub(super) async fn search_and_serve(
     request: &RegistryRequest<'_>,
 ) -> Result<Option<Reply>, Refusal> {
-    match shared_name(request) {
+    match shared_image_name(request) {
         Some((images, name)) if images.recently_found(&name).is_none() => {
             let content = images
                 .search_cluster(&name)
@@ -101,22 +104,25 @@ pub(super) async fn search_and_serve(
 pub(super) async fn stale_response<'a>(
     request: &'a RegistryRequest<'_>,
 ) -> Option<StaleResponse<'a>> {
-    let (images, name) = shared_name(request)?;
+    let (images, name) = shared_image_name(request)?;
     let (content, named_at) = images.search_cluster(&name).await?;
-    // No registry has confirmed this content, so its age counts from when the image got its name.
+    // No registry has confirmed this content, so its age counts from when the image got its name on
+    // the node that has it.
     Some(StaleResponse::new(Some(named_at.into()), async move {
         let reply = serve(request, images, Some(content)).await;
         reply.map_err(Failure::from).transpose()
     }))
 }
 
-/// Returns the name of the manifest or blob, if a client pulls it from a shared repository.
-fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageName)> {
+/// Returns the requested repository with its tag or digest, and the `Images` in which to look it
+/// up. Returns `None` unless the request is part of a pull from a shared repository, and the client
+/// accepts a response that the registry has not just confirmed.
+fn shared_image_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageName)> {
     let images = request.state.images.as_ref()?;
     let name = request.trusted_image_name()?;
     let client_request = request.client_request;
     let is_manifest = request.path.is_manifest();
-    let is_shared = images
+    let may_serve_from_nodes = images
         .repositories()
         .policy(name.qualified_repository())
         .shared
@@ -128,7 +134,7 @@ fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageNa
             is_manifest,
         )
         && !client_request.needs_revalidation();
-    is_shared.then_some((images, name))
+    may_serve_from_nodes.then_some((images, name))
 }
 
 /// Serves the manifest or blob from a node. Returns `None` if no node delivers it.
@@ -151,8 +157,9 @@ async fn serve(
         return Ok(Some(Reply::head(headers, content.length)));
     }
     let range = requested_range(request, content.length)?;
-    let read = range.clone().unwrap_or(0..content.length);
-    let bytes = images.open(content, read).await.inspect_err(|error| {
+    let range_to_read = range.clone().unwrap_or(0..content.length);
+    let opened = images.open(content, range_to_read).await;
+    let bytes = opened.inspect_err(|error| {
         let digest = content.digest.to_string();
         let error = error_chain(error);
         // In this message, a part is a manifest or a blob of the image.
@@ -162,7 +169,7 @@ async fn serve(
             "a node has the image, but one of its parts could not be fetched"
         );
     });
-    let reply = |bytes| {
+    let to_reply = |bytes| {
         reply(
             request,
             content.digest_only_task(),
@@ -172,10 +179,11 @@ async fn serve(
             content.length,
         )
     };
-    Ok(bytes.ok().map(reply))
+    Ok(bytes.ok().map(to_reply))
 }
 
-/// Returns the client's one range of a blob with this length, or `None` if it wants all of it.
+/// Returns the range that the client requests of a blob of `length` bytes, or `None` if it wants
+/// the whole blob. A request for several ranges is refused.
 pub(super) fn requested_range(
     request: &RegistryRequest<'_>,
     length: u64,
@@ -188,7 +196,8 @@ pub(super) fn requested_range(
     Ok(ranges.pop())
 }
 
-/// Returns the reply with the `bytes` of a task, or of a range of it.
+/// Returns the reply that streams `bytes`, which are the `range` of a task, or the whole task if
+/// that is `None`. `length` is the length of the whole task.
 pub(super) fn reply(
     request: &RegistryRequest<'_>,
     task: TaskId,
@@ -197,11 +206,11 @@ pub(super) fn reply(
     range: Option<Range<u64>>,
     length: u64,
 ) -> Reply {
-    let count = range
+    let body_length = range
         .as_ref()
         .map_or(length, |range| range.end - range.start);
-    let sent = request.services.metrics.client_bytes.clone();
-    let body = body::from_swarm(bytes, Some(count), task, sent);
+    let sent_bytes_metric = request.services.metrics.client_bytes.clone();
+    let body = body::from_swarm(bytes, Some(body_length), task, sent_bytes_metric);
     let response = range::ranged_response(body, headers, range.as_ref(), length);
     Reply::new(response, ServedFrom::Swarm(Some(task)))
 }

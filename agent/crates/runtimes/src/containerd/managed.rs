@@ -1,5 +1,5 @@
 //! Handles the operating systems Talos and Bottlerocket. They generate containerd's files from the
-//! machine's settings, so the files are only checked.
+//! machine's settings, so `darter node configure` only checks the files, and writes none.
 
 use std::path::Path;
 
@@ -12,11 +12,11 @@ use crate::upstream;
 struct ManagedSystem {
     name: &'static str,
     /// A path that only this system has.
-    marker: &'static str,
+    marker_path: &'static str,
     /// containerd's generated configuration file.
-    config: &'static str,
+    config_file: &'static str,
     /// The generated directory with each registry's `hosts.toml`.
-    hosts: &'static str,
+    hosts_dir: &'static str,
     /// The instructions for adding a mirror. `URL` is a placeholder for the agent's URL.
     remedy: &'static str,
 }
@@ -24,31 +24,31 @@ struct ManagedSystem {
 const SYSTEMS: [ManagedSystem; 2] = [
     ManagedSystem {
         name: "Talos",
-        marker: "/etc/cri/containerd.toml",
-        config: "/etc/cri/conf.d/cri.toml",
-        hosts: "/etc/cri/conf.d/hosts",
+        marker_path: "/etc/cri/containerd.toml",
+        config_file: "/etc/cri/conf.d/cri.toml",
+        hosts_dir: "/etc/cri/conf.d/hosts",
         remedy: "add this to the machine's configuration, but only with Talos 1.9 or later:\n\
                machine:\n  registries:\n    mirrors:\n      \
                \"*\": {endpoints: [\"URL\"]}",
     },
     ManagedSystem {
         name: "Bottlerocket",
-        marker: "/var/lib/bottlerocket",
-        config: super::settings::MAIN_CONFIG_FILE,
-        // This is containerd's `certs.d`, which holds the `hosts.toml` files too.
-        hosts: super::settings::CERTS_DIR,
+        marker_path: "/var/lib/bottlerocket",
+        config_file: super::settings::MAIN_CONFIG_FILE,
+        // Despite its name, containerd's `certs.d` is also the directory of the `hosts.toml` files.
+        hosts_dir: super::settings::CERTS_DIR,
         remedy: "add this to the node's user data:\n[[settings.container-registry.mirrors]]\n\
                registry = \"*\"\nendpoint = [\"URL\"]",
     },
 ];
 
-/// Returns a plan without files, if the node runs such a system. The causes in the plan are shown
-/// only for a registry that then fails the test pull, and `default_test_failure_cause` only if no
-/// other applies.
+/// Returns a plan without files, if the node runs one of `SYSTEMS`. The plan has likely causes for
+/// a failure of the later test, which checks that the runtime pulls through the agent. They are
+/// shown only for a registry that fails that test.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let root = &setup.root;
     let url = setup.agent_url();
-    let is_running = |system: &&ManagedSystem| root.locate(Path::new(system.marker)).exists();
+    let is_running = |system: &&ManagedSystem| root.locate(Path::new(system.marker_path)).exists();
     let system = SYSTEMS.iter().find(is_running)?;
     let name = system.name;
     let remedy = system.remedy.replace("URL", &url);
@@ -62,14 +62,14 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
         )),
         ..RuntimePlan::default()
     };
-    if let Err(error) = explain(setup, system, &remedy, &mut plan) {
+    if let Err(error) = add_bypass_causes(setup, system, &remedy, &mut plan) {
         plan.notes.push(format!("cannot check {error:#}"));
     }
     Some(plan)
 }
 
-/// Adds what the generated files say about registries that bypass the agent.
-fn explain(
+/// Reads the generated files, and adds to `plan` the reasons why pulls would bypass the agent.
+fn add_bypass_causes(
     setup: &RuntimeSetup<'_>,
     system: &ManagedSystem,
     remedy: &str,
@@ -78,20 +78,21 @@ fn explain(
     let root = &setup.root;
     let url = setup.agent_url();
     let name = system.name;
-    let config = root.read(Path::new(system.config))?.unwrap_or_default();
+    let config = root.read(Path::new(system.config_file))?.unwrap_or_default();
     let mut is_agent_named = config.contains(&url);
-    for folder in root.entries(Path::new(system.hosts))? {
+    for folder in root.entries(Path::new(system.hosts_dir))? {
         if !root.locate(&folder).is_dir() {
             continue;
         }
-        // `registry_of_folder` returns `None` for a folder that names no registry, such as
-        // `_default`, which applies to all registries that have no folder of their own.
         let file = folder.join(HOSTS_FILE);
         let text = root.read(&file)?.unwrap_or_default();
+        // `registry_of_folder` returns `None` for a folder that names no registry, such as
+        // `_default`, which applies to all registries that have no folder of their own.
         if text.contains(&url) {
             is_agent_named = true;
-            if let Some(first) = upstream::host_before_agent(&text, &url) {
-                plan.add_host_before_agent(registry_of_folder(&folder).as_ref(), &file, &first);
+            if let Some(earlier_host) = upstream::host_before_agent(&text, &url) {
+                let registry = registry_of_folder(&folder);
+                plan.add_host_before_agent(registry.as_ref(), &file, &earlier_host);
             }
         } else if let Some(host) = registry_of_folder(&folder) {
             let problem = Problem::new(

@@ -1,9 +1,9 @@
 //! A generated OCI image, whose layers are pseudo-random bytes from BLAKE3's seekable output
 //! stream.
 //!
-//! The bytes are incompressible, the same on every machine and never stored, so a registry of many
-//! GiB needs no memory or disk. The layers are declared as tar archives but contain noise, and are
-//! never unpacked.
+//! The bytes are incompressible, the same on every machine and never stored, so the demo's registry
+//! can serve many GiB without using memory or disk for them. The layers are declared as tar
+//! archives but contain noise, and are never unpacked.
 
 use std::fmt;
 use std::ops::Range;
@@ -21,8 +21,8 @@ pub const CONFIG_TYPE: &str = OCI_CONFIG;
 /// Media type of an uncompressed layer.
 pub const LAYER_TYPE: &str = OCI_LAYER;
 
-/// The sizes of the demo image's five layers, 160 MiB in total. As in real images, they range from
-/// two pieces to most of the image.
+/// The sizes of the demo image's five layers, 160 MiB in total. As in real images, they vary
+/// widely: the smallest has two pieces, and the largest is more than half of the image.
 pub const LAYER_BYTES: [u64; 5] = [300 << 10, (4096 - 300) << 10, 12 << 20, 48 << 20, 96 << 20];
 
 /// The chunk size for hashing a layer: efficient for the hash, and small enough for a CPU cache.
@@ -40,7 +40,7 @@ enum BlobContent {
     Generated(Box<blake3::OutputReader>),
 }
 
-/// One blob of a registry.
+/// One blob of the demo's registry.
 #[derive(Clone)]
 pub struct DemoBlob {
     digest: Arc<OnceLock<Digest>>,
@@ -61,12 +61,12 @@ impl DemoBlob {
         }
     }
 
-    /// Creates a layer of `length` bytes, determined by the random generator's `seed`.
+    /// Creates a layer of `length` bytes, determined by `random_seed` and `length`.
     #[must_use]
-    pub fn layer(seed: u64, length: u64) -> Self {
+    pub fn layer(random_seed: u64, length: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(STREAM_CONTEXT);
         hasher
-            .update(&seed.to_le_bytes())
+            .update(&random_seed.to_le_bytes())
             .update(&length.to_le_bytes());
         let content = BlobContent::Generated(Box::new(hasher.finalize_xof()));
         Self {
@@ -138,16 +138,16 @@ pub struct DemoImage {
 }
 
 impl DemoImage {
-    /// Creates the image `repository:tag` with a layer for each of `layer_bytes`. The result is
-    /// deterministic, and each `seed` of the random generator gives different layers.
+    /// Creates the image `repository:tag` with a layer for each size in `layer_bytes`. The result
+    /// is deterministic, and each `random_seed` gives different layers.
     ///
     /// This hashes the whole image, so only call it where blocking is allowed.
     #[must_use]
-    pub fn new(repository: &str, tag: &str, layer_bytes: &[u64], seed: u64) -> Self {
+    pub fn new(repository: &str, tag: &str, layer_bytes: &[u64], random_seed: u64) -> Self {
         let layers = layer_bytes.iter().zip(0u64..);
         // Layers of equal length must still differ.
         let layers: Vec<DemoBlob> = layers
-            .map(|(&length, index)| DemoBlob::layer(seed.rotate_left(16) ^ index, length))
+            .map(|(&length, index)| DemoBlob::layer(random_seed.rotate_left(16) ^ index, length))
             .collect();
         let digests: Vec<String> = layers
             .iter()
@@ -188,7 +188,9 @@ impl DemoImage {
     /// Creates the demo image, `demo/app:latest`, scaled to about `size_bytes`.
     #[must_use]
     pub fn demo(size_bytes: u64) -> Self {
-        Self::new("demo/app", "latest", &scaled(size_bytes), 0)
+        let layer_bytes = scaled_layer_bytes(size_bytes);
+        let random_seed = 0;
+        Self::new("demo/app", "latest", &layer_bytes, random_seed)
     }
 
     /// The repository's name, such as `demo/app`.
@@ -215,7 +217,7 @@ impl DemoImage {
         self.manifest_digest
     }
 
-    /// The layers, lowest first.
+    /// The layers, with the base layer first.
     #[must_use]
     pub fn layers(&self) -> &[DemoBlob] {
         &self.layers
@@ -233,11 +235,11 @@ impl DemoImage {
     }
 }
 
-/// Scales [`LAYER_BYTES`] proportionally, keeping every layer non-empty.
-fn scaled(size_bytes: u64) -> [u64; 5] {
-    let whole: u128 = LAYER_BYTES.iter().copied().map(u128::from).sum();
-    LAYER_BYTES.map(|layer| {
-        let bytes = u128::from(layer) * u128::from(size_bytes) / whole;
+/// Scales [`LAYER_BYTES`] to a total of about `size_bytes`, keeping every layer non-empty.
+fn scaled_layer_bytes(size_bytes: u64) -> [u64; 5] {
+    let unscaled_total: u128 = LAYER_BYTES.iter().copied().map(u128::from).sum();
+    LAYER_BYTES.map(|unscaled| {
+        let bytes = u128::from(unscaled) * u128::from(size_bytes) / unscaled_total;
         // No layer is larger than `size_bytes`, so the conversion cannot fail.
         u64::try_from(bytes).unwrap_or(size_bytes).max(1)
     })
@@ -250,11 +252,13 @@ mod tests {
 
     #[test]
     fn an_image_is_the_same_every_time() {
-        let image = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 7);
-        let again = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 7);
+        let layer_bytes = [300 << 10, 5, 300 << 10];
+        let with_seed = |seed| DemoImage::new("demo/app", "latest", &layer_bytes, seed);
+        let image = with_seed(7);
+        let again = with_seed(7);
         assert_eq!(image.manifest_digest(), again.manifest_digest());
         assert_ne!(image.layers()[0].digest(), image.layers()[2].digest());
-        let other = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 8);
+        let other = with_seed(8);
         assert_ne!(image.layers()[0].digest(), other.layers()[0].digest());
         // Changing the generator would silently change the images with which earlier measurements
         // were made.
@@ -311,10 +315,13 @@ mod tests {
 
     #[test]
     fn sizes_scale_with_the_image() {
-        assert_eq!(scaled(160 << 20), LAYER_BYTES);
-        assert_eq!(scaled(320 << 20), LAYER_BYTES.map(|bytes| bytes * 2));
-        assert_eq!(scaled(1), [1; 5]);
-        let huge = scaled(u64::MAX);
+        assert_eq!(scaled_layer_bytes(160 << 20), LAYER_BYTES);
+        assert_eq!(
+            scaled_layer_bytes(320 << 20),
+            LAYER_BYTES.map(|bytes| bytes * 2)
+        );
+        assert_eq!(scaled_layer_bytes(1), [1; 5]);
+        let huge = scaled_layer_bytes(u64::MAX);
         assert!(huge.iter().all(|&bytes| bytes > 1 << 50));
     }
 }

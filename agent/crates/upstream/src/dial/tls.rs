@@ -23,23 +23,23 @@ use super::link::UpstreamStream;
 use super::trust::TrustedCertVerifier;
 use super::{DialError, with_attempt_timeout};
 
-/// Size of the read buffer under TLS: four records.
+/// Size of the read buffer between the connection and TLS: four TLS records of the maximum size.
 const READ_AHEAD_BYTES: usize = 64 * 1024;
 
 /// A failure to set up TLS. The configuration has already parsed each certificate, so the cause is
-/// in the library.
+/// in rustls.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsSetupError {
     /// The crypto provider supports none of the default TLS versions.
     #[error("TLS cannot be set up")]
     Provider(#[from] rustls::Error),
-    /// No verifier can be built from these certificates.
+    /// No verifier can be built from the trusted certificates.
     #[error("no certificate of a registry can be verified")]
     Verifier(#[from] VerifierBuilderError),
 }
 
-/// A registry's private CA, which is also trusted for the hosts that the registry redirects to.
-/// The number is an index into the private configurations of [`RegistryTls`].
+/// A registry's private CA, which is also trusted for the hosts that the registry redirects to. The
+/// number is an index into `RegistryTls::private_ca_configs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PrivateCa(usize);
 
@@ -47,36 +47,37 @@ pub struct PrivateCa(usize);
 pub struct RegistryTls {
     /// The configuration for hosts without a private CA.
     default_config: Arc<ClientConfig>,
-    /// The configurations for the hosts that have a private CA.
-    private: Vec<(HostPattern, Arc<ClientConfig>)>,
+    private_ca_configs: Vec<(HostPattern, Arc<ClientConfig>)>,
 }
 
 impl RegistryTls {
-    /// Loads the system roots, which may be empty, and adds the CAs of individual registries.
+    /// Loads the system roots, of which there may be none, and adds the CAs of individual
+    /// registries.
     pub fn new<'a>(
-        authorities: impl IntoIterator<Item = (HostPattern, &'a [CertificateDer<'static>])>,
+        private_cas: impl IntoIterator<Item = (HostPattern, &'a [CertificateDer<'static>])>,
     ) -> Result<Self, TlsSetupError> {
-        let system: Arc<[_]> = rustls_native_certs::load_native_certs().certs.into();
-        let default_config = trusting([system.clone(), Arc::default()])?;
-        let private = authorities
-            .into_iter()
-            .map(|(name, cas)| Ok((name, trusting([system.clone(), cas.into()])?)));
-        let mut private: Vec<_> = private.collect::<Result<_, TlsSetupError>>()?;
+        let system_roots: Arc<[_]> = rustls_native_certs::load_native_certs().certs.into();
+        let default_config = config_trusting([system_roots.clone(), Arc::default()])?;
+        let configs = private_cas.into_iter().map(|(pattern, cas)| {
+            let config = config_trusting([system_roots.clone(), cas.into()])?;
+            Ok((pattern, config))
+        });
+        let mut private_ca_configs: Vec<_> = configs.collect::<Result<_, TlsSetupError>>()?;
         // A pattern with a port is more specific, so it comes first.
-        private.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
+        private_ca_configs.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
         Ok(Self {
             default_config,
-            private,
+            private_ca_configs,
         })
     }
 
     /// Trusts the system roots and `cas` for every registry. This is for commands that run outside
     /// the agent.
     pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Self, TlsSetupError> {
-        let system = rustls_native_certs::load_native_certs().certs;
+        let system_roots = rustls_native_certs::load_native_certs().certs;
         Ok(Self {
-            default_config: trusting([system.into(), cas.into()])?,
-            private: Vec::new(),
+            default_config: config_trusting([system_roots.into(), cas.into()])?,
+            private_ca_configs: Vec::new(),
         })
     }
 
@@ -84,58 +85,59 @@ impl RegistryTls {
     /// --insecure`.
     pub fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<Self, TlsSetupError> {
         Ok(Self {
-            default_config: config(verifier)?,
-            private: Vec::new(),
+            default_config: config_with_verifier(verifier)?,
+            private_ca_configs: Vec::new(),
         })
     }
 
     /// Returns the CA configured for `host` at `port`.
     pub fn private_ca(&self, host: &str, port: u16) -> Option<PrivateCa> {
-        self.private
+        self.private_ca_configs
             .iter()
             .position(|(pattern, _)| pattern.matches(host, port))
             .map(PrivateCa)
     }
 
     /// Starts TLS on `link` and verifies that the server is `name`. If the server has no configured
-    /// CA, `extra_ca` is trusted in addition to the system roots. `client` is the client
-    /// certificate to present, with its key.
+    /// CA, `extra_ca`, such as that of a registry that has redirected to it, is trusted in addition
+    /// to the system roots.
     pub(super) async fn start_tls(
         &self,
         link: UpstreamStream,
         name: ServerName<'static>,
         port: u16,
         extra_ca: Option<PrivateCa>,
-        client: Option<Arc<CertifiedKey>>,
+        client_certificate: Option<Arc<CertifiedKey>>,
     ) -> Result<UpstreamStream, DialError> {
         let host = name.to_str().into_owned();
-        let private = self
+        let private_ca_config = self
             .private_ca(&host, port)
             .or(extra_ca)
-            .and_then(|PrivateCa(at)| self.private.get(at));
-        let mut config = private
+            .and_then(|PrivateCa(index)| self.private_ca_configs.get(index));
+        let mut config = private_ca_config
             .map_or(&self.default_config, |(_, config)| config)
             .clone();
-        if let Some(client) = client {
+        if let Some(certificate) = client_certificate {
             let copy = Arc::make_mut(&mut config);
-            copy.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client));
+            copy.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
             // The copy shares its cache of TLS sessions with the original. With resumption, a
             // request without the certificate could resume this session, and so get the
             // certificate's identity.
             copy.resumption = Resumption::disabled();
         }
-        // Read all available data at once rather than one record at a time.
+        // The buffer lets one read of the connection take several TLS records.
         let link = BufReader::with_capacity(READ_AHEAD_BYTES, link);
         let handshake = TlsConnector::from(config).connect(name, link);
         let source = match with_attempt_timeout(handshake).await {
             Ok(stream) => return Ok(UpstreamStream::Tls(Box::new(stream))),
             Err(error) => Arc::new(error),
         };
-        // A reset, EOF or timeout is a network failure. Other errors come from the handshake.
+        // A reset, EOF or timeout is a network failure. Only `InvalidData` comes from the handshake
+        // itself.
         Err(match tls_cause(&source) {
             _ if source.kind() != io::ErrorKind::InvalidData => DialError::Connect { host, source },
             // The certificate's CA is unknown, a different CA has the same name, or the certificate
-            // is itself a CA.
+            // is itself a CA. The three variants stand for these cases, in this order.
             Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature | Other(_))) => {
                 DialError::Untrusted { host, port, source }
             }
@@ -149,7 +151,8 @@ impl RegistryTls {
     }
 }
 
-/// Returns the error for a server that has refused the client's certificate, or the lack of one.
+/// Returns a `DialError` if `error` means that the server has refused the client certificate, or
+/// requires one that it has not got.
 pub(crate) fn client_certificate_error(
     host: &str,
     port: u16,
@@ -179,13 +182,13 @@ pub(crate) fn client_certificate_error(
     })
 }
 
-/// Returns the error of the TLS library, if that is the cause.
+/// Returns the rustls error that `error` wraps, if any.
 pub(crate) fn tls_cause(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Returns the name that the certificate of `host` must have. A host without a valid one is not
-/// dialled.
+/// Returns the name that the certificate of `host` must have. Fails if `host` is neither a valid
+/// DNS name nor an IP address.
 pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> {
     ServerName::try_from(host.to_owned()).map_err(|error| {
         let source = Arc::new(io::Error::new(io::ErrorKind::InvalidInput, error));
@@ -199,7 +202,7 @@ pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> 
 /// Builds a configuration that trusts these certificates, either as roots or as the very
 /// certificate that a server presents. The two lists are the system's certificates and the
 /// configured ones.
-fn trusting(
+fn config_trusting(
     trusted: [Arc<[CertificateDer<'static>]>; 2],
 ) -> Result<Arc<ClientConfig>, TlsSetupError> {
     let mut roots = RootCertStore::empty();
@@ -218,14 +221,16 @@ fn trusting(
         Some(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build()?)
     };
     let algorithms = provider().signature_verification_algorithms;
-    config(Arc::new(TrustedCertVerifier {
+    config_with_verifier(Arc::new(TrustedCertVerifier {
         trusted,
         webpki,
         algorithms,
     }))
 }
 
-fn config(verifier: Arc<dyn ServerCertVerifier>) -> Result<Arc<ClientConfig>, TlsSetupError> {
+fn config_with_verifier(
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> Result<Arc<ClientConfig>, TlsSetupError> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .dangerous()

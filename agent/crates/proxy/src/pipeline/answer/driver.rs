@@ -1,7 +1,9 @@
-//! Does the IO for a [`Failover`]: it sends attempts, requests probes and opens stale responses.
+//! Does the IO for a [`Failover`], the state machine that takes one request through an upstream's
+//! failures. The driver sends the attempts of that request, requests probes and opens stale
+//! responses.
 //!
-//! Its only rule is that an authoritative response (the upstream's own, including a refusal) ends
-//! the request at once. All other decisions are the state machine's.
+//! The driver itself decides only that an authoritative response (the upstream's own, including a
+//! refusal) ends the request at once. All other decisions are the state machine's.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,7 +38,8 @@ pub(super) enum FailoverResult {
     },
 }
 
-/// The result of [`Action::LookUpStale`] or [`Action::ServeStale`].
+/// The result of [`Action::LookUpStale`] or [`Action::ServeStale`]. These actions list
+/// *candidates*, the routes whose stale responses may be used. `None` means that none has one.
 enum StaleResult {
     LookedUp(Option<StaleKind>),
     Served(Option<(Arc<ClientRequest>, Box<Outcome>)>),
@@ -48,50 +51,52 @@ pub(super) struct FailoverDriver<'a> {
     pub(super) stale: StaleResponder<'a>,
     /// The request to the server that the client has asked for. Its route is `RouteId::Own`.
     pub(super) direct_route_request: &'a Arc<ClientRequest>,
-    /// The same request to a pull-through cache.
+    /// The same request to a pull-through cache. Its route is `RouteId::Via`.
     pub(super) via: Option<Arc<ClientRequest>>,
 }
 
 impl FailoverDriver<'_> {
     pub(super) async fn run(&self) -> FailoverResult {
-        let Some(own) = self.route_config(self.direct_route_request) else {
-            // The request cannot be repeated, or the cluster has no stale responses of its kind.
+        let Some(direct_route) = self.route_config(self.direct_route_request) else {
+            // The request cannot be repeated, or its kind of upstream has no stale responses.
             return FailoverResult::Upstream(self.send(RouteId::Own).await);
         };
-        let via = self.via.as_ref().and_then(|via| self.route_config(via));
-        let upstreams = &self.adapters.services.monitor;
-        let mut failover = Failover::new(own, via, upstreams, clock::now());
+        let via_route = self.via.as_ref().and_then(|via| self.route_config(via));
+        let monitor = &self.adapters.services.monitor;
+        let mut failover = Failover::new(direct_route, via_route, monitor, clock::now());
         let mut attempts = FuturesUnordered::new();
-        let mut stale_work = None;
-        let mut own_failure = None;
+        let mut pending_stale_action = None;
+        let mut direct_route_failure = None;
         let mut event = Event::Started;
         loop {
-            // The subscription comes before the state machine reads the upstreams' status, so that
-            // no change in between is lost. It must not be renewed after an `Action::DecideAgain`.
-            // The machine does not update its verdicts on `Event::DecideAgain`, so a change since
-            // its last update must still wake it.
-            let status_changed = upstreams.changed.notified();
+            // `status_changed` is created before the state machine reads the upstreams' status, so
+            // that no change in between is lost. It must not be created anew after an
+            // `Action::DecideAgain`, because the machine does not update its verdicts on that
+            // event, so a change since its last update must still wake the driver.
+            let status_changed = monitor.changed.notified();
             let mut deadline = None;
-            let mut actions = VecDeque::from(failover.handle(event, upstreams, clock::now()));
+            let mut actions = VecDeque::from(failover.handle(event, monitor, clock::now()));
             while let Some(action) = actions.pop_front() {
                 match action {
                     Action::Send(route) => attempts.push(self.send(route)),
-                    Action::Probe(suspicion) => upstreams.probe_until_responsive(&suspicion),
-                    Action::LookUpStale(candidates) => stale_work = Some(self.look_up(candidates)),
-                    Action::ServeStale(candidates) => stale_work = Some(self.serve(candidates)),
-                    // The machine decides again at once, with the status that `Probe` has changed.
+                    Action::Probe(suspicion) => monitor.probe_until_responsive(&suspicion),
+                    Action::LookUpStale(candidates) => {
+                        pending_stale_action = Some(self.look_up_stale(candidates));
+                    }
+                    Action::ServeStale(candidates) => {
+                        pending_stale_action = Some(self.serve_stale(candidates));
+                    }
+                    // The machine decides again at once, because a preceding `Action::Probe` may
+                    // have changed an upstream's status.
                     Action::DecideAgain => {
-                        actions.extend(failover.handle(
-                            Event::DecideAgain,
-                            upstreams,
-                            clock::now(),
-                        ));
+                        actions.extend(failover.handle(Event::DecideAgain, monitor, clock::now()));
                     }
                     Action::Wait(until) => deadline = until,
-                    Action::Fail(error) => return self.fail(error, own_failure),
+                    Action::Fail(error) => return self.fail(error, direct_route_failure),
                 }
             }
-            // The order lets an authoritative response win over a stale one that is ready too.
+            // The order of the branches lets an authoritative response win over a stale one that is
+            // ready too.
             event = tokio::select! {
                 biased;
                 Some(Attempt { request, result }) = attempts.next() => match result {
@@ -102,7 +107,7 @@ impl FailoverDriver<'_> {
                         let is_rate_limited = &request.notes.is_rate_limited;
                         is_rate_limited.store(summary.is_rate_limited, Ordering::Relaxed);
                         if Arc::ptr_eq(&request, self.direct_route_request) {
-                            own_failure = Some(failure);
+                            direct_route_failure = Some(failure);
                             Event::AttemptFailed(RouteId::Own, summary)
                         } else {
                             Event::AttemptFailed(RouteId::Via, summary)
@@ -112,15 +117,15 @@ impl FailoverDriver<'_> {
                 },
                 () = status_changed => Event::Woken,
                 () = clock::wait_until(deadline) => Event::Woken,
-                Some(result) = OptionFuture::from(stale_work.as_mut()) => {
-                    stale_work = None;
+                Some(result) = OptionFuture::from(pending_stale_action.as_mut()) => {
+                    pending_stale_action = None;
                     match result {
                         StaleResult::LookedUp(kind) => Event::LookedUp(kind),
                         StaleResult::Served(None) => Event::StaleUnavailable,
                         StaleResult::Served(Some((request, outcome))) => {
                             // Recorded rate limits let the client's next requests skip retries.
                             for (route, limit) in failover.rate_limited_routes(clock::now()) {
-                                upstreams.record_rate_limit(route, limit);
+                                monitor.record_rate_limit(route, limit);
                             }
                             return FailoverResult::Stale { request, outcome, unfinished: attempts };
                         }
@@ -136,7 +141,7 @@ impl FailoverDriver<'_> {
             info: self.adapters.for_request(request).route_info()?,
             policy: request.outage_policy,
             has_node_identity: request.node_identity.is_some(),
-            // The root is a registry's `/v2/`.
+            // The API root is a registry's `/v2/`.
             is_for_api_root: request.registry_resource() == Some(&Resource::Root),
             is_mirrored: request.is_mirrored(),
             is_anonymized: request.is_anonymized(),
@@ -155,12 +160,12 @@ impl FailoverDriver<'_> {
         attempt::send(self.adapters.clone(), self.request_on(route))
     }
 
-    fn look_up(&self, candidates: Vec<Candidate>) -> BoxFuture<'_, StaleResult> {
+    fn look_up_stale(&self, candidates: Vec<Candidate>) -> BoxFuture<'_, StaleResult> {
         let candidates = self.with_requests(candidates);
         async move { StaleResult::LookedUp(self.stale.look_up(&candidates).await) }.boxed()
     }
 
-    fn serve(&self, candidates: Vec<Candidate>) -> BoxFuture<'_, StaleResult> {
+    fn serve_stale(&self, candidates: Vec<Candidate>) -> BoxFuture<'_, StaleResult> {
         let candidates = self.with_requests(candidates);
         async move { StaleResult::Served(self.stale.serve(&candidates).await) }.boxed()
     }
@@ -170,8 +175,8 @@ impl FailoverDriver<'_> {
         candidates.into_iter().map(with_request).collect()
     }
 
-    fn fail(&self, error: FinalError, own_failure: Option<Failure>) -> FailoverResult {
-        let failure = match (error, own_failure) {
+    fn fail(&self, error: FinalError, direct_route_failure: Option<Failure>) -> FailoverResult {
+        let failure = match (error, direct_route_failure) {
             (FinalError::LastFailure, Some(failure)) => failure,
             // No attempt has ended, but the probes show that waiting is of no use.
             (FinalError::Abandoned(error), _) => error.into(),
