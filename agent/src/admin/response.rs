@@ -11,7 +11,6 @@ use serde::Serialize;
 
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
-/// An HTTP response.
 pub(super) type AdminResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// Returns a successful response with `value` as JSON.

@@ -1,5 +1,6 @@
 //! The protocol of a hot restart, in which a new agent in another process, the *successor*, takes
-//! over from the running agent.
+//! over from the running agent. They talk over a Unix socket (`socket`). Each row below has what
+//! one side does, and then the message that it sends.
 //!
 //! | successor | running agent |
 //! |---|---|
@@ -8,12 +9,12 @@
 //! | binds new listeners: `Prepared` | |
 //! | | stops accepting, leaves the cluster, unlocks the cache: `Released` |
 //! | opens the cache and joins: `Started` | |
-//! | | tells the service manager: `Retired` |
+//! | | reports the successor to the service manager: `Retired` |
 //! | `Listening`, with its addresses | |
 //!
 //! The *inheritance* is what the successor takes over: the listening sockets, the key that seals
-//! the URLs given to clients, and the back channel, over which replaced agents reach the current
-//! one.
+//! the URLs given to clients, and the back channel, over which retired agents reach the current
+//! agent.
 //!
 //! The successor may send `Failed` instead of any of its messages. It accepts no client before the
 //! end of the protocol, so until then it can die without harm. Each message is JSON, preceded by
@@ -53,19 +54,22 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a failed successor may take to exit by itself, before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The size limit for a message, which bounds the buffer for it.
+/// The size limit for a message, which bounds the buffer for it. A longer message is cut off, and
+/// so cannot be parsed.
 const MESSAGE_BYTES_MAX: u32 = 1 << 20;
 
 /// The most characters of a failure's reason to send. The rest is only in the successor's log.
 const REASON_CHARS_MAX: usize = 2000;
 
-/// A message between the two agents. Other releases read these names, so they must not change.
+/// A message between the two agents. Other releases of darter parse the names of its variants and
+/// fields, so those must not change.
 #[derive(Serialize, Deserialize)]
 enum Message {
     Step(Step),
     /// The fields of an [`Inheritance`]. Its sockets follow the message.
     Inheritance {
         listeners: Vec<ListenerInfo>,
+        /// The key that seals URLs.
         key: [u8; 32],
         /// The ports for gossip and peers. Their sockets are not inherited, but bound again.
         member_ports: Vec<u16>,
@@ -90,7 +94,7 @@ pub(super) enum Step {
 /// The connection between a running agent and its successor. Both run as the same user.
 pub(crate) struct HotRestart {
     stream: UnixStream,
-    /// The other agent's process, unless that is in another container.
+    /// The other agent's process ID, or `None` if that agent is in another container.
     pub(super) process: Option<Pid>,
 }
 
@@ -98,17 +102,18 @@ impl HotRestart {
     /// Wraps a connection. Fails if the other process runs as another user, who must not get the
     /// sockets and the key.
     pub(super) fn new(stream: UnixStream) -> anyhow::Result<Self> {
-        let other = stream.peer_cred()?;
+        let other_process = stream.peer_cred()?;
         ensure!(
-            other.uid() == geteuid().as_raw(),
+            other_process.uid() == geteuid().as_raw(),
             "only the agent's own user can take over, and the other process runs as {}",
-            other.uid()
+            other_process.uid()
         );
-        let process = other.pid().and_then(Pid::from_raw);
+        let process = other_process.pid().and_then(Pid::from_raw);
         Ok(Self { stream, process })
     }
 
-    /// Returns whether `directory` has a socket for hot restarts. Its agent may have ended.
+    /// Returns whether `directory` has a socket for hot restarts. The agent that has created the
+    /// socket may have ended since.
     pub(crate) fn has_socket(directory: &Path) -> bool {
         directory.join(socket::NAME).exists()
     }
@@ -140,13 +145,13 @@ impl HotRestart {
         let _ = self.send(&Message::Failed(reason)).await;
     }
 
-    /// Tells the replaced agent which listeners are still in use.
+    /// Tells the retired agent which listeners are still in use.
     pub(super) async fn send_listener_addresses(&mut self, inheritance: &Inheritance) {
         let addresses = inheritance
             .listeners
             .iter()
-            .map(|(listen, _)| listen.address);
-        // The replaced agent may have ended.
+            .map(|(listener_info, _)| listener_info.address);
+        // The retired agent may have ended.
         let _ = self.send(&Message::Listening(addresses.collect())).await;
     }
 
@@ -163,13 +168,13 @@ impl HotRestart {
     pub(super) async fn kill_if_stuck(mut self) {
         // The successor's exit closes the connection. A late message before that is discarded.
         let mut discarded = tokio::io::sink();
-        let ended = timeout(
+        let exit_result = timeout(
             EXIT_TIMEOUT,
             tokio::io::copy(&mut self.stream, &mut discarded),
         )
         .await;
-        if let (Err(_), Some(process)) = (ended, self.process) {
-            // It may have ended just now.
+        if let (Err(_), Some(process)) = (exit_result, self.process) {
+            // The process may have ended just now.
             let _ = kill_process(process, Signal::KILL);
         }
     }
@@ -181,14 +186,14 @@ impl HotRestart {
             listeners: inheritance
                 .listeners
                 .iter()
-                .map(|(listen, _)| *listen)
+                .map(|(listener_info, _)| *listener_info)
                 .collect(),
             key: inheritance.sealing_key,
             member_ports: inheritance.member_ports.clone(),
             cache_dir: inheritance.cache_dir.clone(),
         };
         self.send(&message).await?;
-        // The byte that travels with each descriptor has no meaning here.
+        // Each descriptor has to travel with a byte of data. That byte, 0, has no meaning here.
         for (_, listener) in &inheritance.listeners {
             fd_passing::send(&self.stream, 0, listener.as_fd()).await?;
         }
@@ -209,18 +214,18 @@ impl HotRestart {
         else {
             bail!("the running agent has not passed its listeners");
         };
-        let next = async || {
+        let receive_descriptor = async || {
             fd_passing::receive(&self.stream)
                 .await
-                .map(|(_, file)| file)
+                .map(|(_, descriptor)| descriptor)
         };
         let mut listeners = Vec::new();
-        for listen in listener_infos {
-            listeners.push((listen, Arc::new(next().await?.into())));
+        for listener_info in listener_infos {
+            listeners.push((listener_info, Arc::new(receive_descriptor().await?.into())));
         }
         Ok(Inheritance {
             listeners,
-            back_channel: BackChannel::from_ends([next().await?, next().await?])?,
+            back_channel: BackChannel::from_ends([receive_descriptor().await?, receive_descriptor().await?])?,
             sealing_key: key,
             member_ports,
             cache_dir,

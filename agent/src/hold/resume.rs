@@ -1,10 +1,9 @@
-//! Completes a revision, which is one version of the content of an entry of `hold`, file by file,
-//! and requests only the files that the node lacks. `hold` is the configuration's list of the
-//! content that a node must always have.
+//! Completes a revision of an entry of the `hold` list file by file, and requests only the files
+//! that the node lacks.
 //!
-//! A file is skipped if an earlier attempt has completed it, or if the entry has it from the same
-//! commit. A repository that needs more requests than one window of the hub's rate limit allows
-//! thus arrives over several attempts.
+//! A file is skipped if an earlier attempt has completed it, or if the entry's last complete
+//! revision has the same commit and contains the file. A repository that needs more requests than
+//! one window of the hub's rate limit allows thus arrives over several attempts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,7 +15,7 @@ use super::context::{HoldContext, HoldError};
 use super::record::{HeldFile, HoldRecord};
 use crate::preheat::client::{CONCURRENT_DOWNLOADS, PreheatProgress};
 
-/// The place where an entry keeps its files: a folder, or the cache.
+/// The place where an entry's files are stored: a held folder, or the cache.
 pub(super) trait Destination: Sync {
     /// Adds a file that was complete earlier to the new revision. Returns `false` if this
     /// destination does not have the file.
@@ -32,57 +31,58 @@ pub(super) trait Destination: Sync {
 /// The files of a revision that were complete before this attempt.
 pub(super) struct Resumption<'a> {
     context: &'a HoldContext,
-    /// The entry's name.
-    name: &'a str,
+    entry_name: &'a str,
     progress: &'a PreheatProgress,
     /// The files by their paths. It is `None` if the revision has no commit. A file may then change
     /// between two attempts, so none is reused and no progress is recorded.
-    earlier: Option<BTreeMap<String, HeldFile>>,
+    earlier_files: Option<BTreeMap<String, HeldFile>>,
 }
 
 impl<'a> Resumption<'a> {
-    /// Finds the complete files of the revision that is about to be fetched. Only the content ID
-    /// and the commit of its record `next` are used. The *content ID* identifies the entry's
-    /// source, without a model's revision. An image's digest counts as its commit. `previous` is
-    /// the entry's last complete revision.
+    /// Finds the complete files of the revision that is about to be fetched. `next` is the record
+    /// of that revision, and `previous` that of the entry's last complete one. Two records are of
+    /// the same revision if they have the same content ID and commit. The *content ID* identifies
+    /// what the entry holds, such as a model, whatever its revision. An image's digest counts as
+    /// its commit.
     pub(super) async fn load(
         context: &'a HoldContext,
-        name: &'a str,
+        entry_name: &'a str,
         progress: &'a PreheatProgress,
         previous: &HoldRecord,
         next: &HoldRecord,
     ) -> Result<Self, HoldError> {
         let mut resumption = Self {
             context,
-            name,
+            entry_name,
             progress,
-            earlier: None,
+            earlier_files: None,
         };
         let Some(commit) = &next.commit else {
             return Ok(resumption);
         };
         let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
-        let name = name.to_owned();
-        let resumed = context.run_disk_work(move |disk| Ok(disk.resume(&name, &revision_id)?));
+        let entry_name = entry_name.to_owned();
+        let files_of_earlier_attempts = context.run_disk_work(move |disk| Ok(disk.resume(&entry_name, &revision_id)?));
         let is_same_revision =
             previous.content_id == next.content_id && previous.commit == next.commit;
-        let held = previous.files.iter().filter(|_| is_same_revision).cloned();
-        // A file's task is the ID under which the swarm shares it. Peers cannot get a file without
-        // a task from this node, so it is requested again. The new download may give it a task.
-        let files = held
+        let files_of_previous = previous.files.iter().filter(|_| is_same_revision).cloned();
+        // This node cannot share a file that has no task. So such a file is requested again, unless
+        // it is empty, and the new download may give it a task.
+        let files = files_of_previous
             .filter(|file| file.task.is_some() || file.length == 0)
-            .chain(resumed.await?);
-        resumption.earlier = Some(files.map(|file| (file.path.clone(), file)).collect());
+            .chain(files_of_earlier_attempts.await?);
+        resumption.earlier_files = Some(files.map(|file| (file.path.clone(), file)).collect());
         Ok(resumption)
     }
 
-    fn earlier(&self, file: &RevisionFile) -> Option<&HeldFile> {
-        self.earlier.as_ref()?.get(&file.path)
+    fn earlier_file(&self, file: &RevisionFile) -> Option<&HeldFile> {
+        self.earlier_files.as_ref()?.get(&file.path)
     }
 
-    /// Returns whether a file was complete in a folder before this attempt.
+    /// Returns whether a file was complete before this attempt, and is stored for a held folder
+    /// rather than in the cache.
     pub(super) fn was_complete_in_folder(&self, file: &RevisionFile) -> bool {
-        self.earlier(file)
+        self.earlier_file(file)
             .is_some_and(HeldFile::is_stored_for_folder)
     }
 
@@ -96,12 +96,12 @@ impl<'a> Resumption<'a> {
         let files = revision.files();
         let downloads = stream::iter(0..files.len())
             .map(|index| self.reuse_or_fetch(&files[index], destination));
-        let mut held: Vec<_> = downloads
+        let mut held_files: Vec<_> = downloads
             .buffer_unordered(CONCURRENT_DOWNLOADS)
             .try_collect()
             .await?;
-        held.sort_by(|one, other| one.path.cmp(&other.path));
-        Ok(held)
+        held_files.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(held_files)
     }
 
     async fn reuse_or_fetch(
@@ -109,7 +109,7 @@ impl<'a> Resumption<'a> {
         file: &RevisionFile,
         destination: &impl Destination,
     ) -> Result<HeldFile, HoldError> {
-        if let Some(earlier) = self.earlier(file)
+        if let Some(earlier) = self.earlier_file(file)
             && destination.reuse(earlier).await?
         {
             self.progress
@@ -117,15 +117,15 @@ impl<'a> Resumption<'a> {
                 .fetch_add(earlier.length, Ordering::Relaxed);
             return Ok(earlier.clone());
         }
-        let held = destination.fetch(file).await?;
-        if self.earlier.is_some() {
-            let name = self.name.to_owned();
-            let held = held.clone();
-            let record = self
+        let held_file = destination.fetch(file).await?;
+        if self.earlier_files.is_some() {
+            let entry_name = self.entry_name.to_owned();
+            let held_file = held_file.clone();
+            let recording = self
                 .context
-                .run_disk_work(move |disk| Ok(disk.record_progress(&name, &held)?));
-            record.await?;
+                .run_disk_work(move |disk| Ok(disk.record_progress(&entry_name, &held_file)?));
+            recording.await?;
         }
-        Ok(held)
+        Ok(held_file)
     }
 }

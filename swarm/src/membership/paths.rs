@@ -1,8 +1,9 @@
 //! Reachability across address families.
 //!
-//! A member advertises one address, and this host may support only the other family. The member is
-//! then contacted at the source address of its datagrams, or not at all. A host must not declare a
-//! member dead if it has no means to contact it.
+//! A member advertises one address, and this host may support only the other family. If the
+//! member's datagrams arrive from an address of a family that this host supports, it is contacted
+//! there, and otherwise not at all. A host must not declare a member dead if it has no means to
+//! contact it.
 //!
 //! Firewalls and broken links are not handled here. They are indistinguishable from death.
 
@@ -51,74 +52,75 @@ impl ReachableAddresses {
         }
     }
 
-    /// Records that the member advertising `address` sent a datagram from `from`.
-    pub(super) fn record_source(&mut self, address: SocketAddr, from: SocketAddr) {
-        if !self.families.contains(address.ip()) {
+    /// Records that the member with the `advertised` address has sent a datagram from `source`.
+    pub(super) fn record_source(&mut self, advertised: SocketAddr, source: SocketAddr) {
+        if !self.families.contains(advertised.ip()) {
             if self.source_addresses.len() >= MEMBERS_MAX {
-                // Live members are soon seen again.
+                // The next datagram of each live member restores its entry.
                 self.source_addresses.clear();
             }
-            self.source_addresses.insert(address, from);
+            self.source_addresses.insert(advertised, source);
         }
     }
 
-    /// Whether the member advertising `address` can be contacted.
-    pub(super) fn can_reach(&self, address: SocketAddr) -> bool {
-        self.families.contains(address.ip()) || self.source_addresses.contains_key(&address)
+    /// Whether the member with the `advertised` address can be contacted.
+    pub(super) fn can_reach(&self, advertised: SocketAddr) -> bool {
+        self.families.contains(advertised.ip()) || self.source_addresses.contains_key(&advertised)
     }
 
-    /// The destination for datagrams to the member advertising `address`.
-    pub(super) fn destination(&self, address: SocketAddr) -> SocketAddr {
-        match self.source_addresses.get(&address) {
-            Some(source) if !self.families.contains(address.ip()) => *source,
-            _ => address,
+    /// The destination for datagrams to the member with the `advertised` address.
+    pub(super) fn destination(&self, advertised: SocketAddr) -> SocketAddr {
+        match self.source_addresses.get(&advertised) {
+            Some(source) if !self.families.contains(advertised.ip()) => *source,
+            _ => advertised,
         }
     }
 
-    /// Returns `member` with the addresses at which this host reaches it: `gossip` for datagrams,
-    /// and `peer_address` for connections.
+    /// Returns `member` with the addresses at which this host reaches it: `gossip_address` for
+    /// datagrams, and `peer_address` for connections.
     pub(super) fn with_reachable_addresses(&self, member: &Member) -> Member {
-        let gossip = self.destination(member.gossip_address);
+        let gossip_address = self.destination(member.gossip_address);
         Member {
-            gossip_address: gossip,
-            peer_address: SocketAddr::new(gossip.ip(), member.peer_address.port()),
+            gossip_address,
+            peer_address: SocketAddr::new(gossip_address.ip(), member.peer_address.port()),
             ..*member
         }
     }
 }
 
-/// Filters a SWIM message so that it lists only the members that `keep` accepts.
+/// Filters a SWIM message so that it lists only the members that `should_retain` accepts.
 ///
 /// # Errors
 /// Fails if the message is malformed.
 pub(super) fn retain_members(
     message: &[u8],
-    keep: impl Fn(&SwimIdentity) -> bool,
+    should_retain: impl Fn(&SwimIdentity) -> bool,
 ) -> Result<Vec<u8>, DropReason> {
     let mut rest = message;
     let header: Header<SwimIdentity> = PostcardCodec
         .decode_header(&mut rest)
         .map_err(|_| DropReason::Malformed)?;
-    // After its header, a foca message may have a 16-bit count, that many members, and broadcasts.
-    let head = message.len() - rest.len();
+    // foca is the library that implements SWIM. After its header, a foca message may have a 16-bit
+    // count, that many members, and broadcasts.
+    let header_bytes = message.len() - rest.len();
     let Some((count, mut rest)) = rest.split_first_chunk() else {
         return Ok(message.to_vec());
     };
-    // This kind of message has only broadcasts, so those two bytes are no count of members.
+    // This kind of message has only broadcasts, so the two bytes in `count` do not count members.
     if header.message == Message::Broadcast {
         return Ok(message.to_vec());
     }
-    let mut members = 0_u16;
-    let mut encoded = Vec::new();
+    let mut retained_count = 0_u16;
+    let mut retained_members = Vec::new();
     for _ in 0..u16::from_be_bytes(*count) {
-        let before = rest;
+        let member_and_rest = rest;
         let member = PostcardCodec
             .decode_member(&mut rest)
             .map_err(|_| DropReason::Malformed)?;
-        if keep(member.id()) {
-            members += 1;
-            encoded.extend_from_slice(&before[..before.len() - rest.len()]);
+        if should_retain(member.id()) {
+            retained_count += 1;
+            retained_members.extend_from_slice(&member_and_rest[..member_and_rest.len() - rest.len()]);
         }
     }
-    Ok([&message[..head], &members.to_be_bytes(), &encoded, rest].concat())
+    Ok([&message[..header_bytes], &retained_count.to_be_bytes(), &retained_members, rest].concat())
 }

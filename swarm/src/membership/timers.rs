@@ -1,6 +1,6 @@
 //! The timers of foca, the library that implements SWIM, in the order that foca requires: by
-//! deadline, then by kind. The timer for a member's indirect probe thus fires before the end of
-//! that probe period, even if the caller polls late.
+//! deadline, then by kind. Even if the caller polls late, the timer that starts a member's indirect
+//! probe thus fires before the timer that ends the probe period.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -11,29 +11,30 @@ use foca::Timer;
 use super::identity::SwimIdentity;
 use super::limits::MEMBERS_MAX;
 
-/// Queue length from which new timers for removing dead members are dropped. Such a member is then
-/// remembered until newcomers need the space.
-const REMOVAL_TIMERS_LIMIT: usize = 4 * MEMBERS_MAX;
+/// Once the queue has this many timers of any kind, new timers for removing dead members are
+/// dropped. Such a dead member is then remembered until it is evicted at `MEMBERS_MAX`.
+const QUEUE_LENGTH_MAX_FOR_REMOVALS: usize = 4 * MEMBERS_MAX;
 
 /// A queue of timers: a few per probe period, one per member that is suspected to be dead, and one
-/// per death.
+/// per dead member, for its removal.
 #[derive(Default)]
 pub(super) struct Timers {
+    /// Each timer with its deadline and its sequence number.
     heap: BinaryHeap<Reverse<(Instant, Timer<SwimIdentity>, u64)>>,
-    /// A sequence number that keeps equal timers in insertion order.
-    pushed: u64,
+    /// Sequence numbers keep equal timers in insertion order.
+    last_sequence_number: u64,
 }
 
 impl Timers {
-    pub(super) fn push(&mut self, at: Instant, timer: Timer<SwimIdentity>) {
-        if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= REMOVAL_TIMERS_LIMIT {
+    pub(super) fn push(&mut self, deadline: Instant, timer: Timer<SwimIdentity>) {
+        if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= QUEUE_LENGTH_MAX_FOR_REMOVALS {
             return;
         }
-        self.pushed += 1;
-        self.heap.push(Reverse((at, timer, self.pushed)));
+        self.last_sequence_number += 1;
+        self.heap.push(Reverse((deadline, timer, self.last_sequence_number)));
     }
 
-    /// The next timer that is due.
+    /// Removes and returns the next timer, if it is due.
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<Timer<SwimIdentity>> {
         if self.next_deadline()? > now {
             return None;
@@ -43,6 +44,6 @@ impl Timers {
 
     /// The earliest deadline.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.heap.peek().map(|Reverse((at, ..))| *at)
+        self.heap.peek().map(|Reverse((deadline, ..))| *deadline)
     }
 }

@@ -1,5 +1,5 @@
-//! The images of this node: containerd's, those pulled through the agent, and those that it
-//! *keeps*, which means that it pins them in its cache for the cluster (see `keep`).
+//! The images of this node: containerd's, those pulled through the agent, and those that the node
+//! keeps for the cluster (see `keep`).
 //!
 //! The inventory stores only the images' names and digests. Each lookup checks that the blobs are
 //! still present.
@@ -26,36 +26,35 @@ use crate::recorded;
 use crate::unseen::UnseenPulls;
 
 /// The shortest interval between queries to containerd. After a slow query, the interval is ten
-/// times as long as that took. The last list is used in between.
-const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
+/// times the query's duration. Between queries, the last list is used.
+const QUERY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// How long containerd has to list its images. A busy one with thousands takes seconds.
-const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long containerd has to list its images. A busy containerd with thousands of images takes
+/// seconds.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long after the start of a query callers wait for it. Then they use the last list. The wait
-/// is short, because the caller may be answering another member's request.
-const RUNTIME_WAIT: Duration = Duration::from_secs(1);
+/// How long callers wait for a query, counted from the query's start. Then they use the last list.
+/// The wait is short, because the caller may be answering another member's request.
+const QUERY_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long this node waits for an image's blobs to be hashed, before it asks other nodes to keep
-/// the image. The agent shares a blob of containerd only after it has hashed the blob. This time is
-/// enough for 4 GiB.
-const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long this node waits for an image's blobs to be imported into the cache, before it asks
+/// other nodes to keep the image. Peers cannot download a runtime blob before its import, which
+/// hashes it. This time is enough for 4 GiB.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The delay between two checks of whether those blobs have been hashed.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a query to containerd, and the time that it took.
-type ListingResult = (Result<io::Result<Vec<RuntimeImage>>, Elapsed>, Duration);
+type QueryResult = (Result<io::Result<Vec<RuntimeImage>>, Elapsed>, Duration);
 
 /// containerd's last list of images.
 struct RuntimeListing {
-    /// When containerd is queried again.
-    due_at: Instant,
-    /// A query whose result has not been taken, and its start.
-    query: Option<(AbortOnDropHandle<ListingResult>, Instant)>,
+    next_query_at: Instant,
+    /// A query whose result has not been applied yet, and its start time.
+    query: Option<(AbortOnDropHandle<QueryResult>, Instant)>,
     records: Vec<ImageRecord>,
     /// When each of containerd's names got its present manifest.
-    times: NamingTimes,
+    naming_times: NamingTimes,
     /// Whether the agent is stopping, and sends no more queries.
     is_closed: bool,
 }
@@ -63,15 +62,15 @@ struct RuntimeListing {
 /// The images of this node.
 pub(crate) struct Inventory {
     pub(crate) content: ContentStore,
-    socket: Option<PathBuf>,
-    runtime: tokio::sync::Mutex<RuntimeListing>,
+    containerd_socket: Option<PathBuf>,
+    runtime_listing: tokio::sync::Mutex<RuntimeListing>,
     /// containerd's images as the pod's init container has listed them. It is empty if the agent
     /// has containerd's socket.
-    listed: Vec<ImageRecord>,
+    listed_by_init_container: Vec<ImageRecord>,
     /// The image names in containerd whose pull the agent has not seen.
     pub(crate) unseen_pulls: UnseenPulls,
     /// Why the last query to containerd failed, if it did.
-    problem: Mutex<Option<String>>,
+    containerd_problem: Mutex<Option<String>>,
     pub(crate) facts: Arc<FactStore>,
     kept: Mutex<Vec<Image>>,
 }
@@ -80,26 +79,26 @@ impl Inventory {
     pub(crate) fn new(
         content: ContentStore,
         facts: Arc<FactStore>,
-        socket: Option<PathBuf>,
-        cache: &Path,
+        containerd_socket: Option<PathBuf>,
+        cache_dir: &Path,
     ) -> Self {
-        let times = NamingTimes::read(cache.to_owned());
+        let naming_times = NamingTimes::read(cache_dir.to_owned());
         Self {
             content,
-            listed: match socket {
+            listed_by_init_container: match containerd_socket {
                 Some(_) => Vec::new(),
-                None => listed::read(cache),
+                None => listed::read(cache_dir),
             },
-            unseen_pulls: UnseenPulls::read(cache.to_owned()),
-            socket,
-            runtime: tokio::sync::Mutex::new(RuntimeListing {
-                due_at: Instant::now(),
+            unseen_pulls: UnseenPulls::read(cache_dir.to_owned()),
+            containerd_socket,
+            runtime_listing: tokio::sync::Mutex::new(RuntimeListing {
+                next_query_at: Instant::now(),
                 query: None,
                 records: Vec::new(),
-                times,
+                naming_times,
                 is_closed: false,
             }),
-            problem: Mutex::default(),
+            containerd_problem: Mutex::default(),
             facts,
             kept: Mutex::default(),
         }
@@ -109,9 +108,9 @@ impl Inventory {
         *lock(&self.kept) = images;
     }
 
-    /// Returns the reason containerd cannot be queried, and the fix.
+    /// Returns a message that says why containerd cannot be queried, and how to fix that.
     pub(crate) fn containerd_problem(&self) -> Option<String> {
-        lock(&self.problem).clone()
+        lock(&self.containerd_problem).clone()
     }
 
     /// Returns the digests of the cache's content, and of all manifests and blobs of this node's
@@ -137,45 +136,47 @@ impl Inventory {
             .next()
     }
 
-    /// Returns the latest image with this tag, or with a manifest or blob that has this digest.
+    /// Returns the latest image with the tag in `name`. If `name` has a digest, returns the latest
+    /// image of its repository that has a manifest or blob with that digest.
     pub(crate) async fn find_and_request_import(&self, name: &ImageName) -> Option<Image> {
-        let by_digest = name.digest().is_some();
+        let is_by_digest = name.digest().is_some();
         let is_same_repository = |repository: &str| repository == name.qualified_repository();
         let images = self
             .images(is_same_repository, |candidate| {
-                by_digest || candidate == name
+                is_by_digest || candidate == name
             })
             .await;
         let image = images
             .into_iter()
             .find(|image| image.resolve(name).is_some())?;
-        // A pull of the image usually follows. So the cache starts to hash the blobs that only
-        // containerd has, which peers cannot get before that.
+        // A pull of the image usually follows. So the cache starts to import the blobs that only
+        // containerd has, because peers cannot download them until then.
         self.content.is_imported_else_request(&image.contents).await;
         Some(image)
     }
 
-    /// Waits up to [`SHARING_TIMEOUT`] until peers can get all manifests and blobs of the image
-    /// that are here.
+    /// Waits up to [`IMPORT_TIMEOUT`] until peers can get all manifests and blobs of the image that
+    /// are on this node.
     pub(crate) async fn wait_until_imported(&self, image: &Image) {
-        let deadline = Instant::now() + SHARING_TIMEOUT;
-        // `is_imported_else_request` returns `true` once no blob is left to hash.
+        let deadline = Instant::now() + IMPORT_TIMEOUT;
+        // Each call requests the remaining imports, and returns `true` once there are none.
         while !self.content.is_imported_else_request(&image.contents).await
             && Instant::now() < deadline
         {
-            sleep(RETRY_DELAY).await;
+            sleep(IMPORT_POLL_INTERVAL).await;
         }
     }
 
-    /// Returns this node's lines for `darter images`.
+    /// Returns this node's rows for `darter images`: each image, and which of its platforms the
+    /// node has and keeps.
     pub(crate) async fn list(&self) -> Vec<(ImageSummary, IsKeptByPlatform)> {
-        let kept = lock(&self.kept).clone();
-        let mut listed = Vec::new();
+        let kept_images = lock(&self.kept).clone();
+        let mut rows = Vec::new();
         for image in self.shown_images().await {
             let Some(root) = image.root() else { continue };
             let is_same = |kept: &&Image| kept.name == image.name && kept.root() == Some(root);
-            let kept = kept.iter().find(is_same);
-            let is_kept = |item| kept.is_some_and(|kept| kept.contents.contains(&item));
+            let kept_image = kept_images.iter().find(is_same);
+            let is_kept = |item| kept_image.is_some_and(|kept| kept.contents.contains(&item));
             let platforms = self.content.platform_manifests(root).await.into_iter();
             let platforms = platforms
                 .filter(|(item, _)| image.contents.contains(item) || is_kept(*item))
@@ -184,42 +185,43 @@ impl Inventory {
                 name: image.name.clone(),
                 digest: root.digest,
                 bytes: image.contents.iter().map(|item| item.length).sum(),
-                is_kept: kept.is_some(),
+                is_kept: kept_image.is_some(),
             };
-            listed.push((summary, platforms.collect()));
+            rows.push((summary, platforms.collect()));
         }
-        listed
+        rows
     }
 
     /// Returns the images that `darter images` shows. They include those of the init container's
     /// list (see `listed`), which are not served to clients until a registry has confirmed them.
     pub(crate) async fn shown_images(&self) -> Vec<Image> {
         let mut images = self.images(|_| true, |_| true).await;
-        images.extend(self.with_contents(self.listed.clone()).await);
+        images.extend(self.complete_images(self.listed_by_init_container.clone()).await);
         distinct(images)
     }
 
-    /// Returns the images of the repositories that pass `in_repository`, latest first. Repeated
-    /// names are left out, and so is an image named by a digest whose manifest is part of another
-    /// image.
-    pub(crate) async fn distinct_images(&self, in_repository: impl Fn(&str) -> bool) -> Vec<Image> {
-        distinct(self.images(in_repository, |_| true).await)
+    /// Returns the images of the repositories that pass `is_repository_wanted`, latest first. Each
+    /// name occurs once. An image that is named by a digest is left out if its manifest belongs to
+    /// another image of the repository.
+    pub(crate) async fn distinct_images(&self, is_repository_wanted: impl Fn(&str) -> bool) -> Vec<Image> {
+        distinct(self.images(is_repository_wanted, |_| true).await)
     }
 
-    /// Returns containerd's images whose names are `wanted`, latest first.
-    pub(crate) async fn in_runtime(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
-        let mut records = self.runtime_records(&wanted).await;
+    /// Returns containerd's images whose names pass `is_wanted`, latest first.
+    pub(crate) async fn in_runtime(&self, is_wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
+        let mut records = self.runtime_records(&is_wanted).await;
         records.extend(
-            self.listed
+            self.listed_by_init_container
                 .iter()
-                .filter(|record| wanted(&record.name))
+                .filter(|record| is_wanted(&record.name))
                 .cloned(),
         );
-        self.with_contents(listed::latest(records)).await
+        self.complete_images(listed::latest(records)).await
     }
 
-    /// Returns those of containerd's images whose blobs are here.
-    async fn with_contents(&self, records: Vec<ImageRecord>) -> Vec<Image> {
+    /// Turns containerd's records into images, and leaves out those of which this node has no
+    /// complete platform.
+    async fn complete_images(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
             let contents = self
@@ -239,47 +241,48 @@ impl Inventory {
     /// name may occur more than once.
     pub(crate) async fn images(
         &self,
-        in_repository: impl Fn(&str) -> bool,
-        has_name: impl Fn(&ImageName) -> bool,
+        is_repository_wanted: impl Fn(&str) -> bool,
+        is_name_wanted: impl Fn(&ImageName) -> bool,
     ) -> Vec<Image> {
-        let wanted =
-            |name: &ImageName| in_repository(name.qualified_repository()) && has_name(name);
-        let in_runtime = self.runtime_records(&wanted).await.into_iter();
-        let pulled = recorded::manifests(&self.facts, &in_repository);
-        let served: BTreeMap<ImageName, ImageContent> = pulled
+        let is_wanted =
+            |name: &ImageName| is_repository_wanted(name.qualified_repository()) && is_name_wanted(name);
+        let runtime_records = self.runtime_records(&is_wanted).await.into_iter();
+        let fact_records = recorded::manifests(&self.facts, &is_repository_wanted);
+        let served_manifests: BTreeMap<ImageName, ImageContent> = fact_records
             .iter()
             .map(|record| (record.name.clone(), record.root))
             .collect();
-        let pulled = pulled.into_iter().filter(|record| has_name(&record.name));
-        let records = in_runtime.map(|record| (record, true));
-        let records: Vec<_> = records
-            .chain(pulled.map(|record| (record, false)))
+        let fact_records = fact_records.into_iter().filter(|record| is_name_wanted(&record.name));
+        // Each record is paired with whether it is containerd's.
+        let records: Vec<_> = runtime_records
+            .map(|record| (record, true))
+            .chain(fact_records.map(|record| (record, false)))
             .collect();
         let mut images = Vec::new();
-        for (record, in_runtime) in records {
+        for (record, is_from_runtime) in records {
             let ImageRecord {
                 name,
                 named_at,
                 root,
             } = record;
-            // A record that is not containerd's comes from a fact. The agent may itself have asked
-            // the registry about an image that containerd already had (see `confirm`). The time of
-            // the resulting fact is not that of a pull. The image then keeps the time at which
-            // containerd named it.
+            // A fact may stem from the agent's own request to the registry about an image that
+            // containerd already had (see `confirm`). Such a fact's time is not that of a pull, so
+            // the time at which containerd named the image is used instead.
             let named_at = match self.unseen_pulls.named_at(&name, root.digest) {
-                Some(by_runtime) if !in_runtime => by_runtime,
+                Some(named_by_runtime_at) if !is_from_runtime => named_by_runtime_at,
                 _ => named_at,
             };
-            // `is_served` judges the entries whose presence the registry may not have checked on
-            // push: the manifests of an index, and the blobs of an artifact. All entries of
-            // containerd's own images count. In any other image, such an entry counts only if the
-            // registry has served it, and a manifest only with the same media type. The type
+            // `is_served` judges the entries of a manifest for which the registry may not have
+            // checked, on push, that the repository has them: the manifests of an index, and the
+            // blobs of an OCI artifact. It accepts all entries of containerd's own images. In any
+            // other image, it accepts an entry only if the registry has served it, and for a
+            // manifest only if the registry has served it with the entry's media type. The type
             // matters because a registry checks that layers are in the repository only if it treats
             // their manifest as an image. Any other manifest could list another repository's
             // private blob.
-            let is_served = |item: ImageContent| match served.get(&name.with_digest(item.digest)) {
-                _ if in_runtime => true,
-                // `item.manifest` is a manifest's media type, and `None` for a blob.
+            let is_served = |item: ImageContent| match served_manifests.get(&name.with_digest(item.digest)) {
+                _ if is_from_runtime => true,
+                // Only a blob has no manifest type.
                 _ if item.manifest_type.is_none() => {
                     recorded::had_blob(&self.facts, name.qualified_repository(), item.digest)
                 }
@@ -299,7 +302,7 @@ impl Inventory {
         }
         let kept: Vec<Image> = lock(&self.kept)
             .iter()
-            .filter(|image| wanted(&image.name))
+            .filter(|image| is_wanted(&image.name))
             .cloned()
             .collect();
         for image in kept {
@@ -311,57 +314,58 @@ impl Inventory {
         images
     }
 
-    /// Saves the unseen names, and stops querying containerd, because a query's result would
-    /// rewrite the file of naming times.
+    /// Prepares for the agent's stop, and saves `unseen_pulls`. It also stops querying containerd,
+    /// because a later result would make `NamingTimes` write to the cache directory again.
     pub(crate) async fn close(&self) {
-        let listing = &mut *self.runtime.lock().await;
+        let listing = &mut *self.runtime_listing.lock().await;
         listing.query = None;
         listing.is_closed = true;
         self.unseen_pulls.save().await;
     }
 
-    /// Returns containerd's images whose names are `wanted`, and starts a new query if one is due.
-    async fn runtime_records(&self, wanted: impl Fn(&ImageName) -> bool) -> Vec<ImageRecord> {
-        let Some(socket) = &self.socket else {
+    /// Returns the records of containerd's images whose names pass `is_wanted`, and starts a new
+    /// query if one is due.
+    async fn runtime_records(&self, is_wanted: impl Fn(&ImageName) -> bool) -> Vec<ImageRecord> {
+        let Some(socket) = &self.containerd_socket else {
             return Vec::new();
         };
-        let listing = &mut *self.runtime.lock().await;
-        self.take_listing(listing, socket).await;
-        if !listing.is_closed && listing.query.is_none() && Instant::now() >= listing.due_at {
+        let listing = &mut *self.runtime_listing.lock().await;
+        self.apply_query_result(listing, socket).await;
+        if !listing.is_closed && listing.query.is_none() && Instant::now() >= listing.next_query_at {
             let socket = socket.clone();
             let began = Instant::now();
             let query = tokio::spawn(async move {
-                let result = timeout(RUNTIME_TIMEOUT, containerd::images(&socket)).await;
+                let result = timeout(QUERY_TIMEOUT, containerd::images(&socket)).await;
                 (result, began.elapsed())
             });
             listing.query = Some((AbortOnDropHandle::new(query), began));
         }
-        self.take_listing(listing, socket).await;
+        self.apply_query_result(listing, socket).await;
         let records = listing.records.iter();
         records
-            .filter(|record| wanted(&record.name))
+            .filter(|record| is_wanted(&record.name))
             .cloned()
             .collect()
     }
 
     /// Applies the result of the running query, unless the query takes longer than
-    /// [`RUNTIME_WAIT`].
-    async fn take_listing(&self, listing: &mut RuntimeListing, socket: &Path) {
+    /// [`QUERY_WAIT_MAX`].
+    async fn apply_query_result(&self, listing: &mut RuntimeListing, socket: &Path) {
         let Some((query, began)) = &mut listing.query else {
             return;
         };
         let began = *began;
-        let Ok(ended) = timeout_at(began + RUNTIME_WAIT, query).await else {
+        let Ok(joined) = timeout_at(began + QUERY_WAIT_MAX, query).await else {
             return;
         };
         listing.query = None;
-        let Ok((result, took)) = ended else { return };
-        listing.due_at = began + took + RUNTIME_INTERVAL.max(took * 10);
+        let Ok((result, duration)) = joined else { return };
+        listing.next_query_at = began + duration + QUERY_INTERVAL_MIN.max(duration * 10);
         let socket = socket.display();
         let problem = match result {
-            Ok(Ok(listed)) => {
+            Ok(Ok(runtime_images)) => {
                 let stored_at = |root| self.content.runtime_stored_at(root);
-                listing.records = listing.times.assign_times(listed, stored_at).await;
+                listing.records = listing.naming_times.assign_times(runtime_images, stored_at).await;
                 None
             }
             Ok(Err(error)) => Some(format!(
@@ -372,32 +376,32 @@ impl Inventory {
             Err(_) => Some(format!(
                 "containerd at {socket} has not listed its images within {} s: it is \
                  overloaded or stuck",
-                RUNTIME_TIMEOUT.as_secs()
+                QUERY_TIMEOUT.as_secs()
             )),
         };
-        let before = std::mem::replace(&mut *lock(&self.problem), problem.clone());
-        if let (None, Some(problem)) = (before, problem) {
+        let previous_problem = std::mem::replace(&mut *lock(&self.containerd_problem), problem.clone());
+        if let (None, Some(problem)) = (previous_problem, problem) {
             tracing::warn!("{problem}");
         }
     }
 }
 
-/// Removes repeated names, and each image named by a digest whose manifest is part of another
-/// image.
+/// Removes all but the first image of each name. Also removes an image that is named by a digest if
+/// its manifest belongs to another image of the repository.
 fn distinct(mut images: Vec<Image>) -> Vec<Image> {
-    let mut taken = BTreeSet::new();
+    let mut taken_names = BTreeSet::new();
     for image in &images {
         let manifests = image
             .contents
             .iter()
             .filter(|item| item.manifest_type.is_some());
-        taken.extend(
+        taken_names.extend(
             manifests
                 .map(|item| image.name.with_digest(item.digest))
                 .filter(|name| *name != image.name),
         );
     }
-    images.retain(|image| taken.insert(image.name.clone()));
+    images.retain(|image| taken_names.insert(image.name.clone()));
     images
 }
 
@@ -407,7 +411,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::content::tests::{content, entry, image, store};
+    use crate::content::tests::{
+        content as content_store, entry as manifest_entry, image as manifest_with_layer,
+        store as store_in_runtime,
+    };
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_containerd_hides_no_other_image() {
@@ -415,38 +422,38 @@ mod tests {
         let folder = folder.path();
         let began = Instant::now();
         let socket = folder.join("socket");
-        let _silent = tokio::net::UnixListener::bind(&socket).unwrap();
+        let _silent_containerd = tokio::net::UnixListener::bind(&socket).unwrap();
         let facts = Arc::new(FactStore::without_peers_or_disk());
-        let inventory = Inventory::new(content(folder), facts.clone(), Some(socket), folder);
+        let inventory = Inventory::new(content_store(folder), facts.clone(), Some(socket), folder);
         let name: ImageName = "registry.example/team/app:1".parse().unwrap();
-        let manifest = image(store(folder, &json!("layer"), None));
+        let manifest = manifest_with_layer(store_in_runtime(folder, &json!("layer"), None));
         recorded::record_shared_image(
             &facts,
             &Image {
                 name: name.clone(),
                 named_at: std::time::SystemTime::now(),
-                contents: vec![store(folder, &manifest, Some(OciImage))],
+                contents: vec![store_in_runtime(folder, &manifest, Some(OciImage))],
             },
         );
         for _ in 0..2 {
             assert!(inventory.find_by_exact_name(&name).await.is_some());
         }
-        assert!(began.elapsed() < 2 * RUNTIME_WAIT);
+        assert!(began.elapsed() < 2 * QUERY_WAIT_MAX);
     }
 
     #[tokio::test]
-    async fn a_manifest_is_only_what_its_registry_served_it_as() {
+    async fn an_index_entry_counts_only_with_the_type_that_the_registry_served() {
         for (served_as, is_found) in [(OciImage, true), (OciIndex, false)] {
             let folder = tempfile::tempdir().unwrap();
             let folder = folder.path();
             let facts = Arc::new(FactStore::without_peers_or_disk());
-            let inventory = Inventory::new(content(folder), facts.clone(), None, folder);
-            let layer = store(folder, &json!("private"), None);
-            let child = store(folder, &image(layer), Some(served_as));
-            // The entry calls the child an image.
-            let index = store(
+            let inventory = Inventory::new(content_store(folder), facts.clone(), None, folder);
+            let layer = store_in_runtime(folder, &json!("private"), None);
+            let child = store_in_runtime(folder, &manifest_with_layer(layer), Some(served_as));
+            // The index's entry always gives the child the media type of an image manifest.
+            let index = store_in_runtime(
                 folder,
-                &json!({"manifests": [entry(child)]}),
+                &json!({"manifests": [manifest_entry(child)]}),
                 Some(OciIndex),
             );
             let name: ImageName = "registry.example/team/app:1".parse().unwrap();

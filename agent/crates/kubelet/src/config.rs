@@ -16,12 +16,14 @@ use crate::plugin::{Plugin, parse_duration};
 /// The size limit for one file. A larger file is an error.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The limit for the files of a directory, and for providers. More are an error.
+/// The most providers, and also the most configuration files in a directory. Exceeding either limit
+/// is an error.
 const PROVIDERS_MAX: usize = 64;
 
-/// The accepted versions of the configuration's API group, and of the group in which a provider
-/// gets its requests. All versions have the same fields, except for `tokenAttributes`.
-const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
+/// The accepted versions in an `apiVersion`: that of the file, and that of a provider, which is the
+/// version of the requests that the provider gets. All versions have the same fields, except for
+/// `tokenAttributes`.
+const API_VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 
 /// Why the configuration is unusable. The operator must fix it. No message quotes a provider's
 /// argument or environment variable, which may be secret.
@@ -67,11 +69,12 @@ struct TokenAttributes {
     require_service_account: bool,
 }
 
-/// Returns the providers that the kubelet runs for a pod without a service account. Blocking.
-pub(crate) fn read(config: &Path, bin_dir: &Path) -> Result<Vec<Plugin>, ConfigError> {
+/// Returns the providers that the kubelet runs for a pod without a service account. `bin_dir` has
+/// their programs, the *plugins*. This function blocks on file IO.
+pub(crate) fn read(config_path: &Path, bin_dir: &Path) -> Result<Vec<Plugin>, ConfigError> {
     let mut names = BTreeSet::new();
     let mut plugins = Vec::new();
-    for path in files(config).map_err(|error| unreadable(config, error))? {
+    for path in config_files(config_path).map_err(|error| unreadable(config_path, error))? {
         let invalid = |reason| ConfigError::Invalid {
             path: path.clone(),
             reason,
@@ -88,12 +91,12 @@ pub(crate) fn read(config: &Path, bin_dir: &Path) -> Result<Vec<Plugin>, ConfigE
             }
             let attributes = entry.token_attributes.as_ref();
             if attributes.is_none_or(|attributes| !attributes.require_service_account) {
-                plugins.push(plugin(entry, bin_dir).map_err(invalid_provider)?);
+                plugins.push(to_plugin(entry, bin_dir).map_err(invalid_provider)?);
             }
         }
     }
     if plugins.is_empty() {
-        return Err(ConfigError::NoProvider(config.to_owned()));
+        return Err(ConfigError::NoProvider(config_path.to_owned()));
     }
     Ok(plugins)
 }
@@ -103,13 +106,14 @@ fn unreadable(path: &Path, error: io::Error) -> ConfigError {
     ConfigError::Unreadable { path, error }
 }
 
-/// Returns `config` itself, or the JSON and YAML files in it, sorted by name.
-fn files(config: &Path) -> io::Result<BTreeSet<PathBuf>> {
-    if !fs::metadata(config)?.is_dir() {
-        return Ok([config.to_owned()].into());
+/// Returns `config_path` itself or, if that is a directory, its JSON and YAML files, sorted by
+/// name.
+fn config_files(config_path: &Path) -> io::Result<BTreeSet<PathBuf>> {
+    if !fs::metadata(config_path)?.is_dir() {
+        return Ok([config_path.to_owned()].into());
     }
     let mut files = BTreeSet::new();
-    for entry in fs::read_dir(config)? {
+    for entry in fs::read_dir(config_path)? {
         let path = entry?.path();
         let extension = path.extension().and_then(|extension| extension.to_str());
         if matches!(extension, Some("json" | "yaml" | "yml")) && !path.is_dir() {
@@ -143,7 +147,7 @@ fn parse(text: &str) -> Result<Vec<ProviderEntry>, String> {
     let document = serde_json::from_str(text).or_else(|_| first_yaml_document(text))?;
     let file = ConfigFile::deserialize(document).map_err(|error| {
         let message = error.to_string();
-        // In a message about a wrong type, the part before "expected" quotes the value, which may
+        // In a message about a wrong type, the text before "expected" quotes the value, which may
         // be secret.
         match message.rsplit_once(", expected ") {
             Some((_, expected)) => format!("a value has the wrong type, expected {expected}"),
@@ -169,11 +173,11 @@ fn first_yaml_document(text: &str) -> Result<Value, String> {
 
 fn is_version_of(group: &str, api_version: &str) -> bool {
     let parts = api_version.split_once('/');
-    parts.is_some_and(|(named, version)| named == group && VERSIONS.contains(&version))
+    parts.is_some_and(|(named_group, version)| named_group == group && API_VERSIONS.contains(&version))
 }
 
-/// Checks an entry. The error continues a sentence about the provider.
-fn plugin(entry: ProviderEntry, bin_dir: &Path) -> Result<Plugin, &'static str> {
+/// Checks an entry and converts it. The error's text is written to follow "provider NAME".
+fn to_plugin(entry: ProviderEntry, bin_dir: &Path) -> Result<Plugin, &'static str> {
     if ["", ".", ".."].contains(&entry.name.as_str()) || entry.name.contains(['/', ' ']) {
         return Err("is not the name of a file in bin_dir");
     }

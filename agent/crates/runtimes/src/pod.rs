@@ -15,8 +15,8 @@ use darter_config::env_variables;
 use crate::args::{ContainerdFlavour, NodeConfigureArgs, RegistryChoice, RuntimeKind};
 use crate::unattended;
 
-/// The default storage of CRI-O.
-const CRIO_STORAGE: &str = "/var/lib/containers/storage/";
+/// The default directory of CRI-O's images and containers.
+const CRIO_STORAGE_DIR: &str = "/var/lib/containers/storage/";
 
 /// Arguments of `darter pod containerd`.
 #[derive(Clone, Debug, clap::Args)]
@@ -44,22 +44,22 @@ pub struct ContainerdArgs {
     pod: Option<String>,
 }
 
-/// Changes the node, and returns the report.
+/// Configures the node's runtime, or undoes that, and returns a report for the operator.
 pub async fn configure(args: &ContainerdArgs) -> String {
-    let node = node_args(args);
+    let configure_args = node_configure_args(args);
     match args
         .config
         .as_ref()
         .map(|file| Config::load(file, env_variables()))
     {
         // `--config` is absent exactly if `--undo` is given.
-        None => unattended::undo(&node),
-        Some(_) if args.crio_only && node.runtime != RuntimeKind::Crio => {
+        None => unattended::undo(&configure_args),
+        Some(_) if args.crio_only && configure_args.runtime != RuntimeKind::Crio => {
             "this node does not run CRI-O, so it was left unchanged: set containerd=true".to_owned()
         }
-        Some(Ok(config)) => unattended::configure(&node, config, &rerun_step(args)).await,
-        // The agent of the pod that this one replaces keeps running, so the runtime's files must
-        // stay.
+        Some(Ok(config)) => unattended::configure(&configure_args, config, &rerun_step(args)).await,
+        // The agent of the previous pod, which this pod replaces, keeps running. So the runtime's
+        // configuration files must stay as they are.
         Some(Err(problems)) => format!(
             "this node was left unchanged, because the agent's configuration is invalid\n{problems}"
         ),
@@ -67,14 +67,14 @@ pub async fn configure(args: &ContainerdArgs) -> String {
 }
 
 /// Returns the arguments of `darter node configure` for the runtime that runs this container.
-fn node_args(args: &ContainerdArgs) -> NodeConfigureArgs {
+fn node_configure_args(args: &ContainerdArgs) -> NodeConfigureArgs {
     // The path of this container's root file system shows which runtime has created it.
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let kind = args.containerd.or(containerd_from_mounts(&mounts));
-    let is_crio = kind.is_none()
-        && (root_mount(&mounts).is_some_and(|root| root.contains(CRIO_STORAGE))
+    let flavour = args.containerd.or(containerd_from_mounts(&mounts));
+    let is_crio = flavour.is_none()
+        && (root_mount(&mounts).is_some_and(|line| line.contains(CRIO_STORAGE_DIR))
             || RuntimeKind::detect(&args.root) == RuntimeKind::Crio);
-    let all = (args.all_registries && !is_crio).then_some(RegistryChoice::All);
+    let all_registries = (args.all_registries && !is_crio).then_some(RegistryChoice::All);
     NodeConfigureArgs {
         runtime: if is_crio {
             RuntimeKind::Crio
@@ -82,24 +82,24 @@ fn node_args(args: &ContainerdArgs) -> NodeConfigureArgs {
             RuntimeKind::Containerd
         },
         config: args.config.clone().unwrap_or_default(),
-        registries: Vec::from_iter(all),
-        containerd: kind,
+        registries: Vec::from_iter(all_registries),
+        containerd: flavour,
         no_runtime_blobs: false,
-        // As CRI-O's proxy, the agent would be needed to pull its own image, and every pull would
-        // fail after an uninstallation until CRI-O restarts.
+        // If the agent were CRI-O's proxy, CRI-O would need it to pull the agent's own image. Every
+        // pull would also fail after darter is uninstalled, until CRI-O restarts.
         mirrors_only: is_crio,
         as_proxy: false,
         no_proxy: Vec::new(),
         probe: None,
         pull: None,
-        // The agent starts after this init container, so it cannot be probed.
+        // The agent starts after this init container, so `force` skips the probe of the agent.
         force: true,
         undo: args.undo,
         root: args.root.clone(),
     }
 }
 
-/// Returns the instruction that makes this container run again.
+/// Returns the step that the operator must take to run this container again.
 fn rerun_step(args: &ContainerdArgs) -> String {
     match args.pod.as_deref().and_then(|pod| pod.split_once('/')) {
         Some((namespace, name)) => format!("kubectl -n {namespace} delete pod {name}"),
@@ -113,15 +113,16 @@ fn root_mount(mounts: &str) -> Option<&str> {
     lines.find(|line| line.split(' ').nth(4) == Some("/"))
 }
 
-/// Detects the containerd that runs this container. A node may have leftover directories of others.
+/// Detects the containerd that runs this container. It goes by the mounts, because a node may have
+/// leftover directories of other containerd installations.
 fn containerd_from_mounts(mounts: &str) -> Option<ContainerdFlavour> {
-    let root = root_mount(mounts)?;
-    let kinds = ContainerdFlavour::value_variants().iter().copied();
-    // The path of the data directory of MicroK8s ends in that of the host's own containerd, so the
-    // longest match wins.
-    kinds
-        .filter(|kind| root.contains(&format!("{}/", kind.layout().data_dir)))
-        .max_by_key(|kind| kind.layout().data_dir.len())
+    let root_line = root_mount(mounts)?;
+    let flavours = ContainerdFlavour::value_variants().iter().copied();
+    // MicroK8s has a data directory whose path ends in `/var/lib/containerd`, which is also the
+    // data directory of the host's own containerd. So the longest match wins.
+    flavours
+        .filter(|flavour| root_line.contains(&format!("{}/", flavour.layout().data_dir)))
+        .max_by_key(|flavour| flavour.layout().data_dir.len())
 }
 
 #[cfg(test)]
@@ -154,6 +155,7 @@ mod tests {
 
     #[test]
     fn the_containerd_is_detected_from_the_mounts() {
+        // `state` is the directory in which the runtime has its snapshots.
         let mounts = |state: &str| {
             format!(
                 "335 250 0:63 / / ro,relatime master:74 - overlay overlay \
@@ -162,7 +164,7 @@ mod tests {
             )
         };
         let overlay = "io.containerd.snapshotter.v1.overlayfs";
-        for (state, kind) in [
+        for (state, flavour) in [
             (
                 format!("/var/lib/containerd/{overlay}"),
                 Some(ContainerdFlavour::System),
@@ -177,7 +179,7 @@ mod tests {
             ),
             ("/data/docker/overlay2".to_owned(), None),
         ] {
-            assert_eq!(containerd_from_mounts(&mounts(&state)), kind, "{state}");
+            assert_eq!(containerd_from_mounts(&mounts(&state)), flavour, "{state}");
         }
         assert_eq!(containerd_from_mounts(""), None);
     }

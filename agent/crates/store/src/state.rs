@@ -1,11 +1,11 @@
 //! The in-memory state of one blob and its transitions. It is one value behind one lock, and does
 //! no I/O.
 //!
-//! If the disk is too slow, the cache does not keep a blob (see `stream_only`). A *transient* blob
+//! If the disk is too slow, the cache does not store a blob (see `stream_only`). A *transient* blob
 //! then frees each piece once it is read and hashed. A *truncated* blob ends its readers early, and
 //! they read the rest elsewhere.
 //!
-//! A piece is *forged* if it matches the SHA-256 states that a member has vouched for, but not the
+//! A piece is *forged* if it matches the midstates that a member has vouched for, but not the
 //! digest in its proof (see `publish`).
 //!
 //! ```text
@@ -35,7 +35,7 @@ pub enum BlobStatus {
     /// All bytes are stored and match the digest.
     Complete,
     /// All bytes have matched the digest, but the blob has freed them as they were read (it is
-    /// *transient*). Only its reader is served.
+    /// *transient*). Only the reader that it already has is served.
     Streamed,
     /// All bytes arrived but do not match the digest, or a piece was forged. The blob is not
     /// served, and stays poisoned until it is discarded.
@@ -64,9 +64,10 @@ pub struct BlobProgress {
 
 /// The next step of hashing the whole blob.
 pub(super) struct HashStep {
+    /// The `HashProgress::generation` in which the step began.
     pub(super) generation: u64,
     pub(super) hasher: BlobHasher,
-    /// `None` when every piece has been hashed.
+    /// The piece to hash. `None` when every piece has been hashed.
     pub(super) piece: Option<PieceIndex>,
 }
 
@@ -74,10 +75,9 @@ pub(super) struct HashStep {
 struct HashProgress {
     /// Incremented when a hashed piece is dropped, which invalidates any step in progress.
     generation: u64,
-    /// The next piece to hash.
-    next: PieceIndex,
-    /// `None` while a thread has taken it out, which ensures that only one thread hashes at a time.
-    /// It is also `None` for a complete blob.
+    next_piece: PieceIndex,
+    /// `None` while a thread has taken the hasher out, which ensures that only one thread hashes at
+    /// a time. It is also `None` for a complete blob.
     hasher: Option<Box<BlobHasher>>,
 }
 
@@ -85,29 +85,29 @@ struct HashProgress {
 pub(super) struct BlobState {
     /// The task's id (`TaskId::digest`). `BlobHasher` derives the expected digest from it, if the
     /// task has one.
-    digest: Digest,
-    /// The number of pieces in the whole blob.
-    pieces: u32,
-    /// The stored pieces.
-    held: Bitmap,
+    task_digest: Digest,
+    /// The number of pieces in the whole blob, stored or not.
+    piece_count: u32,
+    stored_pieces: Bitmap,
     /// The number of pieces that were dropped as corrupt.
-    lost_pieces: u64,
+    lost_piece_count: u64,
     status: BlobStatus,
     hashing: HashProgress,
     last_use: LastUse,
-    /// Whether the last use has been recorded on disk.
-    use_persisted: bool,
-    /// The location of the files. They are in `Partial` until the blob is verified and synced.
+    is_last_use_on_disk: bool,
+    /// The location of the blob's files. They are in `Partial` until the blob is verified and
+    /// synced.
     pub(super) area: CacheArea,
     /// The offset of the blob in its *held file*, if it has one. That is a file outside the cache,
     /// such as one in a model's folder, from which the blob is served (see `held_files`).
     pub(super) held_file_offset: Option<u64>,
     /// When the blob was created, as long as it is *provisional*: no upstream or member has
-    /// confirmed its length, so it takes no space (see `space`). `None` once space is reserved for
-    /// it.
+    /// confirmed its length, so no disk space is reserved for it (see `space`). `None` once space
+    /// is reserved.
     pub(super) provisional_since: Option<Instant>,
     pub(super) reservation: Reservation,
-    /// The time at which a piece was last stored, or else the blob was loaded.
+    /// The time at which a piece was last stored. Before the first one, it is the time at which
+    /// this state was created.
     pub(super) last_piece_stored_at: Instant,
     /// Whether a `writeback` job manages the blob, and decides whether and when it goes to the
     /// disk.
@@ -125,22 +125,23 @@ pub(super) struct BlobState {
     pub(super) reader_waits: ReaderWaits,
     /// Whether the blob frees its pieces after they are read. See `stream_only`.
     pub(super) is_transient: bool,
-    /// Whether the blob ends its readers early. See `stream_only`.
+    /// Whether the blob ends its readers early, so that they read the rest elsewhere. See
+    /// `stream_only`.
     pub(super) is_truncated: bool,
     /// Whether the blob is about to be truncated. Pieces from the upstream wait meanwhile, so that
     /// peers can fill the gaps between the stored pieces.
     pub(super) delays_upstream_writes: bool,
-    /// In a transient blob, the pieces before this one may have been freed, although they count as
-    /// held.
+    /// In a transient blob, the pieces before this one may have been freed, although they are still
+    /// in `stored_pieces`.
     pub(super) freed_before: PieceIndex,
-    /// Whether a sync failed. Pieces are then verified on every read.
+    /// Whether syncing the blob's files to disk has failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
-    /// The time at which `scrub` last began to reread the blob in search of damage, or else the
-    /// time at which the blob was loaded.
+    /// The time at which `scrub` last began to reread the blob in search of damage. Before the
+    /// first scrub, it is the time at which this state was created.
     pub(super) scrubbed_at: Instant,
     /// Whether pieces were lost, and `Store::take_damaged` has not yet returned the blob for a
     /// repair.
-    damaged: bool,
+    needs_repair: bool,
     /// Which member has vouched for which piece.
     pub(super) guarantees: Guarantees,
     /// What members have signed about the pieces of a poisoned blob, saved before its files were
@@ -148,11 +149,11 @@ pub(super) struct BlobState {
     pub(super) poisoned_statements: Vec<SignedPieceStatement>,
 }
 
-/// The time of a blob's last use, as an instant minus a duration. Storing a piece, reading one and
-/// serving one to a peer all count as a *use*, and so does `Store::mark_used`.
+/// The time of a blob's last use, which is `idle_before` earlier than `at`. Storing a piece,
+/// reading one and serving one to a peer all count as a *use*, and so does `Store::mark_used`.
 ///
-/// The last use may precede this process. No `Instant` is available for such a time, and wall
-/// clocks jump.
+/// The last use may precede the start of this process. No `Instant` is available for such a time,
+/// and a wall-clock time is not used instead, because wall clocks jump.
 #[derive(Clone, Copy, Debug)]
 struct LastUse {
     at: Instant,
@@ -160,13 +161,13 @@ struct LastUse {
 }
 
 impl BlobState {
-    /// Creates the state of a blob that has the pieces `held`, and was last used `idle` ago.
+    /// Creates the state of a blob that was last used `idle_time` ago.
     pub(super) fn new(
-        digest: Digest,
+        task_digest: Digest,
         geometry: Geometry,
-        held: Bitmap,
+        stored_pieces: Bitmap,
         area: CacheArea,
-        idle: Duration,
+        idle_time: Duration,
     ) -> Self {
         let status = if area == CacheArea::Partial {
             BlobStatus::Incomplete
@@ -174,23 +175,23 @@ impl BlobState {
             BlobStatus::Complete
         };
         Self {
-            digest,
-            pieces: geometry.pieces(),
-            reservation: Reservation::for_stored_pieces(geometry, &held),
-            held,
-            lost_pieces: 0,
+            task_digest,
+            piece_count: geometry.pieces(),
+            reservation: Reservation::for_stored_pieces(geometry, &stored_pieces),
+            stored_pieces,
+            lost_piece_count: 0,
             status,
             hashing: HashProgress {
                 generation: 0,
-                next: PieceIndex(0),
+                next_piece: PieceIndex(0),
                 hasher: (status != BlobStatus::Complete)
-                    .then(|| Box::new(BlobHasher::new(&digest))),
+                    .then(|| Box::new(BlobHasher::new(&task_digest))),
             },
             last_use: LastUse {
                 at: clock::now(),
-                idle_before: idle,
+                idle_before: idle_time,
             },
-            use_persisted: true,
+            is_last_use_on_disk: true,
             area,
             held_file_offset: None,
             provisional_since: None,
@@ -206,7 +207,7 @@ impl BlobState {
             freed_before: PieceIndex(0),
             always_verify: false,
             scrubbed_at: clock::now(),
-            damaged: false,
+            needs_repair: false,
             guarantees: Guarantees::default(),
             poisoned_statements: Vec::new(),
         }
@@ -214,13 +215,13 @@ impl BlobState {
 
     pub(super) fn progress(&self) -> BlobProgress {
         BlobProgress {
-            lost_piece_count: self.lost_pieces,
+            lost_piece_count: self.lost_piece_count,
             status: self.status,
         }
     }
 
     pub(super) fn stored_pieces(&self) -> &Bitmap {
-        &self.held
+        &self.stored_pieces
     }
 
     pub(super) fn status(&self) -> BlobStatus {
@@ -241,7 +242,7 @@ impl BlobState {
     }
 
     pub(super) fn lost_piece_count(&self) -> u64 {
-        self.lost_pieces
+        self.lost_piece_count
     }
 
     /// Returns the time since the blob was last used.
@@ -256,25 +257,26 @@ impl BlobState {
             at: clock::now(),
             idle_before: Duration::ZERO,
         };
-        self.use_persisted = false;
+        self.is_last_use_on_disk = false;
     }
 
-    /// Returns whether the blob was used since the last call.
+    /// Returns whether the blob was used since the last call. The caller then records that use on
+    /// disk.
     pub(super) fn take_recent_use_flag(&mut self) -> bool {
-        !std::mem::replace(&mut self.use_persisted, true)
+        !std::mem::replace(&mut self.is_last_use_on_disk, true)
     }
 
     /// Returns whether the blob is incomplete and needs a repair of lost pieces. It returns `true`
     /// again only after a further loss.
     pub(super) fn take_needs_repair_flag(&mut self) -> bool {
-        self.status == BlobStatus::Incomplete && std::mem::take(&mut self.damaged)
+        self.status == BlobStatus::Incomplete && std::mem::take(&mut self.needs_repair)
     }
 
     /// Checks that a piece may be served to a peer, and marks the blob as used.
     pub(super) fn check_servable_and_touch(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         match self.ensure_usable() {
             Err(StoreError::Poisoned) => Err(StoreError::Poisoned),
-            Ok(()) if self.held.contains(piece) && !self.is_transient => {
+            Ok(()) if self.stored_pieces.contains(piece) && !self.is_transient => {
                 self.touch();
                 Ok(())
             }
@@ -285,7 +287,7 @@ impl BlobState {
     /// Records that a piece is stored. Fails if the blob no longer accepts pieces.
     pub(super) fn record_piece(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         self.ensure_usable()?;
-        self.held.insert(piece);
+        self.stored_pieces.insert(piece);
         self.last_piece_stored_at = clock::now();
         self.touch();
         Ok(())
@@ -296,7 +298,7 @@ impl BlobState {
     pub(super) fn record_write_buffer_overflow(&mut self, began: Instant, now: Instant) {
         if self
             .last_awaited_piece
-            .is_some_and(|piece| !self.held.contains(piece))
+            .is_some_and(|piece| !self.stored_pieces.contains(piece))
         {
             self.reader_waits.record(began, now);
         }
@@ -305,29 +307,30 @@ impl BlobState {
     /// Marks the pieces of a transient blob that are read and hashed as freed, and returns the
     /// first piece after them. Returns `None` for other blobs, and without a reader.
     pub(super) fn advance_freed(&mut self) -> Option<PieceIndex> {
-        let read = self.whole_blob_reader_piece.filter(|_| self.is_transient)?;
-        self.freed_before = self.freed_before.max(read.min(self.hashing.next));
+        let reader_piece = self.whole_blob_reader_piece.filter(|_| self.is_transient)?;
+        self.freed_before = self.freed_before.max(reader_piece.min(self.hashing.next_piece));
         Some(self.freed_before)
     }
 
-    /// Drops a corrupt piece. Returns whether it was held.
+    /// Drops a corrupt piece. Returns `false` if the piece was not stored, or the blob is poisoned
+    /// or gone.
     pub(super) fn drop_corrupt_piece(&mut self, piece: PieceIndex) -> bool {
-        if self.ensure_usable().is_err() || !self.held.remove(piece) {
+        if self.ensure_usable().is_err() || !self.stored_pieces.remove(piece) {
             return false;
         }
-        self.lost_pieces += 1;
+        self.lost_piece_count += 1;
         self.guarantees.remove(piece);
-        // A repair is requested only if the whole blob is wanted, and not for one that is read in
-        // ranges.
-        self.damaged |= self.status == BlobStatus::Complete || self.reservation.is_for_whole();
-        let is_being_hashed = self.hashing.hasher.is_none() && piece == self.hashing.next;
+        // A repair is requested only if the whole blob is wanted, and not for a blob of which only
+        // ranges are read.
+        self.needs_repair |= self.status == BlobStatus::Complete || self.reservation.is_for_whole();
+        let is_being_hashed = self.hashing.hasher.is_none() && piece == self.hashing.next_piece;
         // If the hasher has consumed the piece, the hashing starts over. A thread that holds the
         // hasher notices the new generation in `end_hash_step`.
-        if piece < self.hashing.next || is_being_hashed || self.status == BlobStatus::Complete {
+        if piece < self.hashing.next_piece || is_being_hashed || self.status == BlobStatus::Complete {
             self.hashing.generation += 1;
-            self.hashing.next = PieceIndex(0);
+            self.hashing.next_piece = PieceIndex(0);
             if self.hashing.hasher.is_some() || self.status == BlobStatus::Complete {
-                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.digest)));
+                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_digest)));
             }
         }
         self.status = BlobStatus::Incomplete;
@@ -337,15 +340,15 @@ impl BlobState {
     /// Returns whether no thread is hashing, and the next piece is stored or only the final
     /// comparison with the digest remains.
     pub(super) fn can_hash(&self) -> bool {
-        let next = self.hashing.next;
+        let next_piece = self.hashing.next_piece;
         self.status == BlobStatus::Incomplete
             && self.hashing.hasher.is_some()
-            && (next.0 == self.pieces || self.held.contains(next))
+            && (next_piece.0 == self.piece_count || self.stored_pieces.contains(next_piece))
     }
 
     /// Returns the next piece to hash, and the hasher unless a thread has it.
     pub(super) fn hash_position(&self) -> (PieceIndex, Option<BlobHasher>) {
-        (self.hashing.next, self.hashing.hasher.as_deref().cloned())
+        (self.hashing.next_piece, self.hashing.hasher.as_deref().cloned())
     }
 
     /// Takes the hasher for the next step of hashing the whole blob. The caller returns it with
@@ -354,8 +357,8 @@ impl BlobState {
         if !self.can_hash() {
             return None;
         }
-        let next = self.hashing.next;
-        let piece = (next.0 < self.pieces).then_some(next);
+        let next_piece = self.hashing.next_piece;
+        let piece = (next_piece.0 < self.piece_count).then_some(next_piece);
         let generation = self.hashing.generation;
         self.hashing.hasher.take().map(|hasher| HashStep {
             generation,
@@ -364,18 +367,18 @@ impl BlobState {
         })
     }
 
-    /// Puts the hasher back, one piece further if `advanced`. The result of a step from an older
-    /// `generation` is discarded.
-    pub(super) fn end_hash_step(&mut self, generation: u64, hasher: BlobHasher, advanced: bool) {
+    /// Puts the hasher back, and moves on to the next piece if `has_hashed_piece`. The result of a
+    /// step from an older `generation` is discarded.
+    pub(super) fn end_hash_step(&mut self, generation: u64, hasher: BlobHasher, has_hashed_piece: bool) {
         if generation != self.hashing.generation {
             if self.hashing.hasher.is_none() {
-                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.digest)));
+                self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_digest)));
             }
             return;
         }
         self.hashing.hasher = Some(Box::new(hasher));
-        if advanced {
-            self.hashing.next.0 += 1;
+        if has_hashed_piece {
+            self.hashing.next_piece.0 += 1;
         }
     }
 
@@ -385,9 +388,11 @@ impl BlobState {
     pub(super) fn record_digest_check(&mut self, generation: u64, status: BlobStatus) -> bool {
         if self.status != BlobStatus::Incomplete
             || generation != self.hashing.generation
-            || !self.held.is_full()
+            || !self.stored_pieces.is_full()
         {
-            self.end_hash_step(generation, BlobHasher::new(&self.digest), false);
+            let has_hashed_piece = false;
+            let hasher = BlobHasher::new(&self.task_digest);
+            self.end_hash_step(generation, hasher, has_hashed_piece);
             return false;
         }
         self.status = match status {
@@ -421,39 +426,44 @@ mod tests {
     use super::*;
     use darter_tracker::PieceSize;
 
-    fn state(pieces: u32) -> BlobState {
+    fn empty_state(piece_count: u32) -> BlobState {
         let size = PieceSize::new(PieceSize::MIN_BYTES).unwrap();
-        let geometry = Geometry::new(u64::from(pieces * PieceSize::MIN_BYTES), size).unwrap();
+        let geometry = Geometry::new(u64::from(piece_count * PieceSize::MIN_BYTES), size).unwrap();
         BlobState::new(
             Digest::Sha256([0; 32]),
             geometry,
-            Bitmap::new(pieces),
+            Bitmap::new(piece_count),
             CacheArea::Partial,
             Duration::ZERO,
         )
     }
 
-    fn arrive(state: &mut BlobState, piece: u32) {
+    fn store_piece(state: &mut BlobState, piece: u32) {
         state.record_piece(PieceIndex(piece)).unwrap();
+    }
+
+    fn finish_step(state: &mut BlobState, step: HashStep) {
+        let has_hashed_piece = true;
+        state.end_hash_step(step.generation, step.hasher, has_hashed_piece);
     }
 
     #[test]
     fn hashing_is_sequential_and_exclusive() {
-        let mut state = state(3);
-        arrive(&mut state, 1);
+        let mut state = empty_state(3);
+        store_piece(&mut state, 1);
         assert!(!state.can_hash());
-        arrive(&mut state, 0);
+        store_piece(&mut state, 0);
         let step = state.begin_hash_step().unwrap();
         assert_eq!(step.piece, Some(PieceIndex(0)));
         assert!(state.begin_hash_step().is_none());
-        state.end_hash_step(step.generation, step.hasher, true);
+        finish_step(&mut state, step);
         let step = state.begin_hash_step().unwrap();
         assert_eq!(step.piece, Some(PieceIndex(1)));
-        arrive(&mut state, 2);
-        state.end_hash_step(step.generation, step.hasher, true);
+        store_piece(&mut state, 2);
+        finish_step(&mut state, step);
         let step = state.begin_hash_step().unwrap();
         assert_eq!(step.piece, Some(PieceIndex(2)));
-        state.end_hash_step(step.generation, step.hasher, true);
+        finish_step(&mut state, step);
         let step = state.begin_hash_step().unwrap();
         assert_eq!(step.piece, None);
         assert!(state.record_digest_check(step.generation, BlobStatus::Complete));
@@ -462,34 +472,34 @@ mod tests {
 
     #[test]
     fn lost_piece_restarts_hashing() {
-        let mut state = state(3);
+        let mut state = empty_state(3);
         for piece in 0..3 {
-            arrive(&mut state, piece);
+            store_piece(&mut state, piece);
         }
         let step = state.begin_hash_step().unwrap();
-        state.end_hash_step(step.generation, step.hasher, true);
+        finish_step(&mut state, step);
         let outdated = state.begin_hash_step().unwrap();
         assert_eq!(outdated.piece, Some(PieceIndex(1)));
         assert!(state.drop_corrupt_piece(PieceIndex(0)));
         assert!(!state.drop_corrupt_piece(PieceIndex(0)));
         assert!(!state.can_hash());
-        state.end_hash_step(outdated.generation, outdated.hasher, true);
+        finish_step(&mut state, outdated);
         assert!(!state.can_hash(), "piece 0 is missing");
-        arrive(&mut state, 0);
+        store_piece(&mut state, 0);
         assert_eq!(state.begin_hash_step().unwrap().piece, Some(PieceIndex(0)));
     }
 
     #[test]
     fn an_outdated_digest_check_is_ignored() {
-        let mut state = state(1);
-        arrive(&mut state, 0);
+        let mut state = empty_state(1);
+        store_piece(&mut state, 0);
         let step = state.begin_hash_step().unwrap();
-        state.end_hash_step(step.generation, step.hasher, true);
-        let last = state.begin_hash_step().unwrap();
+        finish_step(&mut state, step);
+        let digest_check_step = state.begin_hash_step().unwrap();
         assert!(state.drop_corrupt_piece(PieceIndex(0)));
-        assert!(!state.record_digest_check(last.generation, BlobStatus::Complete));
+        assert!(!state.record_digest_check(digest_check_step.generation, BlobStatus::Complete));
         assert_eq!(state.status(), BlobStatus::Incomplete);
-        arrive(&mut state, 0);
+        store_piece(&mut state, 0);
         assert_eq!(state.begin_hash_step().unwrap().piece, Some(PieceIndex(0)));
     }
 }

@@ -1,4 +1,6 @@
-//! What follows the answer of `darter why`: a row for each pull, then causes and next steps.
+//! The output of `darter why` below its first lines, which the module `answer` writes: a row for
+//! each pull, then causes and next steps. A *pull* here is the download of a whole image, model or
+//! file on one node.
 //!
 //! A report's `latest_rollout_pulls` are those of the latest *rollout*: pulls of the same content,
 //! on any nodes, with no long gap between them. A pull's `upstream_reason` says why it has used the
@@ -16,14 +18,14 @@ use crate::admin::pull_summary::{PullSummary, percent};
 use crate::admin::why::{WhyQuery, WhyView};
 use crate::cli::words::{format_duration_ms, short_name, table};
 
-/// The most pulls that the table has without `--verbose`.
+/// The most pulls that the table shows without `--verbose`.
 const ROWS_MAX: usize = 10;
 
-/// The table leaves out waits that took a smaller share of a pull.
+/// The table leaves out waits that took a smaller share of a pull's waiting time.
 const WAIT_PERCENT_MIN: u64 = 10;
 
 /// A pull that is quicker than this gets no advice on speed.
-const SLOW_MS: u64 = 3000;
+const SLOW_PULL_MS_MIN: u64 = 3000;
 
 /// The health checks whose failure already says why a runtime does not use its agent.
 const RUNTIME_CHECKS: [&str; 2] = ["clients", "runtime"];
@@ -34,50 +36,51 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
         return String::new();
     }
     let row = |(node, pull): &(&str, &PullSummary)| {
-        let mut subject = (*node).to_owned();
+        let mut node_cell = (*node).to_owned();
         if report.has_several_names {
-            subject += &format!(" {}", short_name(&pull.name));
+            node_cell += &format!(" {}", short_name(&pull.name));
         }
         let ended = if pull.is_running {
             "still running"
         } else {
             &pull.ended
         };
-        let received = pull.from_peers.saturating_add(pull.from_upstream);
+        let received_bytes = pull.from_peers.saturating_add(pull.from_upstream);
         let cells = [
-            subject,
+            node_cell,
             ended.to_owned(),
             ByteSize(pull.bytes).to_string(),
             format_duration_ms(pull.duration_ms),
-            format!("{} %", percent(pull.from_peers, received)),
-            waits(pull),
+            format!("{} %", percent(pull.from_peers, received_bytes)),
+            waits_cell(pull),
         ];
         cells.map(|cell| sanitized(&cell).into_owned())
     };
-    let head = ["NODE", "ENDED", "SIZE", "TIME", "FROM PEERS", "WAITED FOR"];
-    let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
+    let header = ["NODE", "ENDED", "SIZE", "TIME", "FROM PEERS", "WAITED FOR"];
+    let rows_max = if is_verbose { usize::MAX } else { ROWS_MAX };
     let pulls = [
         &report.latest_rollout_pulls[..],
         &report.pulls_outside_rollout,
     ]
     .concat();
-    let mut text = table(head, pulls.iter().take(shown).map(row));
-    if pulls.len() > shown {
-        let more = pulls.len() - shown;
+    let mut text = table(header, pulls.iter().take(rows_max).map(row));
+    if pulls.len() > rows_max {
+        let more = pulls.len() - rows_max;
         text += &format!("and {more} more, which --verbose lists");
     }
     text.trim_end().to_owned()
 }
 
-/// Lists what a pull has waited for, with each share of the time.
-fn waits(pull: &PullSummary) -> String {
+/// Lists what a pull has waited for, each with its share of the waiting time. The cell is a dash if
+/// the pull was too short to measure, or has spent most of its time on something else.
+fn waits_cell(pull: &PullSummary) -> String {
     if pull.main_wait().is_none() {
         return "-".to_owned();
     }
-    let total = pull.waited_ms.total_ms();
+    let total_ms = pull.waited_ms.total_ms();
     let mut shares = Vec::new();
     for (wait, ms) in pull.waited_ms.longest_first() {
-        let share = percent(ms, total);
+        let share = percent(ms, total_ms);
         if share >= WAIT_PERCENT_MIN {
             shares.push(format!("{} ({share} %)", pull.wait_name(wait)));
         }
@@ -85,7 +88,7 @@ fn waits(pull: &PullSummary) -> String {
     shares.join(", ")
 }
 
-/// Returns the causes, the next steps, the nodes that have sent no records, and the failed health
+/// Returns the causes, the next steps, the nodes that the report lacks, and the failed health
 /// checks.
 pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let view = report.view;
@@ -93,26 +96,26 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     notes.extend(speed_advice(report));
     notes.extend(OutagesView::merged(view.nodes.iter().map(|node| &node.outages)).lines());
     if report.is_name_unknown() && report.tunnel_to_queried_host().is_none() {
-        notes.extend(tunnelled_hosts(view));
+        notes.extend(tunnelled_hosts_note(view));
         notes.extend(advice_without_pulls(report));
     }
-    notes.extend(missing_nodes(view));
+    notes.extend(missing_node_notes(view));
     let mut notes = Vec::from_iter(notes.iter().map(|note| sanitized(note).into_owned()));
-    notes.extend(failed_checks(view));
+    notes.extend(failed_check_lines(view));
     notes
 }
 
 /// Says why nodes have used the upstream instead of peers.
 fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
     if matches!(&report.latest_rollout_pulls[..], [(_, only)] if only.upstream_reason.is_some()) {
-        // The first lines, from `answer`, have the reason already.
+        // For a single pull, the first lines of the output have the reason already.
         return Vec::new();
     }
     let mut nodes_by_reason = BTreeMap::<_, BTreeSet<_>>::new();
     for (node, pull) in &report.latest_rollout_pulls {
         if pull.from_upstream > 0 {
-            let reason = (&pull.upstream, &pull.upstream_reason);
-            nodes_by_reason.entry(reason).or_default().insert(node);
+            let key = (&pull.upstream, &pull.upstream_reason);
+            nodes_by_reason.entry(key).or_default().insert(node);
         }
     }
     let mut notes = Vec::new();
@@ -126,15 +129,17 @@ fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
     notes
 }
 
-/// Says what would speed up the longest running pull, or the slowest pull once all have ended.
+/// Says what would speed up the rollout's slowest pull. While pulls are running, only those are
+/// considered.
 fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
     let (node, slowest) = report.latest_rollout_pulls.first()?;
-    if slowest.duration_ms < SLOW_MS {
+    if slowest.duration_ms < SLOW_PULL_MS_MIN {
         return None;
     }
     let upstream = &slowest.upstream;
     let advice = match slowest.main_wait()? {
-        // The remedy is then to remove the reason for using the upstream.
+        // The output already says why the upstream was used, and the remedy is to remove that
+        // cause.
         Wait::Upstream if slowest.upstream_reason.is_some() => return None,
         Wait::Upstream | Wait::OtherDownloads => {
             format!("run `darter preheat` first, so that a rollout does not wait for {upstream}")
@@ -152,7 +157,7 @@ fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
     Some(format!("If that was too slow: {advice}."))
 }
 
-fn tunnelled_hosts(view: &WhyView) -> Option<String> {
+fn tunnelled_hosts_note(view: &WhyView) -> Option<String> {
     let hosts = view.nodes.iter().flat_map(|node| &node.tunnelled_hosts);
     let hosts = BTreeSet::from_iter(hosts);
     if hosts.is_empty() {
@@ -164,10 +169,10 @@ fn tunnelled_hosts(view: &WhyView) -> Option<String> {
     ))
 }
 
-/// Lists the possible reasons why no node knows the name.
+/// Lists the possible reasons why no node has a trace of the queried name.
 fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
-    let mut problems = report.view.nodes.iter().flat_map(|node| &node.problems);
-    let is_explained = problems.any(|check| RUNTIME_CHECKS.contains(&check.name.as_str()));
+    let mut failed_checks = report.view.nodes.iter().flat_map(|node| &node.problems);
+    let has_failed_runtime_check = failed_checks.any(|check| RUNTIME_CHECKS.contains(&check.name.as_str()));
     let causes = match report.query {
         query if query.is_digest() => {
             return Some(
@@ -175,7 +180,7 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
                     .to_owned(),
             );
         }
-        WhyQuery::Item(_) if is_explained => return None,
+        WhyQuery::Item(_) if has_failed_runtime_check => return None,
         query if query.lacks_host() => "the name lacks a part of its path, the container runtime \
              already had it, or the runtime does not use darter for its registry. Give the whole \
              name, with its registry. `darter status` lists a node's recent pulls"
@@ -194,7 +199,7 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
     ))
 }
 
-fn missing_nodes(view: &WhyView) -> Vec<String> {
+fn missing_node_notes(view: &WhyView) -> Vec<String> {
     let mut notes = Vec::new();
     if !view.members_of_earlier_release.is_empty() {
         notes.push(format!(
@@ -211,8 +216,8 @@ fn missing_nodes(view: &WhyView) -> Vec<String> {
     notes
 }
 
-/// Lists the failed checks as `darter status --cluster` does.
-fn failed_checks(view: &WhyView) -> Vec<String> {
+/// Lists the failed health checks as `darter status --cluster` does.
+fn failed_check_lines(view: &WhyView) -> Vec<String> {
     let mut nodes_by_problem = BTreeMap::<_, Vec<_>>::new();
     for node in &view.nodes {
         for check in &node.problems {

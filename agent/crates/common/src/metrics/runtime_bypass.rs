@@ -11,24 +11,25 @@ use prometheus_client::metrics::counter::Counter;
 use crate::lock::lock;
 
 /// The number of digests to remember. The runtime's blobs are scanned every few seconds, so a
-/// digest is not needed for long. Beyond this, the oldest is evicted.
+/// digest is not needed for long. Beyond this number, the least recently seen digest is evicted.
 const DIGESTS_MAX: usize = 8192;
 
-/// Smaller blobs may be manifests or other records that the runtime has written itself.
+/// Smaller blobs never count as a bypass, because they may be manifests or other records that the
+/// runtime has written itself.
 const BLOB_BYTES_MIN: u64 = 1 << 20;
 
 /// Two bypasses within this time point to a lasting cause, rather than to one image that was loaded
 /// from an archive.
 const RECURRENCE_WINDOW: Duration = Duration::from_secs(3600);
 
-/// Blobs that are stored within this time of each other count as one image pull.
-const PULL_GAP: Duration = Duration::from_secs(30);
+/// Blobs that the runtime stores within this time of each other count as one image pull.
+const SAME_PULL_GAP_MAX: Duration = Duration::from_secs(30);
 
 /// Compares the blobs that clients have received with those that the runtime stores.
 #[derive(Debug)]
 pub struct RuntimeBypassLog {
     seen: Mutex<SeenBlobs>,
-    bytes: Counter,
+    bypassed_bytes: Counter,
 }
 
 #[derive(Debug)]
@@ -36,30 +37,30 @@ struct SeenBlobs {
     /// The blobs that this agent has served, or has already counted as a bypass.
     digests: LruCache<Digest, ()>,
     /// When this agent last served a blob.
-    served_at: Option<SystemTime>,
+    last_served_at: Option<SystemTime>,
     /// When the runtime last stored a blob that this agent had not served.
-    bypassed_at: Option<SystemTime>,
+    last_bypass_at: Option<SystemTime>,
     /// Whether several image pulls have bypassed the agent, each within [`RECURRENCE_WINDOW`] of
     /// the one before.
     is_recurring: bool,
 }
 
 impl RuntimeBypassLog {
-    pub(super) fn new(bytes: Counter) -> Self {
+    pub(super) fn new(bypassed_bytes: Counter) -> Self {
         let seen = Mutex::new(SeenBlobs {
             digests: LruCache::unbounded(),
-            served_at: None,
-            bypassed_at: None,
+            last_served_at: None,
+            last_bypass_at: None,
             is_recurring: false,
         });
-        Self { seen, bytes }
+        Self { seen, bypassed_bytes }
     }
 
     /// Records that a client receives a blob from this agent.
     pub fn record_served(&self, digest: Digest) {
         let mut seen = lock(&self.seen);
         seen.insert(digest);
-        seen.served_at = Some(SystemTime::now());
+        seen.last_served_at = Some(SystemTime::now());
     }
 
     /// Records a blob that the runtime has stored while this agent ran. It counts as a bypass
@@ -68,18 +69,18 @@ impl RuntimeBypassLog {
         let mut seen = lock(&self.seen);
         if length >= BLOB_BYTES_MIN && seen.insert(digest) {
             let is_recent = |time: &SystemTime| *time + RECURRENCE_WINDOW > stored_at;
-            let earlier = seen.bypassed_at.filter(is_recent);
-            let is_other_pull = earlier.is_some_and(|time| time + PULL_GAP < stored_at);
-            seen.is_recurring = earlier.is_some() && (seen.is_recurring || is_other_pull);
-            seen.bypassed_at = seen.bypassed_at.max(Some(stored_at));
-            self.bytes.inc_by(length);
+            let recent_bypass_at = seen.last_bypass_at.filter(is_recent);
+            let is_other_pull = recent_bypass_at.is_some_and(|time| time + SAME_PULL_GAP_MAX < stored_at);
+            seen.is_recurring = recent_bypass_at.is_some() && (seen.is_recurring || is_other_pull);
+            seen.last_bypass_at = seen.last_bypass_at.max(Some(stored_at));
+            self.bypassed_bytes.inc_by(length);
         }
     }
 
     /// Returns the bytes that the runtime has downloaded without this agent.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
-        self.bytes.get()
+        self.bypassed_bytes.get()
     }
 
     /// Returns the time of the latest bypass. If only one pull has bypassed the agent, this returns
@@ -87,12 +88,12 @@ impl RuntimeBypassLog {
     #[must_use]
     pub fn latest_bypass(&self) -> Option<SystemTime> {
         let seen = lock(&self.seen);
-        let bypassed_at = seen.bypassed_at?;
-        let has_served_since = seen.served_at >= Some(bypassed_at);
+        let last_bypass_at = seen.last_bypass_at?;
+        let has_served_since = seen.last_served_at >= Some(last_bypass_at);
         if has_served_since && !seen.is_recurring {
             return None;
         }
-        Some(bypassed_at)
+        Some(last_bypass_at)
     }
 }
 
@@ -114,12 +115,12 @@ mod tests {
     #[test]
     fn a_bypass_counts_once_and_is_reported_until_a_blob_is_served() {
         let log = RuntimeBypassLog::new(Counter::default());
-        let [served, small, other] = [1, 2, 3].map(|byte| Digest::Sha256([byte; 32]));
+        let [served, small, bypassed] = [1, 2, 3].map(|digest_byte| Digest::Sha256([digest_byte; 32]));
         let at = SystemTime::now() - Duration::from_secs(1);
         log.record_stored(small, BLOB_BYTES_MIN - 1, at);
         assert_eq!(log.latest_bypass(), None);
         for _ in 0..2 {
-            log.record_stored(other, BLOB_BYTES_MIN, at);
+            log.record_stored(bypassed, BLOB_BYTES_MIN, at);
         }
         assert_eq!(
             (log.latest_bypass(), log.bypassed_bytes()),
@@ -138,6 +139,7 @@ mod tests {
     fn recurring_bypasses_are_reported_although_blobs_are_served() {
         let log = RuntimeBypassLog::new(Counter::default());
         let start = SystemTime::now() - 3 * RECURRENCE_WINDOW;
+        // The seconds from the start to each bypass, and whether a bypass is reported afterwards.
         let steps = [
             (0, false),
             (5, false),
@@ -145,9 +147,9 @@ mod tests {
             (605, true),
             (5000, false),
         ];
-        for (byte, (seconds, is_reported)) in (1..).zip(steps) {
+        for (digest_byte, (seconds, is_reported)) in (1..).zip(steps) {
             let at = start + Duration::from_secs(seconds);
-            log.record_stored(Digest::Sha256([byte; 32]), BLOB_BYTES_MIN, at);
+            log.record_stored(Digest::Sha256([digest_byte; 32]), BLOB_BYTES_MIN, at);
             log.record_served(Digest::Sha256([0; 32]));
             assert_eq!(log.latest_bypass().is_some(), is_reported, "{seconds}");
         }

@@ -1,8 +1,8 @@
 //! Decides which new layers this node need not write to its cache.
 //!
 //! A container runtime does not ask for a layer twice, so the cached copy serves only other nodes.
-//! A task's home already picks a few holders to advertise it, which means to announce it in gossip.
-//! Those holders store the layer whatever other nodes do, so this rule does not drop the last copy,
+//! A layer's home picks a few holders to *advertise* the layer, which means to announce it in
+//! gossip. Only a node that does not advertise a layer drops it. So the last copy is not dropped,
 //! in whichever order the nodes decide.
 
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use darter_tracker::TaskId;
 use super::pulls::Pulls;
 
 impl Pulls {
-    /// Has the store drop a runtime's layers instead of writing them, if other nodes store them.
+    /// Makes the store drop each new layer that `is_redundant` accepts, instead of writing it to
+    /// disk.
     pub fn enable_dropping_redundant_layers(self: &Arc<Self>) {
         let pulls = Arc::downgrade(self);
         let is_redundant = move |task: &TaskId| {
@@ -25,8 +26,8 @@ impl Pulls {
         self.context.store.set_redundancy_rule(is_redundant);
     }
 
-    /// Returns whether enough other members advertise all of a layer, this node does not advertise
-    /// it, and only container runtimes have read it here.
+    /// Returns whether enough other members advertise the complete layer, this node does not
+    /// advertise it, and only container runtimes have read it here.
     fn is_redundant(&self, task: &TaskId) -> bool {
         let Some(gossip) = &self.context.gossip else {
             return false;

@@ -1,4 +1,4 @@
-//! Registers a stored blob with its home outside a pull.
+//! Registers a stored blob with its home when no pull of the blob is doing so.
 
 use darter_swarm::holdings::quarters;
 use darter_tracker::{NodeId, RegisterRequest, TaskId, Tracker as _};
@@ -10,26 +10,27 @@ impl Pulls {
     /// requests that.
     pub async fn announce_to_home(&self, task: TaskId) {
         if let Some(home) = self.context.tracker.home(&task) {
-            self.register_stored(home, task, true).await;
+            let may_gossip = true;
+            self.register_stored(home, task, may_gossip).await;
         }
     }
 
-    /// Registers what the store now has of a blob with `home`. Also announces it in gossip if
-    /// `may_gossip` is set and the home requests it. Returns whether the home has accepted the
+    /// Tells `home` which pieces of a blob the store now has. Also announces the blob in gossip if
+    /// `may_gossip` is set and the home requests that. Returns whether the home has accepted the
     /// registration.
     pub async fn register_stored(&self, home: NodeId, task: TaskId, may_gossip: bool) -> bool {
-        let Some((geometry, have)) = self.context.store.peek(&task) else {
+        let Some((geometry, stored_pieces)) = self.context.store.peek(&task) else {
             return false;
         };
         // Gossip carries only how many quarters of the blob this node has, not which pieces.
-        let quarters = quarters(&have);
-        let request = RegisterRequest::new(task, Some(geometry), Some(have));
+        let quarters = quarters(&stored_pieces);
+        let request = RegisterRequest::new(task, Some(geometry), Some(stored_pieces));
         match self.context.tracker.register(home, request).await {
             Ok(response) => {
-                let is_requested = response.advertise && response.geometry == Some(geometry);
+                let home_requests_gossip = response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref()
                     && may_gossip
-                    && is_requested
+                    && home_requests_gossip
                 {
                     gossip.announce(task, geometry, quarters);
                 }

@@ -5,24 +5,25 @@ use std::collections::BTreeMap;
 use darter_exchange::gossip::Member;
 use darter_tracker::Role;
 
-/// Ranks *seeds* first, which are the agents whose role is to store blobs for the others. Takes one
-/// node from each zone before a second from any.
+/// Ranks seeds first. Among the seeds, and again among the other members, the order spreads over
+/// zones: no zone's second member comes before another zone's first. A zone's seeds count as its
+/// first members.
 ///
 /// The rank depends on the member's address (`peer_address`), because a member's ID changes with
 /// each restart. All images of a repository get the same ranking of nodes, because they share
 /// layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
-    let weight = |member: &Member| {
+    let rendezvous_hash = |member: &Member| {
         *blake3::hash(format!("{repository} {}", member.peer_address).as_bytes()).as_bytes()
     };
-    members.sort_by_cached_key(|member| (member.role != Role::Seed, weight(member)));
-    let mut seen_in_zone = BTreeMap::new();
+    members.sort_by_cached_key(|member| (member.role != Role::Seed, rendezvous_hash(member)));
+    let mut member_count_by_zone = BTreeMap::new();
     let mut ranked = Vec::new();
     for member in members {
-        let seen = seen_in_zone.entry(member.zone).or_insert(0_usize);
-        ranked.push((*seen, member));
-        *seen += 1;
+        let zone_member_count = member_count_by_zone.entry(member.zone).or_insert(0_usize);
+        ranked.push((*zone_member_count, member));
+        *zone_member_count += 1;
     }
     // The sort is stable, so members with the same rank in their zones keep their order.
     ranked.sort_by_key(|(rank_in_zone, member)| (member.role != Role::Seed, *rank_in_zone));
@@ -38,8 +39,8 @@ mod tests {
 
     use super::*;
 
-    /// Twelve members in three zones; the first one is a seed. Another `id_offset` gives them new
-    /// IDs, as a restart does.
+    /// Twelve members in three zones; the first one is a seed. A different `id_offset` gives them
+    /// new IDs, as a restart does.
     fn members(id_offset: u8) -> impl DoubleEndedIterator<Item = Member> {
         (0..12).map(move |number: u8| {
             let address = SocketAddr::from(([10, 0, 0, number], 1));
@@ -58,7 +59,7 @@ mod tests {
 
     #[test]
     fn seeds_come_first_then_other_zones_and_restarts_change_nothing() {
-        let mut used = BTreeSet::new();
+        let mut second_ranked_addresses = BTreeSet::new();
         for repository in (0..100).map(|number| format!("r/{number}")) {
             let ranked = rank(&repository, members(0));
             assert_eq!(ranked[0].role, Role::Seed);
@@ -77,10 +78,10 @@ mod tests {
                     .zip(restarted)
                     .all(|(before, after)| before.peer_address == after.peer_address)
             );
-            used.insert(ranked[1].peer_address);
+            second_ranked_addresses.insert(ranked[1].peer_address);
         }
         assert_eq!(
-            used.len(),
+            second_ranked_addresses.len(),
             8,
             "repositories spread over all nodes outside the seed's zone"
         );

@@ -1,5 +1,6 @@
 //! Who a registry's client is: the credentials that it has sent, the identity under which its
-//! grants are recorded for outages, and which identities a 401 refuses.
+//! grants are recorded for outages, and which identities a 401 refuses. A *principal* is such a
+//! client, as one request shows it.
 
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use tokio::time::Instant;
 
 use crate::node_identity;
 
-/// The user names that go with a cloud's short-lived token: ECR's, two of Google's registries,
-/// and ACR's. docs/registries.md has the commands that print such tokens.
+/// The user names that go with a cloud's short-lived token: one for Amazon ECR, two for Google's
+/// registries, and one for Azure's ACR. docs/registries.md has the commands that print such tokens.
 const SHORT_LIVED_USERS: [&str; 4] = [
     "AWS",
     "_token",
@@ -26,7 +27,8 @@ const SHORT_LIVED_USERS: [&str; 4] = [
 /// A client of a registry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Principal {
-    /// The hash of the credentials that it has sent. Cached grants apply only to exactly these.
+    /// The hash of the credentials that the client has sent. A cached grant applies only to exactly
+    /// these credentials.
     pub(crate) credential: CredentialHash,
     pub(crate) identity: OutageIdentity,
     pub(crate) proof: IdentityProof,
@@ -42,7 +44,7 @@ pub(crate) enum OutageIdentity {
     AnonymousToken,
     /// The clients with this token, which the agent cannot trace to any credentials. The number is
     /// the Unix time at which the token expires. It is 0 for a token that was fetched through the
-    /// agent for another repository, whose grant then has the shortest lifetime.
+    /// agent, but for another repository. The 0 gives that token's grant the shortest lifetime.
     UntracedToken(CredentialHash, u64),
     /// The clients with this password or other lasting secret, whatever token they have got for it.
     Credentials(CredentialHash),
@@ -57,23 +59,24 @@ pub(crate) enum OutageIdentity {
 /// How a request proves its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IdentityProof {
-    /// It has no `Authorization`.
+    /// The request has no `Authorization`.
     Nothing,
-    /// It has a password.
+    /// The request has a password.
     Password,
     /// The agent exchanges the client's credentials for a token on its behalf.
     Delegated {
-        /// When the agent requested its token, if it has one.
+        /// When the agent requested that token, if it has one.
         signed_in_at: Option<Instant>,
     },
-    /// It has a token that its client has not fetched through the agent.
+    /// The request has a token that its client has not fetched through the agent.
     TokenFetchedElsewhere { has_expired: bool },
-    /// It has a token that its client has fetched through the agent.
+    /// The request has a token that its client has fetched through the agent.
     TokenFetchedThroughAgent {
         /// Whether the token was requested for this repository, and has not expired.
         is_valid_for_repository: bool,
-        /// Whether the registry has accepted it before.
+        /// Whether the registry has accepted the token before.
         was_accepted: bool,
+        /// When the client requested the token.
         requested_at: Instant,
     },
 }
@@ -91,9 +94,9 @@ impl OutageIdentity {
             Self::for_password(credential, &request.headers)
         } else {
             // The credentials are in other headers, such as a cookie. Each pull begins with a
-            // request that has only those headers, and gets a 401. That 401 must not end the
-            // token's grants. So an empty query is hashed in, which makes the token's identity
-            // differ from that request's.
+            // request that has only those headers, and gets a 401. That 401 must not revoke the
+            // grants of the token's identity, so the two identities must differ. Adding an empty
+            // query to the hash achieves that.
             Self::Credentials(credential.with_query(Some("")))
         }
     }
@@ -107,7 +110,8 @@ impl OutageIdentity {
     }
 
     /// Returns the hash of this identity's password or other lasting secret. Such a secret could be
-    /// guessed, so the caller must hash it again, slowly, before it names a stored grant.
+    /// guessed, so the caller must put this hash through a slow hash function before using it as a
+    /// grantee.
     pub(crate) fn password_hash(self) -> Option<CredentialHash> {
         match self {
             Self::Credentials(hash) | Self::ShortLivedPassword(hash) => Some(hash),
@@ -117,8 +121,8 @@ impl OutageIdentity {
         }
     }
 
-    /// Returns whether this identity gets a grant of its own for each image that it pulls. By
-    /// default, such a grant outlasts the one for the whole repository (see `facts::access`).
+    /// Returns whether this identity gets a lasting grant for each image that it pulls (see
+    /// `facts::access`).
     pub(crate) fn gets_lasting_grants(self) -> bool {
         self == Self::Node || self.password_hash().is_some()
     }
@@ -148,11 +152,11 @@ impl Principal {
                 OutageIdentity::Node,
                 IdentityProof::Delegated { signed_in_at: None },
             )
-        } else if let Some(undelegated) = request.as_sent_by_delegation_owner() {
-            // The agent signs in for this client. `as_sent_by_delegation_owner` is the request as
-            // the client would send it itself, with the password in `Authorization`.
+        } else if let Some(request_with_password) = request.as_sent_by_delegation_owner() {
+            // The agent signs in for this client. Its identity is that of the request which the
+            // client would itself send to the token service, with any password in `Authorization`.
             (
-                OutageIdentity::for_token_request(&undelegated),
+                OutageIdentity::for_token_request(&request_with_password),
                 IdentityProof::Delegated { signed_in_at: None },
             )
         } else if bearer_token(headers).is_some() {
@@ -162,7 +166,7 @@ impl Principal {
                 .is_some_and(|expiry| unix_time(expiry) < WallTime::now());
             let identity = match claims.exp {
                 _ if is_anonymous_token(request, &claims) => OutageIdentity::AnonymousToken,
-                Some(expires) => OutageIdentity::UntracedToken(credential, expires),
+                Some(expiry) => OutageIdentity::UntracedToken(credential, expiry),
                 // A token without a readable expiry counts as a lasting secret.
                 None => OutageIdentity::Credentials(credential),
             };
@@ -190,7 +194,8 @@ impl Principal {
         }
     }
 
-    /// Adds the URL's query, which may contain credentials.
+    /// Makes the URL's query, if there is one, part of the credentials and the identity, because a
+    /// query may contain credentials.
     pub(crate) fn with_query(self, query: Option<&str>) -> Self {
         if query.is_none() {
             return self;
@@ -203,32 +208,32 @@ impl Principal {
         }
     }
 
-    /// Returns the time at which a successful request that was sent `at` proves its identity to
-    /// have had access. A token outlives a revocation, so it proves access only for the time of its
-    /// issue.
-    pub(super) fn access_proved_at(&self, at: Instant) -> Instant {
+    /// Returns the time at which the identity is known to have had access, given a successful
+    /// request at `sent_at`. A token outlives a revocation, so it proves access only for the time
+    /// of its issue.
+    pub(super) fn access_proved_at(&self, sent_at: Instant) -> Instant {
         match self.proof {
             IdentityProof::TokenFetchedThroughAgent { requested_at, .. }
             | IdentityProof::Delegated {
                 signed_in_at: Some(requested_at),
-            } => requested_at.min(at),
-            _ => at,
+            } => requested_at.min(sent_at),
+            _ => sent_at,
         }
     }
 
-    /// Returns the confirmation times for the facts about a response's content. Its request was
-    /// sent `at`.
+    /// Returns the times at which the facts about a response's content are recorded as confirmed.
+    /// `sent_at` is the time of the request.
     ///
     /// In an outage, an anonymous grant covers only content that was known by the grant's time.
-    /// That time is when the client's token was issued, which precedes the request. For an
-    /// anonymous client there are therefore two times: that of the grant, to which the content is
-    /// dated back, and then `at`.
-    pub(crate) fn confirmation_times(&self, at: Instant) -> impl Iterator<Item = Instant> + use<> {
-        let earlier = self
+    /// That time is when the client's token was issued, which precedes the request. So for an
+    /// anonymous client the content is recorded twice: first at the grant's time, so that the grant
+    /// covers it, and then at `sent_at`.
+    pub(crate) fn confirmation_times(&self, sent_at: Instant) -> impl Iterator<Item = Instant> + use<> {
+        let anonymous_grant_at = self
             .identity
             .is_anonymous()
-            .then(|| self.access_proved_at(at));
-        earlier.into_iter().chain([at])
+            .then(|| self.access_proved_at(sent_at));
+        anonymous_grant_at.into_iter().chain([sent_at])
     }
 
     /// Returns the way in which the client has signed in.
@@ -261,23 +266,23 @@ impl Principal {
     /// that its client may still get. A token that the registry has accepted before has probably
     /// just expired, and the client's next token will show whether access has ended.
     pub(crate) fn identities_refused_by(&self, response: &HeaderMap) -> Vec<OutageIdentity> {
-        let says = |error| token::challenge_has_error(response, error);
+        let challenge_has_error = |error| token::challenge_has_error(response, error);
         let wants_token = token::challenge_parameters(response).is_some();
         match self.proof {
             IdentityProof::Nothing if wants_token => vec![self.identity],
             // The registry asks for a token, so it has not judged the password.
             IdentityProof::Password if wants_token => Vec::new(),
             _ if !self.refusal_applies_to_identity() => Vec::new(),
-            // The client does not fetch its tokens through the agent, so the token itself is its
-            // identity.
+            // The client does not fetch its tokens through the agent, so its identity stands for
+            // this one token, which the registry has refused.
             IdentityProof::TokenFetchedElsewhere { .. } if !self.identity.is_anonymous() => {
                 vec![self.identity]
             }
             IdentityProof::Delegated { .. } => self.identity.identities_refused_together(),
             // The registry objects to this one token, and not to the identity behind it.
-            _ if says("invalid_token") => Vec::new(),
+            _ if challenge_has_error("invalid_token") => Vec::new(),
             IdentityProof::TokenFetchedThroughAgent { was_accepted, .. }
-                if was_accepted && !says("insufficient_scope") =>
+                if was_accepted && !challenge_has_error("insufficient_scope") =>
             {
                 Vec::new()
             }
@@ -290,10 +295,10 @@ impl Principal {
 fn has_short_lived_password(headers: &HeaderMap) -> bool {
     let authorization = headers.get(AUTHORIZATION);
     let encoded = authorization.and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
-    let Some(pair) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) else {
+    let Some(user_and_password) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) else {
         return false;
     };
-    let user = pair.split(|byte| *byte == b':').next().unwrap_or_default();
+    let user = user_and_password.split(|byte| *byte == b':').next().unwrap_or_default();
     SHORT_LIVED_USERS.iter().any(|name| name.as_bytes() == user)
 }
 
@@ -305,15 +310,15 @@ pub(super) fn unix_time(seconds: u64) -> WallTime {
 /// Returns whether the client's only credential is a token that says that it is anonymous.
 ///
 /// Token servers mark anonymous tokens in many ways, and some tokens without a subject do belong to
-/// a user. Only two forms are known to be safe: Docker Hub's, by the token specification, and
-/// Quay's, whose subject is not a valid user name.
+/// a user. Only two markings are known to be safe: Docker Hub's empty subject, which the token
+/// specification defines, and Quay's subject `(anonymous)`, which is not a valid user name.
 fn is_anonymous_token(
     request: &UpstreamRequest,
     TokenClaims { iss, sub, .. }: &TokenClaims,
 ) -> bool {
-    let is_nobody =
+    let is_anonymous_subject =
         |sub: &String| sub == "(anonymous)" || sub.is_empty() && iss == "auth.docker.io";
-    sub.as_ref().is_some_and(is_nobody)
+    sub.as_ref().is_some_and(is_anonymous_subject)
         && request.headers.get_all(AUTHORIZATION).iter().count() == 1
         && !request.without_authorization().has_credentials()
 }
@@ -327,12 +332,14 @@ mod tests {
 
     use super::*;
 
+    /// Returns an `Authorization` with a JWT that has these claims, an empty header and a fake
+    /// signature.
     fn bearer(claims: &str) -> String {
         format!("Bearer e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims))
     }
 
     #[test]
-    fn only_known_token_forms_are_anonymous() {
+    fn only_tokens_with_a_known_marking_are_anonymous() {
         let is_anonymous = |headers: &[(&'static str, &str)]| {
             let headers = headers
                 .iter()
@@ -377,8 +384,8 @@ mod tests {
     }
 
     #[test]
-    fn a_challenge_or_an_expired_token_refuses_nobody_else() {
-        let refuses = |credentials: &[(&'static str, &str)], challenge: &str| {
+    fn a_401_refuses_only_the_identities_that_the_registry_has_judged() {
+        let refused_identity_count = |credentials: &[(&'static str, &str)], challenge: &str| {
             let headers = credentials
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
@@ -389,24 +396,24 @@ mod tests {
                 .len()
         };
         let alice = [("authorization", "Basic alice")];
-        let token = bearer(r#"{"iss":"auth.docker.io","sub":""}"#);
-        let token = [("authorization", token.as_str())];
+        let anonymous_token = bearer(r#"{"iss":"auth.docker.io","sub":""}"#);
+        let anonymous_token = [("authorization", anonymous_token.as_str())];
         let expired = bearer(r#"{"iss":"auth.docker.io","sub":"","exp":1}"#);
         let expired = [("authorization", expired.as_str())];
-        let challenge = "Bearer realm=\"https://a/\"";
-        let basic = "Basic realm=\"r\"";
-        for (client, challenge, identities) in [
-            (&[][..], challenge, 1),
-            (&[], basic, 2),
-            (&token, challenge, 2),
-            (&token, "Bearer error=\"invalid_token\"", 0),
-            (&expired, challenge, 0),
-            (&alice, challenge, 0),
-            (&alice, basic, 1),
+        let bearer_challenge = "Bearer realm=\"https://a/\"";
+        let basic_challenge = "Basic realm=\"r\"";
+        for (client, challenge, expected_count) in [
+            (&[][..], bearer_challenge, 1),
+            (&[], basic_challenge, 2),
+            (&anonymous_token, bearer_challenge, 2),
+            (&anonymous_token, "Bearer error=\"invalid_token\"", 0),
+            (&expired, bearer_challenge, 0),
+            (&alice, bearer_challenge, 0),
+            (&alice, basic_challenge, 1),
         ] {
             assert_eq!(
-                refuses(client, challenge),
-                identities,
+                refused_identity_count(client, challenge),
+                expected_count,
                 "{client:?} {challenge}"
             );
         }

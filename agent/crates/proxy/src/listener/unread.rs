@@ -1,6 +1,7 @@
-//! Tracks whether an HTTP/2 client reads any of its responses. The socket does not show this: each
-//! stream has its own flow control, and control frames keep flowing. A connection counts as
-//! *stalled* while all its open responses are unread.
+//! Tracks whether an HTTP/2 client reads any of its responses. The socket does not show this: a
+//! client that reads no response still reads control frames, and HTTP/2's flow control stops the
+//! data before it reaches the socket. A connection counts as *stalled* while all its open responses
+//! are unread.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,12 +13,13 @@ use tokio::time::{Instant, sleep_until};
 use super::limits::CONNECTION_LIMITS;
 use crate::clients::activity::Activity;
 
-/// Completes once the client has read nothing for too long. The timeout is shorter while all
-/// `permits` are taken. Each HTTP/2 request of any client needs one of them.
-pub(super) async fn wait_for_stall(activity: &Activity, permits: &Semaphore) {
+/// Completes once the client has read nothing for too long. The timeout is `stall_timeout`, or the
+/// shorter `evictable_after` while all `request_permits` are taken. Each HTTP/2 request of any
+/// client needs one of those permits.
+pub(super) async fn wait_for_stall(activity: &Activity, request_permits: &Semaphore) {
     loop {
         let now = Instant::now();
-        let is_contended = permits.available_permits() == 0;
+        let is_contended = request_permits.available_permits() == 0;
         let next_check = match activity.stalled_since() {
             Some(since) if now >= since + CONNECTION_LIMITS.stall_timeout => return,
             Some(since) if now >= since + CONNECTION_LIMITS.evictable_after && is_contended => {
@@ -36,27 +38,27 @@ pub(super) async fn wait_for_stall(activity: &Activity, permits: &Semaphore) {
 pub(super) struct ResponseGuard {
     activity: Activity,
     /// Whether the body has produced a frame, and has not been polled since.
-    unread: bool,
+    is_unread: bool,
 }
 
 impl ResponseGuard {
     /// Counts a response until the returned value is dropped.
     pub(super) fn begin(activity: Activity) -> Self {
-        activity.update_response_counts(|count| count.open += 1);
+        activity.update_response_counts(|counts| counts.open += 1);
         Self {
             activity,
-            unread: false,
+            is_unread: false,
         }
     }
 
-    fn set_unread(&mut self, unread: bool) {
-        if unread != self.unread {
-            self.unread = unread;
-            self.activity.update_response_counts(|count| {
-                if unread {
-                    count.unread += 1
+    fn set_unread(&mut self, is_unread: bool) {
+        if is_unread != self.is_unread {
+            self.is_unread = is_unread;
+            self.activity.update_response_counts(|counts| {
+                if is_unread {
+                    counts.unread += 1
                 } else {
-                    count.unread -= 1
+                    counts.unread -= 1
                 }
             });
         }
@@ -66,7 +68,7 @@ impl ResponseGuard {
     pub(super) fn track<B>(self, body: B) -> TrackedBody<B> {
         TrackedBody {
             body,
-            response: self,
+            guard: self,
         }
     }
 }
@@ -75,7 +77,7 @@ impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.set_unread(false);
         self.activity
-            .update_response_counts(|count| count.open -= 1);
+            .update_response_counts(|counts| counts.open -= 1);
     }
 }
 
@@ -83,7 +85,7 @@ impl Drop for ResponseGuard {
 /// more data.
 pub(super) struct TrackedBody<B> {
     body: B,
-    response: ResponseGuard,
+    guard: ResponseGuard,
 }
 
 impl<B: Body + Unpin> Body for TrackedBody<B> {
@@ -95,9 +97,9 @@ impl<B: Body + Unpin> Body for TrackedBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let this = self.get_mut();
-        this.response.set_unread(false);
+        this.guard.set_unread(false);
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
-        this.response.set_unread(frame.is_some());
+        this.guard.set_unread(frame.is_some());
         Poll::Ready(frame)
     }
 
@@ -137,6 +139,7 @@ mod tests {
         assert_eq!(activity.stalled_since(), None);
         other.frame().await.unwrap().unwrap();
         assert_eq!(activity.stalled_since(), Some(Instant::now()));
+        // A further poll shows that the client has read the frame.
         assert!(one.frame().now_or_never().unwrap().is_none());
         assert_eq!(activity.stalled_since(), None);
         drop(one);
@@ -146,24 +149,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_client_is_dropped_sooner_when_others_wait() {
-        for (permits, seconds) in [(0, 90), (1, 30 * 60)] {
+    async fn a_stalled_client_is_dropped_sooner_when_no_permit_is_free() {
+        for (free_permits, timeout_seconds) in [(0, 90), (1, 30 * 60)] {
             let activity = Activity::new();
-            let mut unread = body(&activity);
-            unread.frame().await.unwrap().unwrap();
+            let mut unread_body = body(&activity);
+            unread_body.frame().await.unwrap().unwrap();
             let start = Instant::now();
-            wait_for_stall(&activity, &Semaphore::new(permits)).await;
+            wait_for_stall(&activity, &Semaphore::new(free_permits)).await;
             assert!(
-                start.elapsed().as_secs().abs_diff(seconds) <= 90,
+                start.elapsed().as_secs().abs_diff(timeout_seconds) <= 90,
                 "{:?}",
                 start.elapsed()
             );
         }
+        // A connection without an open response never stalls.
         let activity = Activity::new();
-        let reads = wait_for_stall(&activity, &Semaphore::new(0)).now_or_never();
+        let stall_at_start = wait_for_stall(&activity, &Semaphore::new(0)).now_or_never();
         advance(Duration::from_secs(3600)).await;
         assert!(
-            reads.is_none()
+            stall_at_start.is_none()
                 && wait_for_stall(&activity, &Semaphore::new(0))
                     .now_or_never()
                     .is_none()

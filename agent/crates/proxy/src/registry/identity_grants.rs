@@ -1,11 +1,12 @@
-//! Finds out which images the node identity may read, so that a new node gets those in an outage.
-//! The *node identity* is the cloud role behind the passwords that the kubelet's credential
-//! providers issue. "The identity", "the role" and "the provider" below refer to these.
+//! Finds out which images the node identity may read, so that a new node is served those images in
+//! an outage. The *node identity* is the cloud role behind the passwords that the kubelet's
+//! credential providers issue. Below, "the identity" and "the role" both mean the node identity,
+//! and "the provider" is the credential provider.
 //!
 //! Each kubelet pulls with a short-lived password of its own, which the agent cannot tell from a
-//! pod's secret, and which no other node will ever send. So after such a pull, one node requests
-//! the image with a password from its own credential provider. The registry's response is recorded
-//! for [`OutageIdentity::Node`], which is the same on all nodes.
+//! pod's pull secret, and which no other node will ever send. So after such a pull, one node
+//! requests the image with a password from its own credential provider. The registry's response is
+//! recorded for [`OutageIdentity::Node`], which is the same on all nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,35 +25,37 @@ use super::withdraw::{is_blob_unknown, with_only_credentials};
 use crate::authorize::{AccessResult, Authorizer, OutageIdentity, Repository, RepositoryItem};
 use crate::node_identity::{self, NodeIdentity, RefusalCause};
 
-/// How often the cluster checks the identity's access to a manifest that is in use.
-const PULL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often the cluster checks the identity's access to a manifest that clients keep pulling.
+const CHECK_INTERVAL_AFTER_PULL: Duration = Duration::from_secs(3600);
 
 /// How often the cluster checks the identity's access to a repository that refuses the nodes'
 /// clients.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// The delays, in seconds, after which a node looks for the result of a check that it has left to
-/// another member, or that has failed. Without a result, one node repeats the check. During a
-/// rollout the registry may limit its rate, and the image may never be pulled again.
+/// another member, or that has failed. Without a result, one node repeats the check. The repeats
+/// matter because the registry may rate-limit a check during a rollout, and there may be no later
+/// pull to start another.
 const RETRY_DELAYS_S: [u64; 4] = [10, 30, 120, 600];
 
-/// How long a check may take, including a run of the provider. No client waits for it.
+/// How long a check may take, including the time for the provider to issue a password. No client
+/// waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A check needs a witness, which is any blob that the repository is known to have. On the first
-/// pull, none is known while the client has only the index, and has not yet requested a platform's
-/// manifest. These are the delays, in milliseconds, before each look for a witness.
+/// pull, none is known while the client has only the image's index, and has not yet requested a
+/// platform's manifest. These are the delays, in milliseconds, before each look for a witness.
 const WITNESS_DELAYS_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
 /// with credentials.
 pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) {
-    let name = format!("(node identity) {manifest}");
-    let started = &request.state.started_identity_checks;
-    if let Some(check) = IdentityCheck::new(request, &name, Some(manifest))
-        && started.insert_if_absent((request.repository.clone(), manifest))
+    let job_name = format!("(node identity) {manifest}");
+    let recently_started = &request.state.started_identity_checks;
+    if let Some(check) = IdentityCheck::new(request, &job_name, Some(manifest))
+        && recently_started.insert_if_absent((request.repository.clone(), manifest))
     {
-        let work = check.run(PULL_CHECK_INTERVAL);
+        let work = check.run(CHECK_INTERVAL_AFTER_PULL);
         request.state.identity_checks_after_pull.spawn(work);
     }
 }
@@ -68,7 +71,7 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
                 .was_last_granted(&check.repository, OutageIdentity::Node)
                 .await
             {
-                check.run(RECHECK_INTERVAL).await;
+                check.run(CHECK_INTERVAL_AFTER_REFUSAL).await;
             }
         };
         request.state.identity_checks_after_refusal.spawn(work);
@@ -76,26 +79,26 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
 }
 
 /// Asks the provider for another password, if the request had a password of the node identity and
-/// `status` may be a refusal of that password. A new password is noted for a second attempt.
-/// Returns whether the old one may have expired.
+/// `status` may be a refusal of that password. If there is a new password, the request with it is
+/// saved in `notes` for a second attempt. Returns whether the refused password may have expired.
 pub(super) async fn renew_refused_password(
     request: &RegistryRequest<'_>,
     status: Option<StatusCode>,
 ) -> bool {
     let client_request = request.client_request;
-    let refused = &client_request.upstream_request;
+    let refused_request = &client_request.upstream_request;
     let Some(identity) = &client_request.node_identity else {
         return false;
     };
-    if !node_identity::is_used_by(refused) || !status.is_some_and(is_about_password) {
+    if !node_identity::is_used_by(refused_request) || !status.is_some_and(may_mean_expired_password) {
         return false;
     }
-    match identity.explain_refusal(refused).await {
-        RefusalCause::OldPassword(renewed) => {
+    match identity.explain_refusal(refused_request).await {
+        RefusalCause::OldPassword(renewed_request) => {
             client_request
                 .notes
                 .request_with_new_password
-                .get_or_init(|| *renewed);
+                .get_or_init(|| *renewed_request);
             true
         }
         RefusalCause::Unknown => true,
@@ -105,7 +108,7 @@ pub(super) async fn renew_refused_password(
 
 /// Returns whether a registry may send this status for an expired password. ECR uses 400 and 403
 /// (see `sign_in::steps` in the crate `darter_upstream`).
-fn is_about_password(status: StatusCode) -> bool {
+fn may_mean_expired_password(status: StatusCode) -> bool {
     matches!(status.as_u16(), 400 | 401 | 403)
 }
 
@@ -113,7 +116,7 @@ fn is_about_password(status: StatusCode) -> bool {
 enum CheckResult {
     Granted,
     Refused,
-    /// The registry or the provider has failed.
+    /// The registry or the provider has failed, or there is no witness to request.
     Unknown,
 }
 
@@ -122,49 +125,51 @@ struct IdentityCheck {
     authorizer: Arc<Authorizer>,
     identity: NodeIdentity,
     repository: Repository,
-    /// A request to the repository without any of the client's headers, password or token. It may
-    /// present the same client certificate.
+    /// A request to the repository without any of the client's headers, password or token. It
+    /// presents the same TLS client certificate as the client's request, if any.
     request: UpstreamRequest,
-    /// The manifest to check, besides a blob.
+    /// The manifest to request before the witness. A check after a refusal has none.
     manifest: Option<Digest>,
+    /// Lets only one member carry out the check.
     job: ClusterJob,
 }
 
 impl IdentityCheck {
     /// Returns `None` unless the node has an identity, the client has sent credentials that the
-    /// agent does not know as the identity's, and the settings allow grants to be recorded. `name`
-    /// is the name of the check's [`ClusterJob`].
-    fn new(request: &RegistryRequest<'_>, name: &str, manifest: Option<Digest>) -> Option<Self> {
+    /// agent does not know as the identity's, no setting makes the request a bypass, and the
+    /// settings allow grants to be recorded.
+    fn new(request: &RegistryRequest<'_>, job_name: &str, manifest: Option<Digest>) -> Option<Self> {
         let client_request = request.client_request;
         let identity = client_request.node_identity.clone()?;
-        let client = request.principal().identity;
-        let applies = !client.is_anonymous()
-            && client != OutageIdentity::Node
+        let client_identity = request.principal().identity;
+        let is_needed = !client_identity.is_anonymous()
+            && client_identity != OutageIdentity::Node
             && client_request.configured_bypass.is_none()
             && request
                 .outage_grants()
                 .records_grants(&request.repository, OutageIdentity::Node);
-        if !applies {
+        if !is_needed {
             return None;
         }
-        let mut bare = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
-        bare.auth.certificate = client_request.upstream_request.auth.certificate;
-        // A `ClusterJob` is a made-up tag, whose home lets only one member do the work.
-        let homes = request.state.tags.homes.clone();
+        let mut bare_request = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
+        bare_request.auth.certificate = client_request.upstream_request.auth.certificate;
+        // A `ClusterJob` poses as an image tag, because a tag's home already lets only one member
+        // at a time ask the registry.
+        let tag_homes = request.state.tags.homes.clone();
         Some(Self {
             authorizer: request.services.authorizer.clone(),
             identity,
             repository: request.repository.clone(),
-            // `bare` has no headers to remove, so this only adds the agent's own.
-            request: with_only_credentials(bare),
+            // `bare_request` has no headers to remove, so this only adds the agent's own headers.
+            request: with_only_credentials(bare_request),
             manifest,
-            job: ClusterJob::new(homes, &request.repository, name),
+            job: ClusterJob::new(tag_homes, &request.repository, job_name),
         })
     }
 
-    /// Carries out the check, unless a member has begun it within `interval`. In that case this
-    /// node fetches the result from the cluster's facts, so that the grant is still known if that
-    /// member leaves.
+    /// Carries out the check, unless a member has begun it within the last `interval`. In that case
+    /// this node fetches the result from the cluster's facts, so that the grant is still known if
+    /// that member leaves.
     async fn run(self, interval: Duration) {
         let started_at = WallTime::now();
         let has_result = || self.has_result(started_at, interval);
@@ -180,6 +185,7 @@ impl IdentityCheck {
             facts
                 .fetch(&self.repository.fact_scope(), self.subjects())
                 .await;
+            // With half of the delay as the interval, a claim from before the sleep does not count.
             if has_result() || (self.job.try_claim(delay / 2).await && self.ask_and_record().await)
             {
                 return;
@@ -187,22 +193,24 @@ impl IdentityCheck {
         }
     }
 
-    /// Returns the subjects of the identity's grants for the repository and for the manifest.
+    /// Returns the subjects, which are the keys of facts, of the identity's grants for the
+    /// repository and for the manifest.
     fn subjects(&self) -> Vec<Subject> {
         let grants = &self.authorizer.outage_grants;
         let mut subjects = Vec::new();
-        for name in grants.node_identity_names(&self.repository) {
-            subjects.push(Subject::Access(name));
+        // The identity has one grantee for each current or retired cluster secret.
+        for grantee in grants.node_identity_names(&self.repository) {
+            subjects.push(Subject::Access(grantee));
             subjects.extend(
                 self.manifest
-                    .map(|image| Subject::image_access(name, image)),
+                    .map(|manifest| Subject::image_access(grantee, manifest)),
             );
         }
         subjects
     }
 
-    /// Returns whether this node knows of a response that is recent enough for a check that began
-    /// at `started_at`.
+    /// Returns whether this node has a fact with the registry's response to the identity that dates
+    /// from `interval` before `started_at`, or later.
     fn has_result(&self, started_at: WallTime, interval: Duration) -> bool {
         self.subjects().iter().any(|subject| {
             let fact = self
@@ -210,11 +218,12 @@ impl IdentityCheck {
                 .outage_grants
                 .local_fact(&self.repository, subject);
             match fact.value() {
-                // This grant for the repository may be the result for another manifest.
+                // A grant for the repository does not settle the check of a manifest, because the
+                // check of another manifest may have recorded it.
                 Some(_) if self.manifest.is_some() && subject.granted_image().is_none() => false,
                 Some(_) => fact.confirmed_at > started_at.minus(interval),
-                // A refusal counts only briefly, because the operator may be granting the
-                // permission.
+                // A refusal counts only briefly, because the operator may be about to give the role
+                // its permission.
                 None => {
                     fact.withdrawn_at
                         > started_at.minus(interval.min(REFUSED_IDENTITY_CHECK_INTERVAL))
@@ -223,9 +232,10 @@ impl IdentityCheck {
         })
     }
 
-    /// Returns whether the registry has granted or refused the identity.
+    /// Returns `true` if the registry has given a result, whether a grant or a refusal, and `false`
+    /// if the check has failed.
     async fn ask_and_record(&self) -> bool {
-        match timeout(CHECK_TIMEOUT, self.ask_with_valid_password()).await {
+        match timeout(CHECK_TIMEOUT, self.ask_with_password_renewal()).await {
             // The authorizer has recorded the grants.
             Ok(CheckResult::Granted) => true,
             Ok(CheckResult::Refused) => {
@@ -236,28 +246,28 @@ impl IdentityCheck {
                     "the node's role may not read this repository, so its images need their pull \
                      secret in an outage"
                 );
-                let refused = [OutageIdentity::Node];
-                self.authorizer.revoke(repository, &refused).await;
+                let refused_identities = [OutageIdentity::Node];
+                self.authorizer.revoke(repository, &refused_identities).await;
                 true
             }
             Ok(CheckResult::Unknown) | Err(_) => false,
         }
     }
 
-    async fn ask_with_valid_password(&self) -> CheckResult {
+    async fn ask_with_password_renewal(&self) -> CheckResult {
         let mut request = self.request.clone();
-        let Some(blob) = self.wait_for_witness().await else {
+        let Some(witness) = self.wait_for_witness().await else {
             return CheckResult::Unknown;
         };
         if !self.identity.try_attach_to(&mut request).await {
             return CheckResult::Unknown;
         }
-        let result = self.ask(&request, blob).await;
+        let result = self.ask(&request, witness).await;
         if !matches!(result, CheckResult::Refused) {
             return result;
         }
         match self.identity.explain_refusal(&request).await {
-            RefusalCause::OldPassword(renewed) => self.ask(&renewed, blob).await,
+            RefusalCause::OldPassword(renewed_request) => self.ask(&renewed_request, witness).await,
             RefusalCause::IdentityRefused => CheckResult::Refused,
             RefusalCause::Unknown => CheckResult::Unknown,
         }
@@ -267,45 +277,47 @@ impl IdentityCheck {
         let grants = &self.authorizer.outage_grants;
         for delay in WITNESS_DELAYS_MS.map(Duration::from_millis) {
             sleep(delay).await;
-            let known = grants.local_fact(&self.repository, &Subject::Witness);
-            if let Some(blob) = known.value() {
+            let witness_fact = grants.local_fact(&self.repository, &Subject::Witness);
+            if let Some(blob) = witness_fact.value() {
                 return blob.digest();
             }
         }
+        // This also asks other members for their fact.
         grants.witness(&self.repository).await
     }
 
-    /// Requests the manifest, and then one byte of a blob. A role that may only push gets manifests
-    /// too, so only the blob shows that it may pull.
-    async fn ask(&self, signed_in: &UpstreamRequest, blob: Digest) -> CheckResult {
+    /// Requests the manifest, and then one byte of the witness. A role that may only push gets
+    /// manifests too, so only a blob shows that it may pull.
+    async fn ask(&self, identity_request: &UpstreamRequest, witness: Digest) -> CheckResult {
         let manifest = self.manifest.map(|digest| {
             (
                 Resource::ManifestByDigest(digest),
                 RepositoryItem::manifest(digest),
             )
         });
-        let blob = (Resource::Blob(blob), RepositoryItem::blob(blob));
+        let blob = (Resource::Blob(witness), RepositoryItem::blob(witness));
         for (resource, item) in manifest.into_iter().chain([blob]) {
-            let Some(url) = sibling_url(&signed_in.url, resource) else {
+            let Some(url) = sibling_url(&identity_request.url, resource) else {
                 return CheckResult::Unknown;
             };
             let request = UpstreamRequest {
                 url,
-                ..signed_in.clone()
+                ..identity_request.clone()
             };
-            // A cached grant would hide that the role has lost its permission.
+            // `recheck` always asks the registry. A cached grant would hide that the role has lost
+            // its permission.
             match self
                 .authorizer
                 .recheck(&request, &self.repository, item)
                 .await
             {
                 AccessResult::Granted { .. } => {}
-                // The image may have been deleted since the pull. The request for the blob shows
-                // whether the registry hides the whole repository. After a 400, 401 or 403 the blob
-                // is not requested, because its grant would count for the whole repository,
-                // including the refused manifest.
+                // With a status such as 404, the image may have been deleted since the pull. So the
+                // check goes on to the witness, which shows whether the registry hides the whole
+                // repository. After a 400, 401 or 403 the witness is not requested, because its
+                // grant would count for the whole repository, including the refused manifest.
                 AccessResult::Refused(response)
-                    if item.is_manifest && !is_about_password(response.status()) => {}
+                    if item.is_manifest && !may_mean_expired_password(response.status()) => {}
                 // `BLOB_UNKNOWN` only says that the witness is gone, and nothing about access.
                 AccessResult::Refused(response) if !is_blob_unknown(&response) => {
                     return CheckResult::Refused;

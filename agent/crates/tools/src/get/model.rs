@@ -40,8 +40,7 @@ use crate::revision::{
 /// The timeout for the body of a response of the hub's API.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The buffer size for hashing a file.
-const READ_BYTES: usize = 1 << 20;
+const HASH_BUFFER_BYTES: usize = 1 << 20;
 
 /// Sends the command's requests to the hub's API.
 struct ApiClient<'a> {
@@ -55,10 +54,11 @@ struct ApiClient<'a> {
 #[error("{message}")]
 struct ApiError {
     message: String,
-    /// Whether the hub was down or rate-limited, or its response could not be read to the end.
+    /// Whether the hub was down or has limited the rate of requests, or its response could not be
+    /// read to the end.
     is_outage: bool,
-    /// The time until a rate limit ends.
-    reset: Option<Duration>,
+    /// Set if the response is a 429 that says when its rate limit ends.
+    time_until_reset: Option<Duration>,
 }
 
 /// The download of a revision's files into a folder.
@@ -70,10 +70,11 @@ struct FolderDownload<'a> {
     began: Instant,
 }
 
-/// Runs `darter get hf://ORG/MODEL[/FOLDER/]`. Files keep their paths in the repository.
+/// Runs `darter get hf://ORG/MODEL[/FOLDER/]`. Each file's path below the output folder is its path
+/// in the repository.
 pub(super) async fn run(
     mut context: GetContext<'_>,
-    hub: &Url,
+    hub_url: &Url,
     model: &Model,
     patterns: &FilePatterns,
     display_mode: DisplayMode,
@@ -96,7 +97,7 @@ pub(super) async fn run(
                 model,
                 progress,
             },
-            hub: hub.as_str(),
+            hub: hub_url.as_str(),
             model,
         };
         let revision = repository
@@ -107,35 +108,35 @@ pub(super) async fn run(
         if let Some(advice) = repository.weight_format_advice(&revision) {
             progress.println(&format!("{model}: {advice}. See --include and --exclude."));
         }
-        let mut download = FolderDownload {
+        let mut folder_download = FolderDownload {
             folder: &folder,
             display_mode,
             progress,
             counts: &mut counts,
             began: Instant::now(),
         };
-        download.all(&mut context, &revision).await
+        folder_download.download_all(&mut context, &revision).await
     };
     let outcome = progress.draw_during(run_interruptibly(work, timeout)).await;
     index::print_summary(&folder, outcome, &counts, display_mode)
 }
 
 impl FolderDownload<'_> {
-    /// Downloads the files one after the other. A failure does not stop the others, unless the hub
-    /// would refuse them too.
-    async fn all(
+    /// Downloads the files one after the other. One file's failure does not stop the rest, unless
+    /// it is a refusal or a rate limit, which the rest would meet too.
+    async fn download_all(
         &mut self,
         context: &mut GetContext<'_>,
         revision: &Revision,
     ) -> anyhow::Result<()> {
-        let mut overall = MultiFileProgress {
+        let mut overall_progress = MultiFileProgress {
             earlier_files_bytes: 0,
             total_bytes: revision.total_known_bytes(),
         };
         for file in revision.files() {
-            self.progress.meter().begin_next_file(overall);
-            self.file(context, file).await?;
-            overall.earlier_files_bytes = overall
+            self.progress.meter().begin_next_file(overall_progress);
+            self.download_unless_present(context, file).await?;
+            overall_progress.earlier_files_bytes = overall_progress
                 .earlier_files_bytes
                 .saturating_add(file.size.unwrap_or(0));
         }
@@ -144,14 +145,14 @@ impl FolderDownload<'_> {
 
     /// Downloads one file unless it is already there, and counts the outcome. Returns an error only
     /// if the remaining files should not be tried.
-    async fn file(
+    async fn download_unless_present(
         &mut self,
         context: &mut GetContext<'_>,
         file: &RevisionFile,
     ) -> anyhow::Result<()> {
         let path = self.folder.join(&file.path);
-        if let Some(Digest::Sha256(wanted)) = file.digest
-            && is_downloaded(&path, file.size, wanted).await
+        if let Some(Digest::Sha256(sha256)) = file.digest
+            && is_downloaded(&path, file.size, sha256).await
         {
             self.counts.skipped += 1;
             return Ok(());
@@ -160,7 +161,7 @@ impl FolderDownload<'_> {
         let length = file.size.map(ExpectedChecksum::Length);
         let digest = file.digest.map(ExpectedChecksum::Digest);
         context.expected_checksums = digest.or(length).into_iter().collect();
-        let result = self.transfer(context, &url, &path).await;
+        let result = self.fetch_with_rate_limit_waits(context, &url, &path).await;
         let is_refused = result.as_ref().is_err_and(is_refusal);
         let is_rate_limited = result
             .as_ref()
@@ -170,7 +171,7 @@ impl FolderDownload<'_> {
             let (bytes, _elapsed) = self.counts.transferred.unwrap_or_default();
             self.counts.transferred = Some((bytes.saturating_add(size), self.began.elapsed()));
         }
-        // On a terminal, the bar takes the place of a line for each file.
+        // On a terminal, the progress bar takes the place of the result line of each file.
         let display_mode = match self.display_mode {
             DisplayMode::Bars => DisplayMode::Silent,
             other => other,
@@ -188,7 +189,7 @@ impl FolderDownload<'_> {
 
     /// Downloads one file, waits out a limited number of rate limits, and returns the line that
     /// describes the result.
-    async fn transfer(
+    async fn fetch_with_rate_limit_waits(
         &self,
         context: &mut GetContext<'_>,
         url: &Url,
@@ -229,10 +230,10 @@ impl HubApi for ApiClient<'_> {
 
 impl ApiClient<'_> {
     async fn get_once(&self, url: &Uri) -> Result<ApiResponse, ApiError> {
-        let failed = |message| ApiError {
+        let outage_error = |message| ApiError {
             message,
             is_outage: true,
-            reset: None,
+            time_until_reset: None,
         };
         let headers = self.context.headers.clone();
         let sent = self
@@ -240,15 +241,15 @@ impl ApiClient<'_> {
             .upstream
             .request_with_retries(&Method::GET, url, headers)
             .await;
-        let response = sent.map_err(|error| failed(explain(&error)))?.response;
+        let response = sent.map_err(|error| outage_error(explain(&error)))?.response;
         if !response.status().is_success() {
             return Err(ApiError {
-                message: self.describe(
+                message: self.error_message(
                     response.status(),
                     hub::error_explanation(response.headers()),
                 ),
                 is_outage: is_outage(response.status()),
-                reset: time_until_rate_limit_reset(&response),
+                time_until_reset: time_until_rate_limit_reset(&response),
             });
         }
         let (head, body) = response.into_parts();
@@ -262,7 +263,7 @@ impl ApiClient<'_> {
                 headers: head.headers,
                 body: body.to_bytes(),
             }),
-            _ => Err(failed(format!(
+            _ => Err(outage_error(format!(
                 "{} broke off, took too long, or is too long",
                 redact(url)
             ))),
@@ -271,7 +272,7 @@ impl ApiClient<'_> {
 
     /// Describes an error response. The hub sends the same response for a missing and for a private
     /// model.
-    fn describe(&self, status: StatusCode, explanation: Option<String>) -> String {
+    fn error_message(&self, status: StatusCode, explanation: Option<String>) -> String {
         let model = self.model;
         let explanation = explanation
             .map(|text| format!(": {text}"))
@@ -290,7 +291,7 @@ impl ApiClient<'_> {
 
 impl RateLimited for ApiError {
     fn reset(&self) -> Option<Duration> {
-        self.reset
+        self.time_until_reset
     }
 }
 
@@ -314,7 +315,7 @@ async fn wait_for_reset(progress: &ProgressReporter<'_>, pause: Duration) {
     sleep(pause).await;
 }
 
-/// Returns the status with which the hub has ended a download.
+/// Returns the HTTP status, if the download has failed because the hub sent an error response.
 pub(super) fn hub_error_status(error: &TransferError) -> Option<StatusCode> {
     match error {
         TransferError::Upstream {
@@ -348,22 +349,22 @@ pub(super) fn token_advice(context: &GetContext<'_>) -> String {
 /// Returns whether a file exists with the right contents.
 async fn is_downloaded(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool {
     let path = path.to_owned();
-    let hash = move || {
+    let has_right_digest = move || {
         let mut file = File::open(path).ok()?;
         if size.is_some_and(|size| file.metadata().is_ok_and(|metadata| metadata.len() != size)) {
             return None;
         }
         let mut hasher = DigestHasher::sha256();
-        let mut bytes = vec![0; READ_BYTES];
+        let mut buffer = vec![0; HASH_BUFFER_BYTES];
         loop {
-            match file.read(&mut bytes).ok()? {
+            match file.read(&mut buffer).ok()? {
                 0 => break,
-                read => hasher.update(&bytes[..read]),
+                read_bytes => hasher.update(&buffer[..read_bytes]),
             }
         }
         Some(hasher.finish().as_bytes() == sha256)
     };
-    tokio::task::spawn_blocking(hash)
+    tokio::task::spawn_blocking(has_right_digest)
         .await
         .ok()
         .flatten()

@@ -1,4 +1,5 @@
-//! Downloads one file through the agent. If that fails, it resumes from the upstream.
+//! Downloads one file through the agent. If that fails, the download resumes from the upstream. A
+//! *route* here is one of these two ways.
 
 use std::time::Duration;
 
@@ -19,26 +20,27 @@ use super::progress::TransferMeter;
 use super::request::{AttemptError, FetchRoute};
 use super::source::DirectClient;
 
-/// The most consecutive retries without progress. An upstream that becomes busy or restarts after
-/// the file has begun to arrive gets half a minute.
+/// The most consecutive retries without progress. Their backoffs add up to half a minute, which is
+/// how long an upstream may be busy or restarting once the file has begun to arrive.
 const RETRIES_MAX: u32 = 5;
 
 /// The backoff after the first failure. It doubles each time.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The window for measuring `--minrate`. Time spent on the disk or rate limits does not count.
+/// The window for measuring `--minrate`. Only the time spent waiting for the response's bytes
+/// counts, and not that for writing to disk or for this command's own throttling.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The reason that a file did not come through the agent. Here it is this command that bypasses the
 /// agent, and not the agent that bypasses its cache.
 ///
-/// The variants' names appear in the debug log of `dfget`, the form of this command for scripts
+/// The variants' names appear in the debug log of `dfget`, the mode of this command for scripts
 /// that were written for Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BypassReason {
     /// The user has chosen to bypass the agent, or has set options that require a direct
-    /// connection. This is also the reason if the agent runs on another machine and the model's hub
-    /// is on loopback.
+    /// connection. This variant is also used if the model's hub is on loopback, where an agent on
+    /// another machine cannot reach it.
     Asked,
     /// The user passed `--agent none`.
     NoAgent,
@@ -51,7 +53,7 @@ pub(super) enum BypassReason {
     Refused,
     /// The agent's response broke off, stalled, or was slower than `--minrate`.
     Broken,
-    /// The agent's file had the wrong hash.
+    /// The file that came through the agent had the wrong hash or length.
     Wrong,
 }
 
@@ -102,11 +104,13 @@ pub(super) enum TransferError {
     /// The upstream failed.
     #[error("{cause}")]
     Upstream {
+        /// Why the agent has not delivered the file.
         bypass: BypassReason,
         cause: AttemptError,
     },
     /// The agent failed or is not used, and `--notbs` (Dragonfly v1's "not back to source") forbids
-    /// the fallback to the upstream.
+    /// the fallback to the upstream. `why` is the agent's failure, or says that the agent is not
+    /// used.
     #[error("{why}, and --notbs forbids falling back to the source")]
     FallbackForbidden { bypass: BypassReason, why: String },
 }
@@ -115,11 +119,10 @@ pub(super) enum TransferError {
 pub(super) struct Transfer<'a> {
     pub(super) url: &'a Uri,
     pub(super) headers: HeaderMap,
-    /// The name of this download. A later invocation with the same name resumes its partial file.
+    /// Identifies this download. A later invocation with the same key resumes its partial file.
     pub(super) resume_key: String,
     pub(super) target: &'a OutputPath,
     pub(super) options: &'a GetOptions,
-    /// The expected hashes.
     pub(super) expected_checksums: &'a [ExpectedChecksum],
     /// The agent's address, or the reason for bypassing it.
     pub(super) agent: Result<&'a str, BypassReason>,
@@ -144,9 +147,10 @@ impl Transfer<'_> {
                             bypass: None,
                         });
                     }
-                    Err(OutputError::WrongHashOrLength(wrong)) if !self.options.notbs => {
-                        // The agent's copy may be stale, or the expected hash may be wrong.
-                        let cause = AttemptError::Output(wrong.into());
+                    Err(OutputError::WrongHashOrLength(mismatch)) if !self.options.notbs => {
+                        // The agent may have cached an older version of the file, so the upstream
+                        // is tried too.
+                        let cause = AttemptError::Output(mismatch.into());
                         (self.on_event)(&TransferEvent::AgentAbandoned(
                             BypassReason::Wrong,
                             &cause,
@@ -207,15 +211,16 @@ impl Transfer<'_> {
             cause => (BypassReason::Unreached, cause),
         })?;
         (self.on_event)(&TransferEvent::UsingAgent(address));
+        // The poller asks the agent how much of the file comes from peers, for the display.
         let poller = ProgressPoller::from_headers(address, response.headers());
         let meter = self.meter;
-        let read = tokio::select! {
-            read = self.read(route, response, sink) => read,
+        let body_result = tokio::select! {
+            body_result = self.read_body(route, response, sink) => body_result,
             never = ProgressPoller::watch(poller.as_ref(), meter) => match never {},
         };
         // A last poll gets the final figures for the result line.
         ProgressPoller::poll_once(poller.as_ref(), meter).await;
-        read.map_err(|cause| (BypassReason::Broken, cause))
+        body_result.map_err(|cause| (BypassReason::Broken, cause))
     }
 
     /// Downloads the missing bytes directly, with retries.
@@ -225,15 +230,16 @@ impl Transfer<'_> {
         bypass: BypassReason,
     ) -> Result<(), AttemptError> {
         let route = FetchRoute::Upstream(self.upstream);
-        let mut tries = 0;
-        let mut furthest = sink.position();
-        // The file has begun to arrive once a response with it has come, even through the agent.
-        let mut has_begun = matches!(bypass, BypassReason::Broken | BypassReason::Wrong);
+        let mut failures = 0;
+        let mut furthest_position = sink.position();
+        // The file has *begun* once a successful response for it has arrived. With these two
+        // reasons, one has already arrived through the agent.
+        let mut has_file_begun = matches!(bypass, BypassReason::Broken | BypassReason::Wrong);
         loop {
             let cause = match self.request_remainder(route, sink).await {
                 Ok(response) => {
-                    has_begun = true;
-                    match self.read(route, response, sink).await {
+                    has_file_begun = true;
+                    match self.read_body(route, response, sink).await {
                         Ok(()) => return Ok(()),
                         Err(cause) => cause,
                     }
@@ -241,29 +247,30 @@ impl Transfer<'_> {
                 Err(cause) => cause,
             };
             // Progress resets the count, so that a long download survives any number of breaks.
-            if sink.position() > furthest {
-                tries = 0;
-                furthest = sink.position();
+            if sink.position() > furthest_position {
+                failures = 0;
+                furthest_position = sink.position();
             }
-            tries += 1;
-            // Before the file begins to arrive, a failure gets only the retries of `DirectClient`.
+            failures += 1;
+            // Before the file has begun, this loop adds no retries to those that `DirectClient` has
+            // made.
             let is_fatal = match &cause {
                 AttemptError::Output(_) => true,
                 AttemptError::Changed => false,
-                AttemptError::Status { status, .. } => !is_transient(*status) || !has_begun,
-                _ => !has_begun,
+                AttemptError::Status { status, .. } => !is_transient(*status) || !has_file_begun,
+                _ => !has_file_begun,
             };
-            if is_fatal || tries > RETRIES_MAX {
+            if is_fatal || failures > RETRIES_MAX {
                 return Err(cause);
             }
             if !matches!(cause, AttemptError::Changed) {
                 (self.on_event)(&TransferEvent::Retrying(&cause));
-                sleep(INITIAL_BACKOFF * 2_u32.pow(tries - 1)).await;
+                sleep(INITIAL_BACKOFF * 2_u32.pow(failures - 1)).await;
             }
         }
     }
 
-    /// Requests the missing bytes and prepares the file for the response.
+    /// Requests the missing bytes and prepares `sink` for the response's body.
     async fn request_remainder(
         &mut self,
         route: FetchRoute<'_>,
@@ -283,10 +290,12 @@ impl Transfer<'_> {
         let response_headers = response.headers();
         match (response.status(), resume_from) {
             (StatusCode::PARTIAL_CONTENT, Some((position, version)))
-                if continues(response_headers, position, &version, sink) =>
+                if continues_partial_file(response_headers, position, &version, sink) =>
             {
                 sink.resume(position).await?;
-                self.meter.reset(position, sink.length().unwrap_or(0), true);
+                let resumable = true;
+                self.meter
+                    .reset(position, sink.length().unwrap_or(0), resumable);
                 (self.on_event)(&TransferEvent::Resumed(position));
             }
             // The range does not continue the partial file, so that file is of another version.
@@ -310,7 +319,7 @@ impl Transfer<'_> {
     }
 
     /// Streams the response body to the file.
-    async fn read(
+    async fn read_body(
         &mut self,
         route: FetchRoute<'_>,
         mut response: Response<Incoming>,
@@ -318,9 +327,9 @@ impl Transfer<'_> {
     ) -> Result<(), AttemptError> {
         let server_name = || route.server_name(self.url);
         let stall_timeout = route.stall_timeout(self.options);
-        let total = content_range(response.headers()).map(|(_, total)| total);
+        let file_length = content_range(response.headers()).map(|(_, file_length)| file_length);
         let is_resumed = response.status() == StatusCode::PARTIAL_CONTENT;
-        let resumed_length = total.filter(|_| is_resumed);
+        let resumed_file_length = file_length.filter(|_| is_resumed);
         let mut window_bytes = 0;
         let mut window_time = Duration::ZERO;
         loop {
@@ -328,7 +337,7 @@ impl Transfer<'_> {
             let frame = timeout(stall_timeout, response.body_mut().frame()).await;
             let frame = match frame {
                 Err(_) => return Err(AttemptError::stalled(&server_name(), stall_timeout)),
-                Ok(None) if resumed_length.is_none_or(|length| sink.position() == length) => {
+                Ok(None) if resumed_file_length.is_none_or(|length| sink.position() == length) => {
                     return Ok(());
                 }
                 // A resumed response without `Content-Length` can end early without an error.
@@ -344,12 +353,12 @@ impl Transfer<'_> {
             window_time += read_started.elapsed();
             window_bytes += frame.len() as u64;
             self.meter.add(frame.len());
-            let length = frame.len();
+            let frame_bytes = frame.len();
             sink.write(frame).await?;
-            self.limits.throttle(length).await;
+            self.limits.throttle(frame_bytes).await;
             if window_time >= RATE_WINDOW {
-                let wanted = self.options.minrate.unwrap_or(0) as f64 * window_time.as_secs_f64();
-                if matches!(route, FetchRoute::Agent(_)) && (window_bytes as f64) < wanted {
+                let window_bytes_min = self.options.minrate.unwrap_or(0) as f64 * window_time.as_secs_f64();
+                if matches!(route, FetchRoute::Agent(_)) && (window_bytes as f64) < window_bytes_min {
                     return Err(AttemptError::Broken(format!(
                         "{} was slower than --minrate",
                         server_name()
@@ -362,10 +371,10 @@ impl Transfer<'_> {
     }
 }
 
-/// Returns whether a partial response continues the partial file: the same version and length, from
-/// `position` to the end.
-fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &FileSink) -> bool {
-    let Some((range, total)) = content_range(headers) else {
+/// Returns whether a 206 response is for the same version and length as the partial file, and
+/// covers the range from `position` to the end.
+fn continues_partial_file(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &FileSink) -> bool {
+    let Some((range, file_length)) = content_range(headers) else {
         return false;
     };
     // `ImmutableUrl` is the version of a file whose URL is immutable, and matches every response. A
@@ -377,11 +386,11 @@ fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &F
         }
     };
     is_same_version
-        && range == (position..total)
-        && sink.length().is_none_or(|length| length == total)
+        && range == (position..file_length)
+        && sink.length().is_none_or(|length| length == file_length)
 }
 
-/// Returns whether the request has a signature that covers its range, as Azure Storage's
+/// Returns whether the request has a signature that covers its `Range` header, as Azure Storage's
 /// `SharedKey` does. The agent requests other ranges first, for which the signature is not valid. A
 /// refusal that the agent relays therefore says nothing about a direct request.
 fn has_signed_range(headers: &HeaderMap) -> bool {

@@ -1,9 +1,10 @@
 //! One TCP connection: TLS over the socket, with chunks inside that mark where a stream ends.
 //!
-//! A chunk header is a little-endian u32. The top three bits are the [`ChunkKind`], and for data
-//! the rest is the length. `End` ends a direction and is answered with `Ack`. The next stream
-//! begins once both have been sent in both directions. `Alive` is a keep-alive. An accepted
-//! connection starts with one, which shows the dialler that it was accepted.
+//! A chunk header is a little-endian u32. The top three bits are the [`ChunkKind`], and in a data
+//! chunk the other bits are the length. `End` ends one direction of a stream, and is answered with
+//! `Ack`. The next stream begins once each side has sent `End` and `Ack`. `Alive` is a keep-alive.
+//! The accepting side sends `Alive` first, to tell the dialling side that it has accepted the
+//! connection.
 //!
 //! The connection makes progress only while it is polled: by the stream's sending and receiving
 //! halves (`half`), and by the tokio task that supervises it (`tasks`).
@@ -24,25 +25,24 @@ use tokio_rustls::TlsStream;
 use super::wire::BufferedTcp;
 use crate::error::NetError;
 
-/// The bytes that TLS encrypts for one write call. The ciphertext and its plaintext fit in the L2
-/// cache together, and the size covers a 256 KiB piece with its framing.
-const WRITE_BYTES: usize = 260 * 1024;
+/// The most bytes that TLS encrypts for one write call. The ciphertext and its plaintext fit in the
+/// L2 cache together, and the size covers a 256 KiB piece with its framing.
+const TLS_WRITE_BYTES_MAX: usize = 260 * 1024;
 
 /// The keep-alive interval while this side reads the peer's data. It is well below the 500 ms of
 /// silence after which the sending peer gives its upload slot to another downloader.
 const READ_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The size of a chunk header.
 const CHUNK_HEADER_BYTES: usize = 4;
 /// The bit position of the kind in a header.
 const KIND_SHIFT: u32 = 29;
-/// The largest data chunk. Keep-alives can be sent between chunks.
+/// The largest data chunk. Control chunks such as keep-alives can be sent only between data chunks.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// Buffers passed to TLS per write: a chunk with a frame and a piece, anything queued before it,
-/// and the end marker.
+/// The most buffers that one write passes to TLS. They suffice for a data chunk (its header, a
+/// message and a piece), the control chunks queued before it, and `End`.
 const IO_SLICES_MAX: usize = 8;
-/// Bytes of an abandoned stream that are read and discarded. Beyond this, the connection is closed
-/// instead.
+/// The most bytes of an abandoned stream that are read and discarded. Beyond this, the connection
+/// is closed instead.
 const DISCARD_BYTES_MAX: usize = 64 * 1024;
 
 const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);
@@ -52,11 +52,11 @@ const _: () = assert!(CHUNK_BYTES_MAX < 1 << KIND_SHIFT);
 pub(super) enum ChunkKind {
     /// Stream data follows.
     Data = 0,
-    /// The direction ends.
+    /// The side that sends this chunk has no more data for this stream.
     End = 1,
-    /// Acknowledges the end and all data before it.
+    /// Acknowledges `End` and all data before it.
     Ack = 2,
-    /// The process is alive.
+    /// A keep-alive.
     Alive = 3,
     /// The side that sends this chunk wants no more data.
     Stop = 4,
@@ -78,9 +78,9 @@ impl ChunkKind {
             .find(|kind| *kind as u32 == header >> KIND_SHIFT)
     }
 
-    fn header(self, bytes: usize) -> Bytes {
+    fn header(self, data_bytes: usize) -> Bytes {
         // The length fits, because a chunk has at most a megabyte.
-        Bytes::copy_from_slice(&((self as u32) << KIND_SHIFT | bytes as u32).to_le_bytes())
+        Bytes::copy_from_slice(&((self as u32) << KIND_SHIFT | data_bytes as u32).to_le_bytes())
     }
 }
 
@@ -88,31 +88,31 @@ impl ChunkKind {
 #[derive(Debug)]
 pub(super) struct Conn {
     tls: TlsStream<BufferedTcp>,
-    /// Counts the reads from the peer, across all its connections.
+    /// Counts the reads on all TCP connections with the peer. A growing count shows that the peer
+    /// is alive.
     read_count: Arc<AtomicU64>,
-    /// The header of the next chunk, of which `header_filled` bytes have arrived.
+    /// The header of the next chunk, of which `header_filled_bytes` have arrived.
     header: [u8; CHUNK_HEADER_BYTES],
-    header_filled: usize,
-    /// Unread bytes of the current data chunk.
-    unread: usize,
+    header_filled_bytes: usize,
+    /// The bytes of the incoming data chunk that have not been read yet.
+    unread_chunk_bytes: usize,
     /// Whether the peer has sent `End`.
     ended_by_peer: bool,
     /// Whether the peer has sent `Stop`.
     stopped_by_peer: bool,
     /// Whether the peer has acknowledged this side's `End`.
-    acknowledged: bool,
+    end_acknowledged: bool,
     /// Chunk headers and data that TLS has not accepted yet.
     send_queue: VecDeque<Bytes>,
     /// Bytes in `send_queue` up to the end of its last data chunk. Zero if it has no data chunk.
-    unwritten: usize,
-    /// Whether this side has ended its direction.
-    ended: bool,
+    unwritten_chunk_bytes: usize,
+    /// Whether this side has queued its `End`, or has aborted the connection instead.
+    ended_by_this_side: bool,
     /// The error that made the connection unusable.
     failure: Option<NetError>,
     last_write_at: Instant,
-    /// The time of the last read, or else the start of the stream.
+    /// The time of the last read. It equals `stream_started_at` until the stream's first read.
     last_read_at: Instant,
-    /// The start of the stream.
     stream_started_at: Instant,
     /// Wakes the tokio task that waits for incoming data.
     read_waker: Option<Waker>,
@@ -123,25 +123,25 @@ impl Conn {
         match &mut tls {
             TlsStream::Client(stream) => {
                 let (_, tls_state) = stream.get_mut();
-                tls_state.set_buffer_limit(Some(WRITE_BYTES));
+                tls_state.set_buffer_limit(Some(TLS_WRITE_BYTES_MAX));
             }
             TlsStream::Server(stream) => {
                 let (_, tls_state) = stream.get_mut();
-                tls_state.set_buffer_limit(Some(WRITE_BYTES));
+                tls_state.set_buffer_limit(Some(TLS_WRITE_BYTES_MAX));
             }
         }
         Self {
             tls,
             read_count,
             header: [0; CHUNK_HEADER_BYTES],
-            header_filled: 0,
-            unread: 0,
+            header_filled_bytes: 0,
+            unread_chunk_bytes: 0,
             ended_by_peer: false,
             stopped_by_peer: false,
-            acknowledged: false,
+            end_acknowledged: false,
             send_queue: VecDeque::new(),
-            unwritten: 0,
-            ended: false,
+            unwritten_chunk_bytes: 0,
+            ended_by_this_side: false,
             failure: None,
             last_write_at: Instant::now(),
             last_read_at: Instant::now(),
@@ -152,83 +152,82 @@ impl Conn {
 
     // === Sending ===
 
-    /// Writes `parts` in order, followed by the end of the direction if `last` is set. Ready once
-    /// the socket has accepted everything. Bytes that remain in `parts` have not been accepted yet.
+    /// Writes `buffers` in order, followed by `End` if `is_last` is set. Ready once the socket has
+    /// accepted everything. Bytes that remain in `buffers` have not been accepted yet.
     pub(super) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
-        parts: &mut [Bytes],
-        last: bool,
+        buffers: &mut [Bytes],
+        is_last: bool,
     ) -> Poll<Result<(), NetError>> {
         loop {
             self.check_failure()?;
-            let has_data = parts.iter().any(|part| !part.is_empty());
+            let has_data = buffers.iter().any(|buffer| !buffer.is_empty());
             // The queue holds at most one data chunk at a time.
-            let queues_chunk = has_data && self.unwritten == 0;
-            if queues_chunk && self.ended {
+            let must_queue_chunk = has_data && self.unwritten_chunk_bytes == 0;
+            if must_queue_chunk && self.ended_by_this_side {
                 return Poll::Ready(Err(NetError::SendAfterFinish));
             }
-            if (queues_chunk || self.unwritten > 0) && self.stopped_by_peer {
+            if (must_queue_chunk || self.unwritten_chunk_bytes > 0) && self.stopped_by_peer {
                 return Poll::Ready(Err(NetError::AbortedByPeer));
             }
-            if queues_chunk {
-                self.queue_data(parts, last);
-            } else if last && !has_data && !self.ended {
+            if must_queue_chunk {
+                self.queue_data(buffers, is_last);
+            } else if is_last && !has_data && !self.ended_by_this_side {
                 self.queue_end();
             }
             ready!(self.poll_send_queue(cx))?;
-            if parts.iter().all(Bytes::is_empty) {
+            if buffers.iter().all(Bytes::is_empty) {
                 return Poll::Ready(Ok(()));
             }
         }
     }
 
-    /// Queues as much of `parts` as fits in one data chunk. The chunk shares a TLS record and a
+    /// Queues as much of `buffers` as fits in one data chunk. The chunk shares a TLS record and a
     /// packet with the control chunks beside it in the queue.
-    fn queue_data(&mut self, parts: &mut [Bytes], last: bool) {
-        let bytes = parts
+    fn queue_data(&mut self, buffers: &mut [Bytes], is_last: bool) {
+        let chunk_bytes = buffers
             .iter()
             .map(Bytes::len)
             .sum::<usize>()
             .min(CHUNK_BYTES_MAX);
-        self.send_queue.push_back(ChunkKind::Data.header(bytes));
-        let mut remaining = bytes;
-        for part in parts.iter_mut() {
-            let taken = part.split_to(part.len().min(remaining));
-            remaining -= taken.len();
+        self.send_queue.push_back(ChunkKind::Data.header(chunk_bytes));
+        let mut remaining_bytes = chunk_bytes;
+        for buffer in buffers.iter_mut() {
+            let taken = buffer.split_to(buffer.len().min(remaining_bytes));
+            remaining_bytes -= taken.len();
             if !taken.is_empty() {
                 self.send_queue.push_back(taken);
             }
         }
-        self.unwritten = self.send_queue.iter().map(Bytes::len).sum();
-        if last && parts.iter().all(Bytes::is_empty) {
+        self.unwritten_chunk_bytes = self.send_queue.iter().map(Bytes::len).sum();
+        if is_last && buffers.iter().all(Bytes::is_empty) {
             self.queue_end();
         }
     }
 
     fn queue_end(&mut self) {
-        self.ended = true;
+        self.ended_by_this_side = true;
         self.send_queue.push_back(ChunkKind::End.header(0));
     }
 
-    /// Ends the sending direction. `complete` says whether the caller has passed all its data. If
-    /// it has not, or a chunk is half sent, the stream cannot end cleanly and the connection is
-    /// closed.
-    pub(super) fn end_sending(&mut self, complete: bool) {
-        if self.unwritten > 0 || (!self.ended && !complete) {
-            self.ended = true;
+    /// Ends the sending direction. If the caller has not passed all its data to `poll_write`, or a
+    /// chunk is half sent, the stream cannot end cleanly and the connection is closed.
+    pub(super) fn end_sending(&mut self, has_passed_all_data: bool) {
+        if self.unwritten_chunk_bytes > 0 || (!self.ended_by_this_side && !has_passed_all_data) {
+            self.ended_by_this_side = true;
             self.abort(NetError::AbortedByPeer);
-        } else if !self.ended {
+        } else if !self.ended_by_this_side {
             self.queue_end();
-            self.send_queued();
+            self.send_queue_without_blocking();
         }
     }
 
-    /// Queues a control chunk and sends it if that does not block. Otherwise it precedes the next
-    /// write.
+    /// Queues a control chunk and sends it if that does not block. Otherwise the chunk goes out
+    /// before the data of the next write.
     pub(super) fn send_control(&mut self, kind: ChunkKind) {
         self.send_queue.push_back(kind.header(0));
-        self.send_queued();
+        self.send_queue_without_blocking();
     }
 
     /// Asks the peer to stop sending, unless the peer has already ended its direction.
@@ -238,23 +237,22 @@ impl Conn {
         }
     }
 
-    /// Sends the queue if that does not block.
-    fn send_queued(&mut self) {
+    fn send_queue_without_blocking(&mut self) {
         // A blocked writer has registered its waker with the socket, and a poll from here would
         // replace that waker. So the queue is sent only if no write is blocked.
-        if self.is_flushed() && self.unwritten == 0 {
-            // Any error is returned again by the next call.
+        if self.is_flushed() && self.unwritten_chunk_bytes == 0 {
+            // An error stays in `failure`, so the next read or write returns it.
             let _ = self.poll_send_queue(&mut Context::from_waker(Waker::noop()));
         }
     }
 
-    /// Sends the queue.
+    /// Sends the queue. Ready once the socket has accepted all of it.
     pub(super) fn poll_send_queue(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         self.check_failure()?;
         while !self.send_queue.is_empty() {
             let mut slices = [IoSlice::new(&[]); IO_SLICES_MAX];
-            for (slice, part) in slices.iter_mut().zip(&self.send_queue) {
-                *slice = IoSlice::new(part);
+            for (slice, buffer) in slices.iter_mut().zip(&self.send_queue) {
+                *slice = IoSlice::new(buffer);
             }
             let count = self.send_queue.len().min(IO_SLICES_MAX);
             let written = Pin::new(&mut self.tls).poll_write_vectored(cx, &slices[..count]);
@@ -265,14 +263,14 @@ impl Conn {
     }
 
     /// Removes the bytes that TLS has accepted from the queue.
-    fn advance_queue(&mut self, mut bytes: usize) {
-        self.unwritten = self.unwritten.saturating_sub(bytes);
+    fn advance_queue(&mut self, mut accepted_bytes: usize) {
+        self.unwritten_chunk_bytes = self.unwritten_chunk_bytes.saturating_sub(accepted_bytes);
         self.last_write_at = Instant::now();
-        while let Some(part) = self.send_queue.front_mut() {
-            let taken = bytes.min(part.len());
-            part.advance(taken);
-            bytes -= taken;
-            if !part.is_empty() {
+        while let Some(buffer) = self.send_queue.front_mut() {
+            let taken = accepted_bytes.min(buffer.len());
+            buffer.advance(taken);
+            accepted_bytes -= taken;
+            if !buffer.is_empty() {
                 break;
             }
             self.send_queue.pop_front();
@@ -294,15 +292,15 @@ impl Conn {
 
     // === Receiving ===
 
-    /// Reads at most `max` bytes of the stream into `into`. Returns `false` at the end of the
-    /// stream.
+    /// Reads at most `bytes_max` of the stream into `destination`. Returns `false` at the end of
+    /// the stream.
     pub(super) fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
-        into: &mut impl BufMut,
-        max: usize,
+        destination: &mut impl BufMut,
+        bytes_max: usize,
     ) -> Poll<Result<bool, NetError>> {
-        while self.unread == 0 {
+        while self.unread_chunk_bytes == 0 {
             if self.ended_by_peer {
                 return Poll::Ready(Ok(false));
             }
@@ -312,12 +310,12 @@ impl Conn {
         let read = tokio_util::io::poll_read_buf(
             Pin::new(&mut self.tls),
             cx,
-            &mut into.limit(self.unread.min(max)),
+            &mut destination.limit(self.unread_chunk_bytes.min(bytes_max)),
         );
-        let read = self.register_reader(cx, read);
-        let read = ready!(read).map_err(|error| self.fail(&error))?;
-        self.record_read(read)?;
-        self.unread -= read;
+        let read = self.store_read_waker_if_pending(cx, read);
+        let read_bytes = ready!(read).map_err(|error| self.fail(&error))?;
+        self.record_read(read_bytes)?;
+        self.unread_chunk_bytes -= read_bytes;
         // The sender of a long transfer needs to see that this side is still reading.
         if self.last_write_at.elapsed() >= READ_KEEP_ALIVE_INTERVAL && self.send_queue.is_empty() {
             self.last_write_at = Instant::now();
@@ -329,59 +327,60 @@ impl Conn {
     /// Processes control chunks such as keep-alives and acknowledgements. Pending until data
     /// arrives, or the peer has acknowledged this side's `End`.
     pub(super) fn poll_control(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
-        while self.unread == 0 && !(self.ended && self.acknowledged) {
+        while self.unread_chunk_bytes == 0 && !(self.ended_by_this_side && self.end_acknowledged) {
             ready!(self.poll_chunk_header(cx))?;
         }
         Poll::Ready(Ok(()))
     }
 
     /// Ready once the peer has acknowledged this side's `End`, or has sent `Stop`. Also ready if
-    /// unread data from the peer is in front of the acknowledgement.
+    /// the peer has sent data that is still unread, because no later chunk can be read before that
+    /// data.
     pub(super) fn poll_acknowledged(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         if let Poll::Ready(Err(error)) = self.poll_send_queue(cx) {
             return Poll::Ready(Err(error));
         }
-        while !self.acknowledged && !self.stopped_by_peer && self.unread == 0 {
+        while !self.end_acknowledged && !self.stopped_by_peer && self.unread_chunk_bytes == 0 {
             ready!(self.poll_chunk_header(cx))?;
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Reads the header of the next chunk.
+    /// Reads the header of the next chunk, and acts on a control chunk.
     pub(super) fn poll_chunk_header(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<ChunkKind, NetError>> {
         self.check_failure()?;
-        while self.header_filled < CHUNK_HEADER_BYTES {
-            let mut header = ReadBuf::new(&mut self.header[self.header_filled..]);
+        while self.header_filled_bytes < CHUNK_HEADER_BYTES {
+            let mut header = ReadBuf::new(&mut self.header[self.header_filled_bytes..]);
             let read = AsyncRead::poll_read(Pin::new(&mut self.tls), cx, &mut header);
             let read = read.map_ok(|()| header.filled().len());
-            let read = self.register_reader(cx, read);
-            let read = ready!(read).map_err(|error| self.fail(&error))?;
-            self.record_read(read)?;
-            self.header_filled += read;
+            let read = self.store_read_waker_if_pending(cx, read);
+            let read_bytes = ready!(read).map_err(|error| self.fail(&error))?;
+            self.record_read(read_bytes)?;
+            self.header_filled_bytes += read_bytes;
         }
-        self.header_filled = 0;
+        self.header_filled_bytes = 0;
         let header = u32::from_le_bytes(self.header);
-        let bytes = (header & ((1 << KIND_SHIFT) - 1)) as usize;
+        let chunk_bytes = (header & ((1 << KIND_SHIFT) - 1)) as usize;
         let kind = ChunkKind::from_header(header);
         match kind {
             Some(ChunkKind::Data)
-                if bytes > 0 && bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer =>
+                if chunk_bytes > 0 && chunk_bytes <= CHUNK_BYTES_MAX && !self.ended_by_peer =>
             {
-                self.unread = bytes
+                self.unread_chunk_bytes = chunk_bytes
             }
             Some(ChunkKind::End) if !self.ended_by_peer => {
                 self.ended_by_peer = true;
                 self.send_queue.push_back(ChunkKind::Ack.header(0));
                 // While this side's direction is still open, the `Ack` goes out with the next
-                // write, at the latest with its `End`.
-                if self.ended {
-                    self.send_queued();
+                // write, at the latest with this side's `End`.
+                if self.ended_by_this_side {
+                    self.send_queue_without_blocking();
                 }
             }
-            Some(ChunkKind::Ack) if self.ended => self.acknowledged = true,
+            Some(ChunkKind::Ack) if self.ended_by_this_side => self.end_acknowledged = true,
             Some(ChunkKind::Stop) => self.stopped_by_peer = true,
             Some(ChunkKind::Alive) => {}
             Some(ChunkKind::Full) => self.abort(NetError::LimitReached),
@@ -393,10 +392,9 @@ impl Conn {
         Poll::Ready(kind.ok_or(NetError::Protocol))
     }
 
-    /// Records a read of `read` bytes as a sign of life. Zero bytes mean that the peer has closed
-    /// the connection.
-    fn record_read(&mut self, read: usize) -> Result<(), NetError> {
-        if read == 0 {
+    /// Records a read as a sign of life. Zero bytes mean that the peer has closed the connection.
+    fn record_read(&mut self, read_bytes: usize) -> Result<(), NetError> {
+        if read_bytes == 0 {
             self.failure.get_or_insert(NetError::ClosedByPeer);
             return self.check_failure();
         }
@@ -405,8 +403,7 @@ impl Conn {
         Ok(())
     }
 
-    /// Stores the reader's waker if the poll is pending.
-    fn register_reader<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
+    fn store_read_waker_if_pending<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
         if polled.is_pending()
             && !self
                 .read_waker
@@ -429,25 +426,27 @@ impl Conn {
         self.last_read_at.elapsed()
     }
 
-    /// Sends a keep-alive if one is due, and checks that the peer is alive. The peer sends one
-    /// every `keep_alive`, so silence for `silence_timeout` means that it is dead, frozen or
-    /// unreachable. Before its first bytes, the limit is `first_byte_timeout`.
+    /// Sends a keep-alive if one is due, and checks that the peer is alive. The peer sends a
+    /// keep-alive every `keep_alive_interval`, so silence for `silence_timeout` means that it is
+    /// dead, frozen or unreachable. Until the peer's first bytes on this stream, the limit is
+    /// `first_byte_timeout`.
     pub(super) fn keep_alive_tick(
         &mut self,
-        keep_alive: Duration,
+        keep_alive_interval: Duration,
         silence_timeout: Duration,
         first_byte_timeout: Duration,
     ) {
-        if self.last_write_at.elapsed() >= keep_alive && self.send_queue.is_empty() {
+        if self.last_write_at.elapsed() >= keep_alive_interval && self.send_queue.is_empty() {
             self.send_control(ChunkKind::Alive);
         }
-        self.send_queued();
-        // This poll replaces the reader's waker, so the reader is woken afterwards.
+        self.send_queue_without_blocking();
+        // This poll replaces the waker that the receiving half has registered with the socket. So
+        // that half is woken afterwards, and registers again.
         let read_waker = self.read_waker.take();
         let polled = self.poll_control(&mut Context::from_waker(Waker::noop()));
-        // A poll that is ready has found unread data. Keep-alives that follow that data cannot be
-        // read yet, so only a pending poll shows silence. The peer has sent nothing on this stream
-        // while `last_read_at` is still the stream's start.
+        // Only a pending poll shows silence. A ready one has stopped reading, for example at unread
+        // data, and keep-alives may be waiting behind that. The peer has sent nothing on this
+        // stream while `last_read_at` is still the stream's start.
         let silence_max = if self.last_read_at == self.stream_started_at {
             first_byte_timeout
         } else {
@@ -465,7 +464,7 @@ impl Conn {
 
     /// Ready when the peer begins a stream.
     pub(super) fn poll_next_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
-        while self.unread == 0 && !self.ended_by_peer {
+        while self.unread_chunk_bytes == 0 && !self.ended_by_peer {
             ready!(self.poll_chunk_header(cx))?;
         }
         Poll::Ready(Ok(()))
@@ -474,21 +473,21 @@ impl Conn {
     /// Completes the stream on both sides and discards its remaining data, so that the next stream
     /// can begin.
     pub(super) fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
-        self.end_sending(true);
+        let has_passed_all_data = true;
+        self.end_sending(has_passed_all_data);
         let mut discarded = BytesMut::new();
         loop {
             // Poll both directions, because reading may queue control chunks.
-            let written = self.poll_send_queue(cx)?;
-            if self.ended_by_peer && self.acknowledged {
-                ready!(written);
+            let sending = self.poll_send_queue(cx)?;
+            if self.ended_by_peer && self.end_acknowledged {
+                ready!(sending);
                 break;
             }
-            if self.unread > DISCARD_BYTES_MAX {
+            if self.unread_chunk_bytes > DISCARD_BYTES_MAX {
                 return Poll::Ready(Err(NetError::AbortedByPeer));
             }
-            if self.unread > 0 {
-                let limit_bytes = DISCARD_BYTES_MAX;
-                ready!(self.poll_read(cx, &mut discarded, limit_bytes))?;
+            if self.unread_chunk_bytes > 0 {
+                ready!(self.poll_read(cx, &mut discarded, DISCARD_BYTES_MAX))?;
                 if discarded.len() >= DISCARD_BYTES_MAX {
                     return Poll::Ready(Err(NetError::AbortedByPeer));
                 }
@@ -497,9 +496,9 @@ impl Conn {
             }
         }
         self.ended_by_peer = false;
-        self.acknowledged = false;
+        self.end_acknowledged = false;
         self.stopped_by_peer = false;
-        self.ended = false;
+        self.ended_by_this_side = false;
         let (socket, _) = self.tls.get_mut();
         socket.shrink_read_ahead();
         Poll::Ready(Ok(()))
@@ -512,7 +511,7 @@ impl Conn {
             .is_pending()
     }
 
-    /// Shuts the socket down in both directions, which wakes any waiting task.
+    /// Shuts the socket down in both directions, which wakes any tokio task that waits for it.
     pub(super) fn abort(&mut self, reason: NetError) {
         self.failure.get_or_insert(reason);
         let (socket, _) = self.tls.get_ref();

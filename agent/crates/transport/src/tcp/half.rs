@@ -18,7 +18,7 @@ use crate::error::NetError;
 /// A connection in use.
 #[derive(Debug)]
 struct SharedConn {
-    /// `None` only while it is being dropped.
+    /// `None` only while this `SharedConn` is being dropped.
     conn: Mutex<Option<Conn>>,
     /// Returns the connection to its owner when both halves are dropped.
     return_tx: Option<oneshot::Sender<Conn>>,
@@ -26,8 +26,8 @@ struct SharedConn {
 
 impl SharedConn {
     fn with<T>(&self, f: impl FnOnce(&mut Conn) -> T) -> Option<T> {
-        // `lock` ignores poisoning. Only the TLS library can panic under this lock, and it then
-        // fails again on the next use.
+        // `lock` ignores a mutex that a panic has poisoned. That is safe, because only the TLS
+        // library can panic under this lock, and it then fails again on its next use.
         lock(&self.conn).as_mut().map(f)
     }
 
@@ -59,7 +59,7 @@ impl Drop for SharedConn {
 pub(crate) struct TcpSendHalf {
     shared: Arc<SharedConn>,
     /// Whether a cancelled or failed `write` has left bytes that the connection has not accepted.
-    unsent: bool,
+    has_unsent_bytes: bool,
 }
 
 /// The receiving direction.
@@ -71,24 +71,24 @@ pub(crate) struct TcpRecvHalf {
 /// The owner's handle to a connection that is in use.
 pub(super) struct CheckedOutConn {
     shared: Weak<SharedConn>,
-    returned: oneshot::Receiver<Conn>,
+    return_rx: oneshot::Receiver<Conn>,
 }
 
 /// Creates the halves of a stream on `conn`.
 pub(super) fn open_halves(conn: Conn) -> (TcpSendHalf, TcpRecvHalf, CheckedOutConn) {
-    let (return_tx, returned) = oneshot::channel();
+    let (return_tx, return_rx) = oneshot::channel();
     let shared = Arc::new(SharedConn {
         conn: Mutex::new(Some(conn)),
         return_tx: Some(return_tx),
     });
     let checked_out = CheckedOutConn {
         shared: Arc::downgrade(&shared),
-        returned,
+        return_rx,
     };
     (
         TcpSendHalf {
             shared: shared.clone(),
-            unsent: false,
+            has_unsent_bytes: false,
         },
         TcpRecvHalf { shared },
         checked_out,
@@ -98,7 +98,7 @@ pub(super) fn open_halves(conn: Conn) -> (TcpSendHalf, TcpRecvHalf, CheckedOutCo
 impl CheckedOutConn {
     /// Waits until both halves are dropped, and returns the connection. Cancel safe.
     pub(super) async fn wait_for_return(&mut self) -> Result<Conn, NetError> {
-        (&mut self.returned)
+        (&mut self.return_rx)
             .await
             .map_err(|_| NetError::TransportClosed)
     }
@@ -112,24 +112,24 @@ impl CheckedOutConn {
 }
 
 impl TcpSendHalf {
-    /// Sends `parts`, then ends the direction if `last` is set. Bytes that remain in `parts` have
-    /// not been accepted yet. With `poll_keep_alives`, which requires that no other tokio task is
-    /// reading, also processes the peer's keep-alives.
+    /// Sends `buffers`, then ends the direction if `is_last` is set. Bytes that remain in `buffers`
+    /// have not been accepted yet. If `poll_keep_alives` is set, this also processes the peer's
+    /// keep-alives. No other tokio task may then be reading.
     pub(crate) async fn write(
         &mut self,
-        parts: &mut [Bytes],
-        last: bool,
+        buffers: &mut [Bytes],
+        is_last: bool,
         poll_keep_alives: bool,
     ) -> Result<(), NetError> {
-        let Self { shared, unsent } = self;
+        let Self { shared, has_unsent_bytes } = self;
         poll_fn(|cx| {
             let written = shared.poll(|conn| {
                 if poll_keep_alives && let Poll::Ready(Err(error)) = conn.poll_control(cx) {
                     return Poll::Ready(Err(error));
                 }
-                conn.poll_write(cx, parts, last)
+                conn.poll_write(cx, buffers, is_last)
             });
-            *unsent = parts.iter().any(|part| !part.is_empty());
+            *has_unsent_bytes = buffers.iter().any(|buffer| !buffer.is_empty());
             written
         })
         .await
@@ -137,12 +137,12 @@ impl TcpSendHalf {
 
     /// Ends the direction. If a `write` has left bytes unsent, closes the connection instead.
     pub(crate) fn finish(&mut self) {
-        let complete = !self.unsent;
-        self.shared.with(|conn| conn.end_sending(complete));
+        let has_passed_all_data = !self.has_unsent_bytes;
+        self.shared.with(|conn| conn.end_sending(has_passed_all_data));
     }
 
     /// Waits until the peer has received all data, has asked this side to stop sending, or has sent
-    /// data that is still unread. No other tokio task may be reading.
+    /// data that is still unread. No other tokio task may be reading from the connection meanwhile.
     pub(crate) async fn wait_for_delivery(&mut self) -> Result<(), NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_acknowledged(cx))).await
     }
@@ -155,13 +155,13 @@ impl Drop for TcpSendHalf {
 }
 
 impl TcpRecvHalf {
-    /// Reads at most `max` bytes into `into`. Returns `false` at the end of the stream.
+    /// Reads at most `bytes_max` into `destination`. Returns `false` at the end of the stream.
     pub(crate) async fn read(
         &mut self,
-        into: &mut impl BufMut,
-        max: usize,
+        destination: &mut impl BufMut,
+        bytes_max: usize,
     ) -> Result<bool, NetError> {
-        poll_fn(|cx| self.shared.poll(|conn| conn.poll_read(cx, into, max))).await
+        poll_fn(|cx| self.shared.poll(|conn| conn.poll_read(cx, destination, bytes_max))).await
     }
 }
 
