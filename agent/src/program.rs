@@ -8,7 +8,7 @@ use darter_runtimes::args::NodeCommand;
 use darter_tools::get::dfget::{self, Dfget};
 use darter_tools::{demo, get};
 
-use crate::app::telemetry::{LogError, journal};
+use crate::app::telemetry::{LogError, journal as systemd_journal};
 use crate::app::{activation, launch};
 use crate::cli::pod::install::{self, InstallArgs};
 use crate::cli::pod::termination;
@@ -22,51 +22,51 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::set_commit(commit);
     disable_core_dumps();
-    // The program also acts as two others, when it is called by their names: the Unix command
-    // `install`, which the container image lacks, and `dfget`, the client of Dragonfly v1.
+    // This binary also acts as two other programs when it is invoked under their names: the Unix
+    // command `install`, which the container image lacks, and `dfget`, the client of Dragonfly v1.
     if install::is_invoked(std::env::args_os().next().as_ref()) {
-        return exit_code(install::run(&InstallArgs::parse()));
+        return report_result(install::run(&InstallArgs::parse()));
     }
     if dfget::is_invoked(std::env::args_os().next().as_ref()) {
         return match Dfget::parse_args(std::env::args_os()) {
-            Ok(invocation) => run(invocation.run()),
+            Ok(invocation) => run_self_reporting(invocation.run()),
             Err(code) => code,
         };
     }
-    let command = cli::help::with_help(Args::command()).version(&*version::build_info().leak());
+    let parser = cli::help::with_help(Args::command()).version(&*version::build_info().leak());
     let args =
-        Args::from_arg_matches(&command.clone().get_matches()).unwrap_or_else(|error| error.exit());
+        Args::from_arg_matches(&parser.clone().get_matches()).unwrap_or_else(|error| error.exit());
     match args.command {
-        CliCommand::Agent(args) => agent(&args),
+        CliCommand::Agent(args) => run_agent(&args),
         CliCommand::Reload(args) => run_command(cli::reload::reload(&args)),
-        CliCommand::Get(args) => run(get::run(&args)),
+        CliCommand::Get(args) => run_self_reporting(get::run(&args)),
         CliCommand::Demo(args) => run_demo(&args),
-        CliCommand::GenCa(args) => exit_code(darter_tools::keys::gen_ca(&args)),
+        CliCommand::GenCa(args) => report_result(darter_tools::keys::gen_ca(&args)),
         CliCommand::Secret => match darter_tools::keys::generate_cluster_secret() {
             Ok(secret) => cli::print(&secret),
-            Err(error) => exit_code(Err(error)),
+            Err(error) => report_result(Err(error)),
         },
         CliCommand::Config { command } => cli::config::run(&command),
         CliCommand::Node {
             command: NodeCommand::Configure(args),
         } => run_command(darter_runtimes::configure(&args)),
         CliCommand::Pod { command } => run_command(cli::pod::run(&command)),
-        CliCommand::Status(args) => run_query(cli::status::status(&args)),
-        CliCommand::Peers(args) => run_query(cli::status::peers(&args)),
-        CliCommand::Tasks(args) => run_query(cli::status::tasks(&args)),
-        CliCommand::Why(args) => run_query(cli::why::why(&args)),
+        CliCommand::Status(args) => run_with_exit_code(cli::status::status(&args)),
+        CliCommand::Peers(args) => run_with_exit_code(cli::status::peers(&args)),
+        CliCommand::Tasks(args) => run_with_exit_code(cli::status::tasks(&args)),
+        CliCommand::Why(args) => run_with_exit_code(cli::why::why(&args)),
         CliCommand::Preheat(args) => run_command(cli::preheat::preheat(&args)),
-        CliCommand::Hold(args) => run_query(cli::hold::hold(&args)),
-        CliCommand::Images(args) => run_query(cli::images::images(&args)),
+        CliCommand::Hold(args) => run_with_exit_code(cli::hold::hold(&args)),
+        CliCommand::Images(args) => run_with_exit_code(cli::images::images(&args)),
         CliCommand::Forget(args) => run_command(cli::forget::forget(&args)),
-        CliCommand::Completion { shell } => cli::manual::completion(shell, command),
-        CliCommand::Manual => cli::manual::manual(command),
+        CliCommand::Completion { shell } => cli::manual::completion(shell, parser),
+        CliCommand::Manual => cli::manual::manual(parser),
         CliCommand::Version => cli::print(&version::version()),
     }
 }
 
-/// Disables core dumps. Memory holds secrets and private layers, and Kubernetes sets no core limit.
-/// The hard limit is unchanged, so `prlimit --core=unlimited:` can enable them again.
+/// Disables core dumps. Memory holds secrets and private layers, and Kubernetes does not limit core
+/// dumps. The hard limit is unchanged, so `prlimit --core=unlimited:` can enable them again.
 fn disable_core_dumps() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Core);
     // Lowering a limit needs no privilege.
@@ -81,15 +81,16 @@ fn disable_core_dumps() {
 
 /// Runs a command and prints its error, if any.
 fn run_command(future: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
-    exit_code(block_on(future))
+    report_result(block_on(future))
 }
 
 /// Runs a command that returns an exit code, and prints its error, if any.
-fn run_query(future: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
+fn run_with_exit_code(future: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
     block_on(future).unwrap_or_else(|error| cli::fail(&format!("{error:#}")))
 }
 
-fn exit_code(result: anyhow::Result<()>) -> ExitCode {
+/// Prints the error, if any, and returns the exit code.
+fn report_result(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => cli::fail(&format!("{error:#}")),
@@ -98,14 +99,16 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 
 /// Runs the agent. An invalid configuration exits with 2, unless systemd has passed listeners. The
 /// agent then runs anyway, and only forwards requests; see `app::pass_through`.
-fn agent(args: &cli::AgentArgs) -> ExitCode {
+fn run_agent(args: &cli::AgentArgs) -> ExitCode {
     // This takes the listeners that systemd has passed (socket activation). It removes environment
     // variables, so it must happen before any thread starts.
-    let activated = match activation::take_inherited_listeners() {
-        Ok(activated) => activated,
-        Err(error) => return cli::fail_as_usage_error(&journal::format_fatal(&error.to_string())),
+    let inherited_listeners = match activation::take_inherited_listeners() {
+        Ok(listeners) => listeners,
+        Err(error) => {
+            return cli::fail_as_usage_error(&systemd_journal::format_fatal(&error.to_string()));
+        }
     };
-    let outcome = block_on(Box::pin(launch::run(args, activated)));
+    let outcome = block_on(Box::pin(launch::run(args, inherited_listeners)));
     if let Err(error) = &outcome {
         // Kubernetes shows this termination message in the pod's status.
         termination::write_error(error);
@@ -114,9 +117,9 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         // The configuration is invalid, or logging cannot be set up. Both exit with 2.
         Err(error) if error.is::<Problems>() || error.is::<LogError>() => {
-            cli::fail_as_usage_error(&journal::format_fatal(&error.to_string()))
+            cli::fail_as_usage_error(&systemd_journal::format_fatal(&error.to_string()))
         }
-        Err(error) => cli::fail(&journal::format_fatal(&format!("{error:#}"))),
+        Err(error) => cli::fail(&systemd_journal::format_fatal(&format!("{error:#}"))),
     }
 }
 
@@ -137,20 +140,21 @@ fn run_demo(args: &cli::DemoArgs) -> ExitCode {
 }
 
 /// Runs a command that handles its own messages and exit code.
-fn run(work: impl Future<Output = ExitCode>) -> ExitCode {
+fn run_self_reporting(work: impl Future<Output = ExitCode>) -> ExitCode {
     block_on(async { Ok(work.await) }).unwrap_or_else(|error| cli::fail(&format!("{error:#}")))
 }
 
-/// The number of cores per async worker. The cores are mainly for the node's own workloads, and
-/// passing work between threads is costly. With 16 agents on two cores, a pull takes 93,000 context
-/// switches with two threads each and 74,000 with one.
+/// The number of CPU cores per Tokio worker thread. There are fewer workers than cores, because the
+/// cores are mainly for the node's own workloads, and passing work between threads is costly. With
+/// 16 agents on two cores, a pull takes 93,000 context switches if each agent has two workers, and
+/// 74,000 if each has one.
 const CORES_PER_WORKER: usize = 2;
 
-/// The fewest async workers, if there are as many cores. One can then receive from peers while the
-/// other sends to clients.
+/// The fewest worker threads, unless the machine has fewer cores than this. One worker can then
+/// receive from peers while the other sends to clients.
 const WORKERS_MIN: usize = 2;
 
-/// The most async workers. They encrypt and move bytes, while hashing and writing have their own
+/// The most worker threads. They encrypt and move bytes, while hashing and writing have their own
 /// threads.
 const WORKERS_MAX: usize = 32;
 

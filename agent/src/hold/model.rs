@@ -1,7 +1,8 @@
-//! Fetches a model that an *entry* of the configuration's section `hold` tells this node to always
-//! have. It fetches the files of the current *revision*, which is one commit of the model, and the
-//! hub's *documents*. The documents are the listing and the descriptions of the revision, which
-//! clients need to load the model in an outage.
+//! Fetches the model of one *entry* of the configuration's section `hold`, which lists what this
+//! node must always have. It fetches the files of the current *revision*, which is one commit of
+//! the model, and the hub's *documents*. Documents are the hub's small responses that the cluster
+//! saves, because clients need them to load the model in an outage: the revision's listing and
+//! descriptions, and the files that are too short for the swarm.
 
 use darter_tools::revision::{Revision, RevisionFile};
 
@@ -16,18 +17,17 @@ use crate::preheat::model::HubModel;
 /// One attempt to fetch a model.
 pub(super) struct ModelFetch<'a> {
     pub(super) context: &'a HoldContext,
-    /// The entry's name.
     pub(super) entry_name: &'a str,
     pub(super) client: &'a PreheatClient,
     pub(super) model: &'a HubModel<'a>,
-    /// The entry's last complete revision.
+    /// The record of the entry's last complete revision.
     pub(super) previous: &'a HoldRecord,
     pub(super) progress: &'a PreheatProgress,
 }
 
 impl ModelFetch<'_> {
-    /// Writes a revision to the entry's folder, and adds its files and documents to `record`, which
-    /// has its commit already.
+    /// Writes a revision to the entry's held folder, and adds its files and documents to `record`.
+    /// The caller has already set the revision's commit in `record`.
     pub(super) async fn into_folder(
         self,
         revision: &Revision,
@@ -46,20 +46,22 @@ impl ModelFetch<'_> {
         // This lets the download compute the task of each file that is too short for the swarm. The
         // cluster saves such files as documents.
         download.document_tasks = self.model.document_tasks();
+        // The previous revision only counts if it is of the same model.
         download.set_previous_if_same_source(previous, record);
         record.files = folder::fetch(&download, revision, &resumption).await?;
         record.documents =
             folder::store_hub_documents(context, entry_name, self.model.take_documents()).await?;
-        // In the background, the proxy also caches each file that is too short for the swarm. Those
-        // files are served from the folder instead, and the cache drops its copies.
+        // In the background, the proxy has also cached each file that is too short for the swarm.
+        // This has the agent serve those files from the folder instead, and drop the cache's
+        // copies.
         for file in &record.files {
             super::download::start_serving_from_file(context, file, HashCheck::Needed).await?;
         }
         Ok(())
     }
 
-    /// Pins a revision in the cache, and adds its files and pinned tasks to `record`, which has its
-    /// commit already.
+    /// Pins a revision in the cache, and adds its files and pinned tasks to `record`. The caller
+    /// has already set the revision's commit in `record`.
     pub(super) async fn into_cache(
         self,
         revision: &Revision,
@@ -78,27 +80,28 @@ impl ModelFetch<'_> {
         let resumption = Resumption::load(context, entry_name, progress, previous, record).await?;
         // This fetches only the files that no earlier attempt has left in the cache.
         record.files = resumption.reuse_or_fetch_all(revision, &self).await?;
-        let files = record
+        let file_tasks = record
             .files
             .iter()
             .filter_map(|file| Some((file.task?, file.length)));
-        let mut downloads = Vec::from_iter(files);
-        if downloads.is_empty() {
+        let mut tasks_and_lengths = Vec::from_iter(file_tasks);
+        if tasks_and_lengths.is_empty() {
             return Err(cached::uncacheable_error());
         }
-        downloads.extend(self.model.cache_documents().await?);
-        context.preheats.check_still_cached(&downloads).await?;
-        record.pinned_tasks = cached::pin_and_write(context, entry_name, downloads).await?;
+        tasks_and_lengths.extend(self.model.cache_documents().await?);
+        context.preheats.check_still_cached(&tasks_and_lengths).await?;
+        record.pinned_tasks = cached::pin_and_write(context, entry_name, tasks_and_lengths).await?;
         Ok(())
     }
 }
 
 impl Destination for ModelFetch<'_> {
-    /// Returns whether `file`, which was complete earlier, is still in the cache.
+    /// Returns whether `file`, which an earlier attempt or revision has completed, is still in the
+    /// cache. A file that was stored for a held folder is not.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
         let pulls = &self.context.preheats.pulls;
         let is_cached = |task| pulls.tasks_if_fully_cached(task, file.length).is_some();
-        // The cache keeps nothing of a file without a task, such as an empty one, so such a file
+        // The cache stores nothing of a file without a task, such as an empty one, so such a file
         // cannot have been evicted.
         Ok(!file.is_stored_for_folder() && file.task.is_none_or(is_cached))
     }
@@ -107,12 +110,13 @@ impl Destination for ModelFetch<'_> {
         let (task, length) = self.model.cache_file(file, self.progress).await?.unzip();
         Ok(HeldFile {
             path: file.path.clone(),
-            // Only a file of a folder has a key, which is its name on the disk.
+            // Only a file of a held folder has a key, which is its name on the disk.
             key: String::new(),
             length: length.or(file.size).unwrap_or(0),
             sha256: None,
             task,
-            // The commit identifies the version of a model's file.
+            // The commit identifies the version of a model's file, so a change shows without a
+            // download.
             has_version: true,
         })
     }

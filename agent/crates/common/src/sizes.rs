@@ -9,32 +9,34 @@ use std::num::NonZeroUsize;
 /// The log target of the debug lines that report that a threshold or a limit was reached.
 pub const THRESHOLD_LOG_TARGET: &str = "darter_sizes";
 
-/// The thresholds and limits of one agent. All members of a cluster must have the same.
+/// The thresholds and limits of one agent. All members of a cluster must have the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// Files up to this length are one task. Longer ones are shared in *parts*, each of which is a
     /// task of its own.
     pub unsplit_file_bytes_max: u64,
     /// The length of every part but the last. All releases must split a file alike, so a new
-    /// default needs new IDs for the parts. Change the constant context string that is hashed into
-    /// those IDs.
+    /// default needs new IDs for the parts. To get them, change `ID_HASH_CONTEXT` in
+    /// `exchange::pull::parts`.
     pub part_bytes: u64,
     /// The length of a file's first segments. A *segment* is a slice of a file of unknown length,
     /// shared as a task of its own. The lengths of later segments are multiples of this. A new
-    /// default needs a new context string for the IDs of segments, as with `part_bytes`.
+    /// default needs new IDs for the segments. To get them, change the hash's context string in
+    /// `exchange::pull::segments`.
     pub first_segment_bytes: u64,
     /// A range that extends to the end of a blob and is longer than this counts as a resumed
     /// download. A shorter one may be a read of an archive's table of contents, which is also at
-    /// the end. Up to this length, a range may also be read from an excerpt that a member already
-    /// has, even if the blob's own pieces would be cheap to fetch.
+    /// the end. The value has a second use: a range of up to this length, wherever it lies, may be
+    /// read from an excerpt that a member already has, even if the blob's own pieces would be cheap
+    /// to fetch.
     pub short_tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
-    /// pieces, which fetches several ranges with one request.
+    /// pieces. An excerpt's pull fetches several ranges with one request.
     pub excerpt_range_bytes_max: u64,
-    /// The number of bytes at the end of a download that are withheld until the whole is verified.
-    /// They cover the footers of zip and Parquet files, so a client with a corrupt download resumes
-    /// before the footer. A client that only reads the footer is therefore not mistaken for one
-    /// that resumes. A read of one whole task has its last piece withheld instead.
+    /// The number of bytes at the end of a download that are withheld until the download has been
+    /// verified. They include the footer of a zip or Parquet file. A client whose download is
+    /// aborted as corrupt thus resumes before the footer, and can be told from a client that only
+    /// reads the footer. A download of all of a single task has its last piece withheld instead.
     pub withheld_bytes: u64,
     /// The smallest blob that goes through the write buffer, the memory in which new blobs wait for
     /// the disk. Smaller ones cost the disk little, so they are written at once, and every node
@@ -43,7 +45,8 @@ pub struct Sizes {
     /// The number of registries' access decisions (grants and refusals) that are cached. Beyond it,
     /// the least recently used is evicted, and its registry is asked again.
     pub access_results_max: NonZeroUsize,
-    /// The number of grants for a hub's files that are cached, with the same eviction.
+    /// The number of grants for a hub's files that are cached. Beyond it, the least recently used
+    /// is evicted.
     pub hub_grants_max: NonZeroUsize,
     /// The memory for facts. Beyond it, an eighth of them is evicted. Until that has happened, new
     /// facts are accepted up to twice this limit.
@@ -67,8 +70,8 @@ impl Sizes {
         excerpt_range_bytes_max: 64 << 20,
         withheld_bytes: 128 << 10,
         buffered_blob_bytes_min: 1 << 20,
-        // Enough for 1000 images of 8 blobs in the minute that a grant is cached, in 32 MiB at
-        // most.
+        // Enough for 1000 images of 8 blobs in the minute that a grant is cached, in at most 32 MiB
+        // of memory.
         access_results_max: NonZeroUsize::new(8192).unwrap(),
         // Enough for the files of several models.
         hub_grants_max: NonZeroUsize::new(4096).unwrap(),

@@ -1,6 +1,7 @@
 //! Moves pieces between nodes. [`pull`] downloads blobs and files for this node's clients,
 //! [`upload`] serves pieces to other members, and [`gossip`] tracks membership. [`node`] is the
-//! loop that owns the state machine which decides about pulls and uploads.
+//! loop that owns the state machine which decides about pulls and uploads. `messages` translates
+//! between the methods of the `Tracker` trait and the calls that travel to a home.
 //!
 //! This crate is internal: its items may change in any release.
 //!
@@ -8,10 +9,10 @@
 //! through the `upstream` crate, and stores the bytes with the `store` crate. `vouchers` checks the
 //! signatures of the pieces that this node receives and sends.
 //!
-//! [`members`] sends requests to other members. With it, [`command`] forwards an operator's
-//! commands, [`member_names`] caches the members' names, and [`reports`] collects their health.
-//! [`traces`] exports spans to a collector, and [`traffic`] counts the bytes received from each
-//! peer.
+//! [`members`] sends requests to other members. Through that module, [`command`] forwards an
+//! operator's commands, [`member_names`] caches the members' names, and [`reports`] collects their
+//! health. `notes` stores short texts for other members to read. [`traces`] exports spans to a
+//! collector, and [`traffic`] counts the bytes received from each peer.
 //!
 //! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 

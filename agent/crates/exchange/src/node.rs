@@ -1,10 +1,10 @@
 //! The loop that owns this agent's [`Node`]. The node makes all decisions about pulls, about
 //! uploads, and as the home of tasks. The loop feeds it events and executes its outputs.
 //!
-//! Other tokio tasks transfer pieces, use the disk and talk to upstreams, but they decide nothing.
-//! Their events arrive through three queues: from pulls, from peers' streams, and from the
-//! `GossipTracker`, through which code outside the loop calls homes. The loop itself watches each
-//! pull's blob and its readers, the responses that stream the blob to clients.
+//! Tokio tasks outside the loop transfer pieces, use the disk and talk to upstreams, but they
+//! decide nothing. Their events arrive through three queues: from pulls, from peers' streams, and
+//! from the `GossipTracker`, through which code outside the loop calls homes. The loop itself
+//! watches each pull's blob and its readers, the responses that stream the blob to clients.
 //!
 //! - `calls` sends the node's calls to homes through a [`Tracker`].
 //! - `wire` is the [`Tracker`] that an agent uses.
@@ -47,7 +47,8 @@ use crate::upload::requests::{PeerRequest, PeerRequests};
 /// wait when a queue is full.
 const QUEUE_MAX: usize = 1024;
 
-/// How many completed tasks a subscriber may lag behind. It misses the older ones.
+/// The capacity of the channel that broadcasts `NodeOutput::MemberCompleted`. A subscriber that
+/// lags further behind misses the oldest messages.
 const COMPLETED_BACKLOG: usize = 1024;
 
 /// The delay before the loop restarts after a panic, so that a persistent bug does not spin a CPU
@@ -65,56 +66,58 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// Starts the loop of the node `id`. It runs until it is aborted. An agent without the
-    /// cluster's secret has no `peers`.
+    /// Starts the loop of the node `id`. It runs until it is aborted. `gossip_and_transport` is
+    /// `None` for an agent without the cluster's secret.
     #[must_use]
     pub fn start(
         id: NodeId,
         store: Arc<Store>,
-        peers: Option<(Arc<Gossip>, Transport)>,
+        gossip_and_transport: Option<(Arc<Gossip>, Transport)>,
         metrics: Arc<Metrics>,
     ) -> (Self, JoinHandle<()>) {
-        Self::spawn(id, store, peers, metrics, |wire| wire)
+        Self::spawn(id, store, gossip_and_transport, metrics, |wire| wire)
     }
 
-    /// Like [`Self::start`], but the five calls of [`Tracker`] go to `homes` instead of to other
-    /// members. Pieces, and the calls about image tags, still travel between members.
+    /// Like [`Self::start`], but the five calls of [`Tracker`] go to `home_tracker` instead of to
+    /// other members. Pieces, and the calls about image tags, still travel between members.
     #[must_use]
     pub fn start_with_tracker(
         id: NodeId,
         store: Arc<Store>,
-        peers: Option<(Arc<Gossip>, Transport)>,
+        gossip_and_transport: Option<(Arc<Gossip>, Transport)>,
         metrics: Arc<Metrics>,
-        homes: impl Tracker + 'static,
+        home_tracker: impl Tracker + 'static,
     ) -> (Self, JoinHandle<()>) {
-        Self::spawn(id, store, peers, metrics, |_| Arc::new(homes))
+        Self::spawn(id, store, gossip_and_transport, metrics, |_| {
+            Arc::new(home_tracker)
+        })
     }
 
-    /// Starts the loop. `homes` receives the tracker that calls other members, and returns the
-    /// tracker to use.
+    /// Starts the loop. `choose_home_tracker` receives the tracker that calls other members, and
+    /// returns the tracker through which the node calls homes.
     fn spawn<T: Tracker + 'static>(
         me: NodeId,
         store: Arc<Store>,
-        peers: Option<(Arc<Gossip>, Transport)>,
+        gossip_and_transport: Option<(Arc<Gossip>, Transport)>,
         metrics: Arc<Metrics>,
-        homes: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
+        choose_home_tracker: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
     ) -> (Self, JoinHandle<()>) {
         let view = Arc::new(AgentView {
             me,
             store,
-            gossip_and_transport: peers,
+            gossip_and_transport,
         });
         let (pull_sender, pull_inputs) = mpsc::channel(QUEUE_MAX);
         let (peer_sender, peer_requests) = mpsc::channel(QUEUE_MAX);
         let (tracker_sender, tracker_events) = mpsc::channel(QUEUE_MAX);
         // This queue carries the calls for which this node is itself the home.
         // One slot is enough, because the loop empties this queue after each call that it starts.
-        let (own_home, mut own_calls) = mpsc::channel(1);
+        let (own_home, mut calls_to_self) = mpsc::channel(1);
         let wire = Arc::new(WireTracker {
             view: view.clone(),
             own_home,
         });
-        let homes = homes(wire.clone());
+        let home_tracker = choose_home_tracker(wire.clone());
         let (reachability, reachability_receiver) = watch::channel(Reachability::default());
         let handle = Self {
             tracker: Arc::new(GossipTracker {
@@ -132,21 +135,22 @@ impl NodeHandle {
             pulls: pull_inputs,
             peers: peer_requests,
             tracker: tracker_events,
-            gossip: view.gossip().map(|gossip| gossip.subscribe_to_membership()),
+            membership: view.gossip().map(|gossip| gossip.subscribe_to_membership()),
             roster: view.gossip().map(|gossip| gossip.roster()),
         };
         let tracker = handle.tracker.clone();
-        let task = tokio::spawn(async move {
+        let join_handle = tokio::spawn(async move {
             // The node can rebuild all its state, so a panic only fails the pulls in progress.
             loop {
-                let calls = PendingCalls::new(homes.clone(), wire.clone(), &mut own_calls);
-                let node = NodeLoop::new(tracker.clone(), calls, reachability.clone());
-                let _ = AssertUnwindSafe(node.run(&mut inputs)).catch_unwind().await;
+                let calls = PendingCalls::new(home_tracker.clone(), wire.clone(), &mut calls_to_self);
+                let node_loop = NodeLoop::new(tracker.clone(), calls, reachability.clone());
+                let run = AssertUnwindSafe(node_loop.run(&mut inputs));
+                let _ = run.catch_unwind().await;
                 tracing::error!("the node failed and starts anew; please report this as a bug");
                 tokio::time::sleep(RESTART_DELAY).await;
             }
         });
-        (handle, task)
+        (handle, join_handle)
     }
 }
 
@@ -155,7 +159,8 @@ struct NodeInputs {
     pulls: mpsc::Receiver<PullInput>,
     peers: mpsc::Receiver<PeerRequest>,
     tracker: mpsc::Receiver<TrackerEvent>,
-    gossip: Option<broadcast::Receiver<MembershipEvent>>,
+    membership: Option<broadcast::Receiver<MembershipEvent>>,
+    /// The current list of members.
     roster: Option<watch::Receiver<Arc<Roster>>>,
 }
 
@@ -166,8 +171,8 @@ enum LoopEvent {
     Tracker(TrackerEvent),
     Call(CallOutcome),
     Search((TaskId, SearchProgress)),
-    Gossip(MembershipEvent),
-    Roster,
+    Membership(MembershipEvent),
+    RosterChanged,
     Timeout,
 }
 
@@ -182,12 +187,12 @@ struct NodeLoop<'a, T> {
     /// The changes of each pull's readers and blob.
     pull_changes: SelectAll<BoxStream<'static, PullInput>>,
     /// The pulls that have had an event since the loop last checked which pulls have ended.
-    changed: BTreeSet<TaskId>,
+    changed_pulls: BTreeSet<TaskId>,
     /// When all pulls next do their periodic work, and are checked for having ended.
     next_maintenance_at: Instant,
     calls: PendingCalls<'a, T>,
     uploads: UploadSignals,
-    /// A copy of the node's knowledge of which members respond. Other tokio tasks compute homes
+    /// Publishes the node's knowledge of which members respond. Other tokio tasks compute homes
     /// from it.
     reachability: watch::Sender<Reachability>,
 }
@@ -206,7 +211,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             searches: SelectAll::new(),
             pulls: BTreeMap::new(),
             pull_changes: SelectAll::new(),
-            changed: BTreeSet::new(),
+            changed_pulls: BTreeSet::new(),
             next_maintenance_at: now,
             calls,
             uploads: UploadSignals::default(),
@@ -215,7 +220,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     }
 
     async fn run(mut self, inputs: &mut NodeInputs) {
-        self.handle_roster();
+        self.handle_roster_change();
         self.update_slots_metric();
         let mut timer = std::pin::pin!(tokio::time::sleep_until(self.node.next_deadline().into()));
         // Each iteration applies one event, and then executes all outputs that result from it.
@@ -227,24 +232,26 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 Some(event) = inputs.tracker.recv() => LoopEvent::Tracker(event),
                 Some(outcome) = self.calls.outgoing.next() => LoopEvent::Call(outcome),
                 Some(progress) = self.searches.next() => LoopEvent::Search(progress),
-                Some(event) = next_event(&mut inputs.gossip) => LoopEvent::Gossip(event),
-                Some(()) = roster_change(&mut inputs.roster) => LoopEvent::Roster,
+                Some(event) = next_membership_event(&mut inputs.membership) => {
+                    LoopEvent::Membership(event)
+                }
+                Some(()) = roster_change(&mut inputs.roster) => LoopEvent::RosterChanged,
                 () = &mut timer => LoopEvent::Timeout,
             };
-            let began = clock::now();
+            let handling_started_at = clock::now();
             self.handle(event);
             self.execute_outputs();
             self.end_pulls();
             self.publish_reachability();
-            let wake = self.node.next_deadline().into();
-            if timer.is_elapsed() || timer.deadline() != wake {
-                timer.as_mut().reset(wake);
+            let wake_at = self.node.next_deadline().into();
+            if timer.is_elapsed() || timer.deadline() != wake_at {
+                timer.as_mut().reset(wake_at);
             }
             let metrics = &self.tracker.metrics;
             metrics.node_events.inc();
             metrics
                 .node_busy_seconds
-                .inc_by(clock::since(began).as_secs_f64());
+                .inc_by(clock::since(handling_started_at).as_secs_f64());
         }
     }
 
@@ -258,8 +265,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 self.node
                     .handle_search_progress(task, progress, &*self.view, clock::now());
             }
-            LoopEvent::Gossip(event) => self.handle_gossip(event),
-            LoopEvent::Roster => self.handle_roster(),
+            LoopEvent::Membership(event) => self.handle_membership_event(event),
+            LoopEvent::RosterChanged => self.handle_roster_change(),
             LoopEvent::Timeout => self.handle_timeout(),
         }
     }
@@ -282,7 +289,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 self.pull_changes.push(pull.watch());
                 self.pulls.insert(task, *pull);
                 self.node.start_pull(*start, &*self.view, clock::now());
-                self.changed.insert(task);
+                self.changed_pulls.insert(task);
             }
             PullInput::Event(id, event) => {
                 // An earlier pull of the same task may have left events in the queue.
@@ -291,7 +298,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     .filter(|(pull, _)| pull.id() == id)
                 {
                     pull.handle(event, step);
-                    self.changed.insert(id.task);
+                    self.changed_pulls.insert(id.task);
                 }
             }
         }
@@ -304,31 +311,31 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             self.next_maintenance_at = now + times::PULSE / 2;
             for (task, pull) in &mut self.pulls {
                 pull.maintain(&mut self.node);
-                self.changed.insert(*task);
+                self.changed_pulls.insert(*task);
             }
         }
     }
 
-    fn handle_gossip(&mut self, event: MembershipEvent) {
+    fn handle_membership_event(&mut self, event: MembershipEvent) {
         match event {
             MembershipEvent::Down(member) => self.node.handle_member_down(member),
-            // A member that has removed a blob is no longer a holder of it.
-            // `handle_member_left_task` unregisters the member from the task, if this node is its
-            // home.
+            // A member that has removed a blob is no longer a holder of it. If this node is the
+            // task's home, it acts as if the member had made the call ServiceDown, with which a
+            // member leaves a task.
             MembershipEvent::Event(signed) => {
                 if let EventBody::Remove { task } = signed.event.body {
                     let request = ServiceDownRequest { task };
-                    self.node
-                        .home()
-                        .handle_member_left_task(signed.event.author, request);
+                    let home_state = self.node.home();
+                    home_state.handle_member_left_task(signed.event.author, request);
                 }
             }
             _ => {}
         }
     }
 
-    fn handle_roster(&mut self) {
-        self.node.home().set_zones(self.view.zones());
+    fn handle_roster_change(&mut self) {
+        let home_state = self.node.home();
+        home_state.set_zones(self.view.zones());
         self.node
             .handle_membership_change(&*self.view, clock::now());
     }
@@ -341,7 +348,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     NodeMessage::Call(number, call) => {
                         self.send_call(to, Some(task), number, *call)
                     }
-                    // This node, as a home, replies to an incoming call.
+                    // This node, as a home, replies to an incoming call that had to wait for a
+                    // search for holders.
                     NodeMessage::Reply(number, reply) => {
                         send_to_waiter(&mut self.calls.waiting_for_search, number, *reply)
                     }
@@ -377,7 +385,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     self.searches
                         .push(search.map(move |progress| (task, progress)).boxed());
                 }
-                // A member has told this node, as a home, that it holds all of the task.
+                // A member has told this node, as a home, that it has all of the task.
                 NodeOutput::MemberCompleted(task, geometry) => {
                     // Only an agent with the role `seed` subscribes, in order to store the blobs
                     // whose home it is. So having no receiver is not an error.
@@ -402,7 +410,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     /// Closes those of the changed pulls that have an outcome.
     fn end_pulls(&mut self) {
-        while let Some(task) = self.changed.pop_first() {
+        while let Some(task) = self.changed_pulls.pop_first() {
             let Some((pull, step)) = self.pull_io_and_step(&task) else {
                 continue;
             };
@@ -410,8 +418,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 continue;
             };
             pull.end_in_node(&outcome, step);
-            // `end_in_node` ends the pull in the node. The node's resulting outputs may refer to
-            // the pull, so they are executed before the pull is removed.
+            // The outputs that result from `end_in_node` may refer to the pull, so they are
+            // executed before the pull is removed.
             self.execute_outputs();
             if let Some(pull) = self.pulls.remove(&task) {
                 pull.close(outcome);
@@ -427,12 +435,12 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         if *self.reachability.borrow() == *current {
             return;
         }
-        // `until` is the end of the latest isolation. It stays set after that time, and becomes
+        // `until()` is the end of the latest isolation. It stays set after that time, and becomes
         // `None` when a member responds.
-        let before = self.reachability.borrow().isolation.until();
-        match (before, current.isolation.until()) {
+        let published_until = self.reachability.borrow().isolation.until();
+        match (published_until, current.isolation.until()) {
             (Some(_), None) => tracing::info!("no longer isolated: a member answers"),
-            (before, until) if before != until => {
+            (old_until, new_until) if old_until != new_until => {
                 let (others, port) = self.view.gossip().map_or((0, 0), |gossip| {
                     let roster = gossip.current_roster();
                     (roster.other_members.len(), roster.me.peer_address.port())
@@ -460,7 +468,7 @@ fn send_to_waiter<K: Ord, T>(waiting: &mut BTreeMap<K, oneshot::Sender<T>>, key:
 /// Returns the next membership event, or `None` without gossip. Events lost to a queue overflow are
 /// harmless: the leases of a dead member expire, and the members that fail to reach it report it to
 /// the home.
-async fn next_event(
+async fn next_membership_event(
     events: &mut Option<broadcast::Receiver<MembershipEvent>>,
 ) -> Option<MembershipEvent> {
     loop {

@@ -1,14 +1,16 @@
 //! The kubelet's patterns for repositories, such as `*.dkr.ecr.*.amazonaws.com` or
 //! `registry.example.org:5000/team`.
 
-/// A pattern, or the repository that is compared with one.
+/// A parsed pattern. `matches` parses the repository that it is given into this type too.
 #[derive(Clone, Debug)]
 pub(crate) struct ImagePattern {
-    /// In lower case. Each `*` stands for any part of one label.
+    /// In lower case. Each `*` stands for any characters within one DNS label, the text between two
+    /// dots.
     host: String,
-    /// Empty if the text has no port. Also empty for 443, because darter's image names omit it.
+    /// Empty if the parsed text has no port. Also empty for 443, because darter's image names omit
+    /// it.
     port: String,
-    /// Empty, or with its leading slash.
+    /// Either empty, or begins with a slash.
     path: String,
 }
 
@@ -19,7 +21,8 @@ impl ImagePattern {
         let (authority, path) = text.split_at(text.find('/').unwrap_or(text.len()));
         let server = authority.rsplit('@').next()?;
         let (host, port) = match server.rsplit_once(':') {
-            Some(parts) if !server.ends_with(']') => parts,
+            // The colons of a bracketed IPv6 address do not start a port.
+            Some(host_and_port) if !server.ends_with(']') => host_and_port,
             _ => (server, ""),
         };
         let is_valid = port.bytes().all(|byte| byte.is_ascii_digit())
@@ -31,8 +34,9 @@ impl ImagePattern {
         })
     }
 
-    /// Parses the key under which a Secret or a provider's response lists a password. Unlike a
-    /// pattern in `matchImages`, it may be the URL of the registry's API.
+    /// Parses the key under which a pull Secret or a credential provider's response lists a
+    /// password. Unlike a pattern in `matchImages` of a provider's configuration, the key may be
+    /// the URL of the registry's API, such as `https://r.example/v2/`.
     pub(crate) fn parse_key(key: &str) -> Option<Self> {
         let schemeless = key.strip_prefix("https://").or(key.strip_prefix("http://"));
         let mut pattern = Self::parse(schemeless.unwrap_or(key))?;
@@ -45,8 +49,8 @@ impl ImagePattern {
         Some(pattern)
     }
 
-    /// Returns whether the pattern covers `repository`. The path is a prefix of characters and not
-    /// of segments, so `/team` covers `/teams/app`.
+    /// Returns whether the pattern covers `repository`. The pattern's path must be a prefix of the
+    /// repository's, but need not end at a slash, so `/team` covers `/teams/app`.
     pub(crate) fn matches(&self, repository: &str) -> bool {
         let Some(target) = Self::parse(repository) else {
             return false;
@@ -56,19 +60,20 @@ impl ImagePattern {
         self.port == target.port
             && target.path.starts_with(&self.path)
             && globs.clone().count() == labels.clone().count()
-            && globs.zip(labels).all(|(glob, label)| fits(glob, label))
+            && globs.zip(labels).all(|(glob, label)| glob_matches(glob, label))
     }
 
-    /// Returns the text by which the kubelet sorts keys. It tries the greatest first, which puts a
-    /// longer path before a shorter one, and a name before a wildcard.
+    /// Returns the text by which the kubelet sorts the keys of passwords (see `parse_key`). The
+    /// kubelet tries them in descending order, which puts a longer path before a shorter one, and a
+    /// literal label before a wildcard.
     pub(crate) fn sort_key(&self) -> String {
         let colon = if self.port.is_empty() { "" } else { ":" };
         format!("{}{colon}{}{}", self.host, self.port, self.path)
     }
 }
 
-/// Returns whether `label` fits `glob`, in which each `*` stands for any characters.
-fn fits(glob: &str, label: &str) -> bool {
+/// Returns whether `label` matches `glob`, in which each `*` stands for any characters.
+fn glob_matches(glob: &str, label: &str) -> bool {
     let Some((start, rest)) = glob.split_once('*') else {
         return glob == label;
     };
@@ -81,9 +86,9 @@ fn fits(glob: &str, label: &str) -> bool {
         .is_some()
 }
 
-/// Returns what follows the first occurrence of `part`.
-fn text_after<'a>(text: &'a str, part: &str) -> Option<&'a str> {
-    text.get(text.find(part)? + part.len()..)
+/// Returns what follows the first occurrence of `needle`.
+fn text_after<'a>(text: &'a str, needle: &str) -> Option<&'a str> {
+    text.get(text.find(needle)? + needle.len()..)
 }
 
 #[cfg(test)]
@@ -130,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_key_loses_its_scheme_and_api_version() {
-        for (key, kept) in [
+        for (key, normalised) in [
             ("https://r.example", "r.example"),
             ("http://r.example:5000/", "r.example:5000"),
             ("https://r.example/v1/", "r.example"),
@@ -139,7 +144,7 @@ mod tests {
             ("r.example/v2", "r.example/v2"),
             ("https://user@r.example/team?a#b", "r.example/team"),
         ] {
-            assert_eq!(ImagePattern::parse_key(key).unwrap().sort_key(), kept);
+            assert_eq!(ImagePattern::parse_key(key).unwrap().sort_key(), normalised);
         }
     }
 }

@@ -1,5 +1,16 @@
-//! containerd: a `hosts.toml` per registry that lists the agent first and falls back to the
-//! registry.
+//! Plans the files that make containerd pull through the agent. Each registry gets a `hosts.toml`
+//! that lists the agent first and falls back to the registry.
+//!
+//! - `settings` reads containerd's configuration. `lookup` has the directories in which containerd
+//!   looks for `hosts.toml`, and `system` finds them for the host's own containerd.
+//! - `mirror_entry` plans one registry's `hosts.toml`. `unnamed` covers the registries that neither
+//!   the arguments nor the agent's configuration name.
+//! - `credentials` passes containerd's registry credentials to the agent, and `fallback` tells the
+//!   agent when containerd would not fall back to a registry.
+//! - `blobs` lets the agent read containerd's blobs.
+//! - The other modules handle special cases: the table `registry.mirrors` (`mirrors`), settings
+//!   that are shared through symlinks (`links`), operating systems that generate containerd's files
+//!   (`managed`), and snapshotters that ignore mirrors (`snapshotter`).
 
 mod blobs;
 mod credentials;
@@ -29,17 +40,18 @@ use mirror_entry::plan_registry_files;
 use settings::{ContainerdSettings, MAIN_CONFIG_FILE, PLUGIN_V2, PLUGIN_V3};
 
 /// The configuration file of k0s's containerd.
-const K0S: &str = "/etc/k0s/containerd.toml";
+const K0S_CONFIG_FILE: &str = "/etc/k0s/containerd.toml";
 
 /// The drop-ins that k0s 1.27.1 and later merge into the generated configuration. The documentation
 /// of k0s puts the registry directories here too:
 /// <https://github.com/k0sproject/k0s/blob/0e245d0e43f670fe50b3f3b43e4ccb6717ac4a47/docs/runtime.md>
 const K0S_DROP_INS: &str = "/etc/k0s/containerd.d";
 
+/// The command that restarts the containerd of k0s.
 const K0S_RESTART: &str = ContainerdFlavour::K0s.layout().restart_command;
 
 /// The directory with the configuration and the `certs.d` of MicroK8s.
-const MICROK8S: &str = "/var/snap/microk8s/current/args";
+const MICROK8S_ARGS_DIR: &str = "/var/snap/microk8s/current/args";
 
 /// Plans the files for containerd.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
@@ -47,85 +59,90 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     if let Some(plan) = managed::plan(setup) {
         return Ok(plan);
     }
-    let kind = match setup.args.containerd {
-        Some(kind) => kind,
+    let flavour = match setup.args.containerd {
+        Some(flavour) => flavour,
         None => ContainerdFlavour::detect(&setup.root)?,
     };
-    let mut plan = plan_hosts(setup, kind)?;
-    // This lets the agent read containerd's blobs, so that it keeps no second copy of a layer.
-    blobs::plan(setup, kind, &mut plan)?;
+    let mut plan = plan_mirror_files(setup, flavour)?;
+    // This lets the agent read containerd's blobs, so that the agent stores no second copy of a
+    // layer.
+    blobs::plan(setup, flavour, &mut plan)?;
     Ok(plan)
 }
 
-/// Returns the kind of containerd. If the host has several and the arguments name none, this
-/// returns `System`, but `plan` fails.
-fn flavour(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
+/// Returns which distribution's containerd is meant. If the host has several and the arguments name
+/// none, this returns `System` (the host's own containerd), whereas `plan` fails.
+fn flavour_or_system(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
     let detected = || ContainerdFlavour::detect(&setup.root).ok();
-    let kind = setup.args.containerd.or_else(detected);
-    kind.unwrap_or(ContainerdFlavour::System)
+    let flavour = setup.args.containerd.or_else(detected);
+    flavour.unwrap_or(ContainerdFlavour::System)
 }
 
 /// Returns where containerd's socket lies in this process's file system.
 pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
     let root = &setup.root;
-    let kind = flavour(setup);
+    let flavour = flavour_or_system(setup);
     let settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()]).ok();
-    let settings = settings.filter(|_| kind == ContainerdFlavour::System);
-    let address = settings.as_ref().and_then(ContainerdSettings::socket_path);
-    let address = address.unwrap_or(kind.layout().socket);
-    root.locate(&root.resolve_symlinks(Path::new(address)))
+    let settings = settings.filter(|_| flavour == ContainerdFlavour::System);
+    let configured_path = settings.as_ref().and_then(ContainerdSettings::socket_path);
+    let path = configured_path.unwrap_or(flavour.layout().socket);
+    root.locate(&root.resolve_symlinks(Path::new(path)))
 }
 
 /// Returns the command that restarts containerd.
 pub(super) fn restart_command(setup: &RuntimeSetup<'_>) -> &'static str {
-    flavour(setup).restart_command(&setup.root)
+    flavour_or_system(setup).restart_command(&setup.root)
 }
 
 /// Plans the files that name the agent: `hosts.toml`, or `registries.yaml` on k3s and RKE2.
-fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Result<RuntimePlan> {
+fn plan_mirror_files(setup: &RuntimeSetup<'_>, flavour: ContainerdFlavour) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
-    let (mut lookup, settings) = match kind {
+    let (mut lookup, settings) = match flavour {
         ContainerdFlavour::K3s | ContainerdFlavour::Rke2 => {
-            let file = rancher::generated_folder(kind).join("config.toml");
+            let file = rancher::generated_folder(flavour).join("config.toml");
             let settings = ContainerdSettings::read(root, &[file])?;
             (HostsLookup::from_settings(&settings)?, settings)
         }
         ContainerdFlavour::Microk8s => {
-            let args = Path::new(MICROK8S);
-            let settings = ContainerdSettings::read(root, &[args.join("containerd.toml")])?;
-            (HostsLookup::with_folder(args.join("certs.d")), settings)
+            let dir = Path::new(MICROK8S_ARGS_DIR);
+            let settings = ContainerdSettings::read(root, &[dir.join("containerd.toml")])?;
+            (HostsLookup::with_folder(dir.join("certs.d")), settings)
         }
         ContainerdFlavour::K0s => k0s_lookup(setup)?,
         ContainerdFlavour::System => system::hosts_lookup_and_settings(setup)?,
     };
     lookup.credentials = NodeCredentials::from_settings(&settings, &setup.config)?;
     let mut plan = RuntimePlan::default();
-    let mut registries = setup.registries.clone();
-    if matches!(kind, ContainerdFlavour::K3s | ContainerdFlavour::Rke2) {
+    let mut hosts_toml_registries = setup.registries.clone();
+    if matches!(flavour, ContainerdFlavour::K3s | ContainerdFlavour::Rke2) {
         // `registries.yaml` cannot pass credentials to the agent. So registries with credentials
-        // get a `hosts.toml` below, and `rancher` puts the others into `registries.yaml`.
-        let has_credentials = |host: &HostPort| {
+        // get a `hosts.toml` below, if containerd reads any. The module `rancher`, which handles
+        // k3s and RKE2, puts the others into `registries.yaml`.
+        let needs_hosts_toml = |host: &HostPort| {
             !lookup.folders.is_empty()
                 && lookup
                     .credentials
                     .for_images_of(host, &setup.config)
                     .is_some()
         };
-        let others: Vec<_>;
-        (registries, others) = registries.into_iter().partition(has_credentials);
+        let yaml_registries: Vec<_>;
+        (hosts_toml_registries, yaml_registries) = hosts_toml_registries
+            .into_iter()
+            .partition(needs_hosts_toml);
         if setup.registries.is_empty() && lookup.folders.is_empty() {
             bail!(
                 "the containerd of {} has no config_path, so the agent's configuration must name \
                  the registries",
-                command_line_name(&kind)
+                command_line_name(&flavour)
             );
         }
-        plan = rancher::plan(setup, kind, &others)?;
+        plan = rancher::plan(setup, flavour, &yaml_registries)?;
     }
     // `lookup.folders` has the directories of `config_path`, where containerd reads `hosts.toml`.
     if !lookup.folders.is_empty() {
-        // A registry that cannot be configured goes into `plan.refused`, and the others go on.
-        for host in &registries {
+        // A registry that cannot be configured goes into `plan.refused`, and the others are still
+        // configured.
+        for host in &hosts_toml_registries {
             plan.add_or_refuse(setup, host, |plan| {
                 plan_registry_files(setup, &lookup, host, plan)
             });
@@ -140,10 +157,10 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
         }
     }
     plan.notes
-        .extend(rancher::regeneration_warnings(kind, &plan.files));
+        .extend(rancher::regeneration_warnings(flavour, &plan.files));
     // Some snapshotters fetch layers themselves, and ignore the mirrors.
     snapshotter::add_findings_to_plan(root, &settings, &mut plan);
-    // The plan also notes the certificates that containerd has for registries.
+    // The plan also lists the TLS certificates that containerd has for registries.
     plan.tls
         .add_from_hosts_folders(root, &lookup.folders, &setup.registries);
     for (host, tls) in settings.tls() {
@@ -163,7 +180,7 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
 /// is told to set it.
 fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     // k0s merges the drop-ins in the order of their names, so the last one takes precedence.
-    let mut files = vec![K0S.into()];
+    let mut files = vec![K0S_CONFIG_FILE.into()];
     files.extend(
         setup
             .root
@@ -175,8 +192,8 @@ fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, Containe
     }
     let config_path_to_be_set = true;
     settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
-    // `setup.version` is containerd's release, and `containerd_version` is that of its
-    // configuration's format.
+    // `setup.containerd_version` is containerd's release, as (major, minor, patch). `version` is
+    // the version of the configuration format that this release uses.
     let (version, plugin) = match setup.containerd_version {
         Some((..=1, ..)) => (2, PLUGIN_V2),
         _ => (3, PLUGIN_V3),

@@ -2,49 +2,50 @@
 //! the entry for one piece, and contains its proof.
 //!
 //! A header stores the piece layout, and every piece has a fixed slot after it. A record is written
-//! after its piece, so it always describes bytes that the kernel has already accepted. Both survive
-//! `kill -9`. After a power cut either may be missing, and a piece that does not match its record
-//! is dropped. Each record has a checksum that also covers the task's id. A record therefore reads
-//! as missing if it is torn, was never written, or comes from the journal of another task. A
-//! release with a new format version must still decode each earlier version.
+//! only once its piece has been written to the data file, so it always describes bytes that the
+//! kernel has already accepted. The piece and its record both survive `kill -9`. After a power cut
+//! either may be missing, and a piece that does not match its record is dropped. Each record has a
+//! checksum that also covers the task's id. A record therefore reads as missing if it is torn, was
+//! never written, or comes from the journal of another task. A release with a new format version
+//! must still decode each earlier version.
 //!
 //! This module only encodes and decodes. It does no I/O.
 
 use darter_tracker::{Geometry, PieceDigest, PieceIndex, PieceProof, PieceSize, Signer, TaskId};
 
-/// `darter` and a suffix for the file type.
+/// The first bytes of a journal: `darter`, and two letters for the file type.
 const MAGIC: [u8; 8] = *b"darterpj";
 
-/// Replaces [`MAGIC`] for a partial blob of which only some ranges are wanted. Releases up to 0.2.0
-/// do not know this value and drop the blob. With [`MAGIC`], they would allocate its whole length
-/// at startup.
+/// Replaces [`MAGIC`] for a *sparse* blob, an incomplete one of which only some ranges are wanted.
+/// The purpose is that releases up to 0.2.0, which do not know this value, drop the blob after a
+/// downgrade. With [`MAGIC`], they would allocate disk space for its whole length at startup.
 const SPARSE_MAGIC: [u8; 8] = *b"darterps";
 
 /// Incremented with every change of the format.
 const VERSION: u32 = 1;
 
-/// The checksum length. It only has to detect torn records, because no other user can write to the
-/// directory.
+/// The checksum length. The checksum need not resist forgery, because no other Unix user can write
+/// to the cache's directory.
 const CHECKSUM_BYTES: usize = 8;
 
-/// Bytes of the header: magic, version, piece size, length, checksum.
+/// Bytes of the header: magic, version, piece size, blob length, checksum.
 pub(super) const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + CHECKSUM_BYTES;
 
-/// Bytes of a record: piece index, signer's epoch, piece digest, signer's public key, signer's
-/// membership tag (see `Signer`), signature, checksum.
+/// Bytes of a record: piece index, signer's epoch, piece digest, signer's public key, signer's tag
+/// (a MAC that proves its membership), signature, checksum.
 pub(super) const RECORD_BYTES: usize = 4 + 8 + 32 + 32 + 16 + 64 + CHECKSUM_BYTES;
 
 /// Encodes the header of a journal.
 pub(super) fn encode_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
-    header_with(MAGIC, task, geometry)
+    encode_header_with_magic(MAGIC, task, geometry)
 }
 
 /// Like [`encode_header`], with [`SPARSE_MAGIC`].
 pub(super) fn encode_sparse_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
-    header_with(SPARSE_MAGIC, task, geometry)
+    encode_header_with_magic(SPARSE_MAGIC, task, geometry)
 }
 
-fn header_with(magic: [u8; 8], task: &TaskId, geometry: &Geometry) -> Vec<u8> {
+fn encode_header_with_magic(magic: [u8; 8], task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     let fields = [
         &magic[..],
         &VERSION.to_le_bytes(),
@@ -59,13 +60,13 @@ fn header_with(magic: [u8; 8], task: &TaskId, geometry: &Geometry) -> Vec<u8> {
 pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
     let bytes: &[u8; HEADER_BYTES] = bytes.get(..HEADER_BYTES)?.try_into().ok()?;
     let mut rest = JournalCursor(bytes);
-    if ![MAGIC, SPARSE_MAGIC].contains(&rest.take::<8>()?)
-        || u32::from_le_bytes(rest.take()?) != VERSION
+    if ![MAGIC, SPARSE_MAGIC].contains(&rest.next_field::<8>()?)
+        || u32::from_le_bytes(rest.next_field()?) != VERSION
     {
         return None;
     }
-    let piece_size = PieceSize::new(u32::from_le_bytes(rest.take()?))?;
-    let geometry = Geometry::new(u64::from_le_bytes(rest.take()?), piece_size).ok()?;
+    let piece_size = PieceSize::new(u32::from_le_bytes(rest.next_field()?))?;
+    let geometry = Geometry::new(u64::from_le_bytes(rest.next_field()?), piece_size).ok()?;
     has_valid_checksum(task, &geometry, bytes).then_some(geometry)
 }
 
@@ -101,17 +102,17 @@ pub(super) fn read_record(
 ) -> Option<PieceProof> {
     let bytes: &[u8; RECORD_BYTES] = bytes.try_into().ok()?;
     let mut rest = JournalCursor(bytes);
-    if u32::from_le_bytes(rest.take()?) != piece.0 || !has_valid_checksum(task, geometry, bytes) {
+    if u32::from_le_bytes(rest.next_field()?) != piece.0 || !has_valid_checksum(task, geometry, bytes) {
         return None;
     }
-    let epoch = u64::from_le_bytes(rest.take()?);
-    let digest = PieceDigest::from_bytes(rest.take()?);
+    let epoch = u64::from_le_bytes(rest.next_field()?);
+    let digest = PieceDigest::from_bytes(rest.next_field()?);
     let signer = Signer {
-        public_key: rest.take()?,
+        public_key: rest.next_field()?,
         epoch,
-        tag: rest.take()?,
+        tag: rest.next_field()?,
     };
-    Some(PieceProof::new(digest, signer, &rest.take()?))
+    Some(PieceProof::new(digest, signer, &rest.next_field()?))
 }
 
 /// Decodes all intact records of a journal, in order.
@@ -131,8 +132,8 @@ pub(super) fn read_records(
         .collect()
 }
 
-/// Returns the end of the last slot. The midstates of the pieces may follow in the file (see
-/// `midstates`).
+/// Returns the offset at which the last piece's slot ends. The midstates of the pieces may follow
+/// in the file (see the module `midstates`).
 pub(super) fn proofs_end(geometry: &Geometry) -> u64 {
     record_offset(PieceIndex(geometry.pieces()))
 }
@@ -163,7 +164,7 @@ fn append_checksum(task: &TaskId, geometry: &Geometry, mut bytes: Vec<u8>) -> Ve
 struct JournalCursor<'a>(&'a [u8]);
 
 impl JournalCursor<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+    fn next_field<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (field, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
         Some(*field)
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_not_records() {
+    fn zeroed_slots_and_misplaced_records_read_as_missing() {
         let (task, geometry) = task_with_pieces(2);
         let mut bytes = encode_header(&task, &geometry);
         bytes.extend([0; RECORD_BYTES]);
@@ -226,14 +227,16 @@ mod tests {
             read_records(&task, &geometry, &bytes),
             vec![(PieceIndex(1), proof(9))]
         );
-        let moved = encode_record(&task, &geometry, PieceIndex(1), &proof(9));
-        assert_eq!(read_record(&task, &geometry, PieceIndex(0), &moved), None);
+        let record_of_piece_1 = encode_record(&task, &geometry, PieceIndex(1), &proof(9));
+        assert_eq!(read_record(&task, &geometry, PieceIndex(0), &record_of_piece_1), None);
     }
 
     proptest! {
         #[test]
         fn damage_loses_only_affected_records(
-            pieces in 1..20u32, keep in 0.0..1.0f64, flip in any::<prop::sample::Index>(),
+            pieces in 1..20u32,
+            kept_fraction in 0.0..1.0f64,
+            flipped_byte in any::<prop::sample::Index>(),
         ) {
             let (task, geometry) = task_with_pieces(pieces);
             let mut bytes = encode_header(&task, &geometry);
@@ -241,21 +244,23 @@ mod tests {
                 bytes.extend(encode_record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));
             }
             prop_assert_eq!(bytes.len() as u64, proofs_end(&geometry));
-            let whole: Vec<_> = (0..pieces).map(|p| (PieceIndex(p), proof(p as u8))).collect();
-            prop_assert_eq!(read_records(&task, &geometry, &bytes), whole.clone());
+            let all_records: Vec<_> =
+                (0..pieces).map(|piece| (PieceIndex(piece), proof(piece as u8))).collect();
+            prop_assert_eq!(read_records(&task, &geometry, &bytes), all_records.clone());
 
-            let length = HEADER_BYTES + ((bytes.len() - HEADER_BYTES) as f64 * keep) as usize;
-            let survivors = (length - HEADER_BYTES) / RECORD_BYTES;
+            let records_bytes = bytes.len() - HEADER_BYTES;
+            let truncated_length = HEADER_BYTES + (records_bytes as f64 * kept_fraction) as usize;
+            let intact_count = (truncated_length - HEADER_BYTES) / RECORD_BYTES;
             prop_assert_eq!(
-                read_records(&task, &geometry, &bytes[..length]),
-                whole[..survivors].to_vec()
+                read_records(&task, &geometry, &bytes[..truncated_length]),
+                all_records[..intact_count].to_vec()
             );
 
-            let at = HEADER_BYTES + flip.index(bytes.len() - HEADER_BYTES);
+            let at = HEADER_BYTES + flipped_byte.index(bytes.len() - HEADER_BYTES);
             bytes[at] ^= 0x10;
-            let mut rest = whole;
-            rest.remove((at - HEADER_BYTES) / RECORD_BYTES);
-            prop_assert_eq!(read_records(&task, &geometry, &bytes), rest);
+            let mut undamaged = all_records;
+            undamaged.remove((at - HEADER_BYTES) / RECORD_BYTES);
+            prop_assert_eq!(read_records(&task, &geometry, &bytes), undamaged);
         }
     }
 }

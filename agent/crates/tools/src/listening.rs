@@ -1,4 +1,4 @@
-//! Finds the users that listen at an address of this host.
+//! Finds the Unix users that own the listening TCP sockets at an address of this host.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -6,36 +6,37 @@ use std::net::{IpAddr, SocketAddr};
 /// The kernel's tables of sockets and their owners; see proc(5).
 const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
-/// The state of a listening socket.
+/// The code for a listening socket in the tables' column of states.
 const STATE_LISTEN: &str = "0A";
 
-/// Returns the user IDs whose TCP listeners overlap with `address`.
+/// Returns the user IDs whose TCP listeners overlap with `address`: the ports are equal, and the IP
+/// addresses are equal or one of them is a wildcard such as `0.0.0.0`.
 pub fn listener_user_ids(address: SocketAddr) -> Vec<u32> {
     let tables = SOCKET_TABLES
         .iter()
         .filter_map(|path| fs::read_to_string(path).ok());
-    tables.flat_map(|table| owners(&table, address)).collect()
+    tables.flat_map(|table| listener_user_ids_in(&table, address)).collect()
 }
 
-/// Returns the owners of the matching listeners in one table. The columns 1, 3 and 7, counted from
-/// 0, hold the local address, the state and the user ID.
-fn owners(table: &str, address: SocketAddr) -> Vec<u32> {
-    let wanted = address.ip().to_canonical();
-    let owner = |line: &str| {
+/// Like `listener_user_ids`, for the text of one table. The columns 1, 3 and 7, counted from 0,
+/// contain the local address, the state and the user ID.
+fn listener_user_ids_in(table: &str, address: SocketAddr) -> Vec<u32> {
+    let wanted_ip = address.ip().to_canonical();
+    let user_id_if_overlapping = |line: &str| {
         let columns: Vec<&str> = line.split_whitespace().collect();
         let (ip, port) = columns.get(1)?.split_once(':')?;
         if u16::from_str_radix(port, 16) != Ok(address.port()) || *columns.get(3)? != STATE_LISTEN {
             return None;
         }
         let ip = parse_ip(ip)?.to_canonical();
-        let overlaps = ip == wanted || ip.is_unspecified() || wanted.is_unspecified();
+        let overlaps = ip == wanted_ip || ip.is_unspecified() || wanted_ip.is_unspecified();
         columns.get(7)?.parse().ok().filter(|_| overlaps)
     };
-    table.lines().filter_map(owner).collect()
+    table.lines().filter_map(user_id_if_overlapping).collect()
 }
 
-/// Parses an address in a table. The kernel prints each group of four bytes as a number in this
-/// machine's byte order.
+/// Parses an IP address as a socket table has it. The kernel prints each group of four bytes as a
+/// number in this machine's byte order.
 fn parse_ip(hex: &str) -> Option<IpAddr> {
     let mut bytes = Vec::new();
     for at in (0..hex.len()).step_by(8) {
@@ -61,7 +62,8 @@ mod tests {
    3: 0200007F:3A9B 00000000:0000 0A 00000000:00000000 00:00000000 00000000   998        0 34 1 0 100 0 0 10 0
    4: 00000000000000000000000000000000:0050 00000000000000000000000000000000:0000 0A 0:0 0:0 0 33 0 35
    5: 0000000000000000FFFF00000100007F:0051 00000000000000000000000000000000:0000 0A 0:0 0:0 0 34 0 36";
-        for (address, users) in [
+        // The table's ports are hexadecimal: 3A9B is 15003, and 0050 is 80.
+        for (address, user_ids) in [
             ("127.0.0.1:15003", vec![997]),
             ("0.0.0.0:15003", vec![997, 998]),
             ("127.0.0.3:15003", vec![]),
@@ -70,7 +72,7 @@ mod tests {
             ("127.0.0.1:80", vec![33]),
             ("127.0.0.1:81", vec![34]),
         ] {
-            assert_eq!(owners(table, address.parse().unwrap()), users, "{address}");
+            assert_eq!(listener_user_ids_in(table, address.parse().unwrap()), user_ids, "{address}");
         }
     }
 }

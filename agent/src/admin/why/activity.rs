@@ -29,7 +29,8 @@ const SHARING_CHECKS: [&str; 9] = [
     "tunnels",
 ];
 
-/// What a node knows about a name. Entries that have a time are listed newest first.
+/// What a node knows about a *name*: the image, file or model that `darter why` asks about. Entries
+/// that have a time are listed newest first.
 ///
 /// Members of different releases send this to each other, so fields can only be added.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -42,10 +43,11 @@ pub(crate) struct NodeActivity {
     /// The registries' demands for credentials (401) that no accepted request has followed.
     pub(crate) challenges: Vec<OpenChallenge>,
     pub(crate) outages: OutagesView,
-    /// The bytes in the cache. They are only counted if the node has no pull to show.
+    /// How many bytes of the name's content are in the cache. They are only counted if `pulls` is
+    /// empty.
     pub(crate) cached_bytes: u64,
     /// The hosts that may have served the name through a `CONNECT` tunnel whose TLS the agent does
-    /// not intercept. They are only listed if the node has no pull to show.
+    /// not intercept. They are only listed if `pulls` is empty.
     pub(crate) tunnelled_hosts: Vec<String>,
     /// Those of [`SHARING_CHECKS`] that fail.
     pub(crate) problems: Vec<FailedCheck>,
@@ -70,29 +72,30 @@ pub(crate) struct Miss {
     pub(crate) last_request_at: String,
 }
 
-/// A registry's demand for credentials.
+/// A registry's demand for credentials that no accepted request has followed.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OpenChallenge {
     pub(crate) host: String,
-    /// Whether the request has named the image. Otherwise it may have been for any image at `host`.
+    /// Whether the challenged request has named the image. Otherwise the request may have been for
+    /// any image at `host`.
     pub(crate) names_image: bool,
     /// The time of the request (RFC 3339).
     pub(crate) last: String,
 }
 
 impl NodeActivity {
-    /// Returns the activity of a node that knows nothing.
-    pub(super) fn empty_for_node(name: &str) -> Self {
+    /// Returns an activity without records for the node `node_name`.
+    pub(super) fn empty_for_node(node_name: &str) -> Self {
         Self {
-            name: name.to_owned(),
+            name: node_name.to_owned(),
             ..Self::default()
         }
     }
 
     /// Builds the activity of an agent of release 0.4.0 or before, which lacks `/api/v1/why`. It
-    /// selects the matching records from the responses of that agent's other admin routes. Such an
-    /// agent counts misses by host, so the figures may include other names.
+    /// selects the matching records from the responses of that agent's other admin API paths. Such
+    /// an agent counts misses by host, so the figures may include other names.
     pub(crate) fn of_earlier_release(
         query: &WhyQuery<'_>,
         pulls: Vec<EndedPull>,
@@ -100,10 +103,10 @@ impl NodeActivity {
         outages: OutagesView,
     ) -> Self {
         let is_match = |missed: &MissView| {
-            let has_name = missed.names.iter().any(|name| query.matches_name(name));
-            has_name || missed.names.is_empty() && query.names_host(&missed.host)
+            let has_queried_name = missed.names.iter().any(|name| query.matches_name(name));
+            has_queried_name || (missed.names.is_empty() && query.names_host(&missed.host))
         };
-        let miss = |missed: MissView| Miss {
+        let to_miss = |missed: MissView| Miss {
             name: String::new(),
             is_bypass: missed.is_bypass,
             message: missed.message,
@@ -111,9 +114,10 @@ impl NodeActivity {
             bytes: missed.bytes,
             last_request_at: missed.last_request_at,
         };
+        let running_pulls = [];
         Self {
-            pulls: PullSummary::group(&[], &select_pulls(query, pulls)),
-            misses: missed.into_iter().filter(is_match).map(miss).collect(),
+            pulls: PullSummary::group(&running_pulls, &select_pulls(query, pulls)),
+            misses: missed.into_iter().filter(is_match).map(to_miss).collect(),
             outages: select_outages(query, outages),
             ..Self::empty_for_node("this node")
         }
@@ -157,7 +161,8 @@ impl NodeActivity {
 impl AdminState {
     /// Returns this node's records that match `query`.
     pub(super) async fn activity(&self, query: &WhyQuery<'_>) -> NodeActivity {
-        // A running pull has the `EndedPull` that it would have if it ended now.
+        // A running pull is described by the `EndedPull` record that it would leave if it ended
+        // now.
         let running = select_pulls(query, self.pulls.summaries_of_running().await);
         let ended = select_pulls(query, self.recent_pulls());
         let misses = &self.metrics.misses;
@@ -199,10 +204,10 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
     let mut selected = Vec::new();
     for record in records {
         for (name, misses) in &record.by_name {
-            // An empty name stands for the whole host. Such a failure says nothing about an image
-            // once the host works again.
-            let is_over = name.is_empty() && record.is_resolved;
-            if is_over || !query.matches_request(&record.item.host, name) {
+            // The misses under the empty name concern the whole host. They say nothing about an
+            // image once the host works again.
+            let is_resolved_host_miss = name.is_empty() && record.is_resolved;
+            if is_resolved_host_miss || !query.matches_request(&record.item.host, name) {
                 continue;
             }
             selected.push(Miss {
@@ -221,21 +226,21 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
 
 fn select_challenges(query: &WhyQuery<'_>, mut challenges: Vec<Challenge>) -> Vec<OpenChallenge> {
     challenges.retain(|challenge| query.matches_request(&challenge.host, &challenge.image_name));
-    let view = |challenge: Challenge| OpenChallenge {
+    let to_open_challenge = |challenge: Challenge| OpenChallenge {
         host: challenge.host,
         names_image: !challenge.image_name.is_empty(),
         last: timestamp(challenge.at),
     };
-    challenges.into_iter().map(view).collect()
+    challenges.into_iter().map(to_open_challenge).collect()
 }
 
 fn select_outages(query: &WhyQuery<'_>, mut outages: OutagesView) -> OutagesView {
-    let stale = &mut outages.stale_responses;
-    stale.retain(|stale| query.matches_name(&stale.name));
-    outages.sources_down.retain(|down| {
-        // The upstream may be a token service, whose name has a path after the host.
-        let host = down.source.split('/').next().unwrap_or_default();
-        query.names_host(host) || stale.iter().any(|stale| stale.host == host)
+    let stale_responses = &mut outages.stale_responses;
+    stale_responses.retain(|stale| query.matches_name(&stale.name));
+    outages.sources_down.retain(|down_upstream| {
+        // `source` names the upstream. If that is a token service, a path follows the host.
+        let host = down_upstream.source.split('/').next().unwrap_or_default();
+        query.names_host(host) || stale_responses.iter().any(|stale| stale.host == host)
     });
     outages
 }
@@ -266,24 +271,26 @@ mod tests {
             };
             log.record_miss(&item, MissReason::Failed, detail);
         }
-        let found = |what| {
-            let misses = select_misses(&WhyQuery::parse(what).unwrap(), &log.records());
+        let counts_and_messages = |queried_name| {
+            let misses = select_misses(&WhyQuery::parse(queried_name).unwrap(), &log.records());
             let text = |miss: &Miss| format!("{} x {}", miss.requests, miss.message);
-            let mut found = Vec::from_iter(misses.iter().map(text));
-            found.sort();
-            found
+            let mut lines = Vec::from_iter(misses.iter().map(text));
+            lines.sort();
+            lines
         };
-        assert_eq!(found("r.example/a:1"), ["1 x 404", "1 x no route"]);
-        assert!(found("other.example/a:1").is_empty());
-        // `false` says that the successful request was not for a layer from the swarm.
-        log.record_success("r.example", false);
-        assert_eq!(found("r.example/b"), ["2 x 403"]);
+        assert_eq!(counts_and_messages("r.example/a:1"), ["1 x 404", "1 x no route"]);
+        assert!(counts_and_messages("other.example/a:1").is_empty());
+        // Any success at the registry resolves the failure that concerns all of it.
+        let is_layer_from_swarm = false;
+        log.record_success("r.example", is_layer_from_swarm);
+        assert_eq!(counts_and_messages("r.example/b"), ["2 x 403"]);
     }
 
     #[test]
     fn a_reply_that_is_too_long_keeps_its_newest_records() {
-        let miss = |requests| Miss {
-            requests,
+        // `requests` serves as each record's position in the list, so the newest has 0.
+        let miss = |position| Miss {
+            requests: position,
             message: "x".repeat(1000),
             ..Miss::default()
         };
@@ -294,6 +301,7 @@ mod tests {
         let json = activity.into_json(10_000);
         let sent: NodeActivity = serde_json::from_str(&json).unwrap();
         assert!(json.len() <= 10_000);
-        assert_eq!((sent.misses.len(), sent.misses[0].requests), (7, 0));
+        assert_eq!(sent.misses.len(), 7);
+        assert_eq!(sent.misses[0].requests, 0);
     }
 }

@@ -26,7 +26,8 @@ const LOG_IN: &str = "check the pod's pull secret, or the client's login (`docke
 pub(super) struct WhyReport<'a> {
     /// The name that the user has asked for.
     pub(super) queried_name: &'a str,
-    /// The name that the nodes have recorded, or the user's (see the function `title`).
+    /// The name to print: the one that the nodes have recorded, or else `queried_name` (see the
+    /// function `title`).
     pub(super) title: String,
     pub(super) query: &'a WhyQuery<'a>,
     pub(super) view: &'a WhyView,
@@ -65,18 +66,18 @@ struct Occurrences<'a> {
     names: BTreeSet<&'a str>,
     requests: u64,
     bytes: u64,
-    /// The time of the latest one (RFC 3339).
-    last: &'a str,
+    /// The time of the latest occurrence (RFC 3339).
+    last_at: &'a str,
 }
 
 impl<'a> WhyReport<'a> {
     pub(super) fn new(queried_name: &'a str, query: &'a WhyQuery<'a>, view: &'a WhyView) -> Self {
-        let of_node = |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
-        let all = Vec::from_iter(view.nodes.iter().flat_map(of_node));
-        let title = title(queried_name, query, &all);
-        let has_several_names = sole_name(&all).is_none();
+        let pulls_of_node = |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
+        let all_pulls = Vec::from_iter(view.nodes.iter().flat_map(pulls_of_node));
+        let title = title(queried_name, query, &all_pulls);
+        let has_several_names = sole_name(&all_pulls).is_none();
         let (mut latest_rollout_pulls, pulls_outside_rollout) =
-            rollout::split_latest_from_others(query, all);
+            rollout::split_latest_from_others(query, all_pulls);
         latest_rollout_pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.duration_ms)));
         Self {
             queried_name,
@@ -94,23 +95,23 @@ impl<'a> WhyReport<'a> {
         let mut incidents = Vec::from_iter(self.incidents());
         // A bypass of under 1 % of the pulled bytes is left out, because the small files of every
         // model bypass the swarm.
-        let negligible_bytes = self.sum(|pull| pull.bytes) / 100;
+        let negligible_bytes = self.sum_over_rollout(|pull| pull.bytes) / 100;
         incidents
-            .retain(|(incident, seen)| !incident.is_bypass() || seen.bytes >= negligible_bytes);
-        incidents.sort_by_key(|(incident, seen)| (incident.is_bypass(), Reverse(seen.last)));
+            .retain(|(incident, occurrences)| !incident.is_bypass() || occurrences.bytes >= negligible_bytes);
+        incidents.sort_by_key(|(incident, occurrences)| (incident.is_bypass(), Reverse(occurrences.last_at)));
         incidents.truncate(INCIDENTS_MAX);
         let (above_pulls, below_pulls): (Vec<_>, Vec<_>) = incidents
             .iter()
-            .partition(|(incident, seen)| self.outweighs_pulls(*incident, seen));
+            .partition(|(incident, occurrences)| self.outweighs_pulls(*incident, occurrences));
         let describe =
-            |(incident, seen): &(Incident<'_>, Occurrences<'_>)| self.describe(*incident, seen);
+            |(incident, occurrences): &(Incident<'_>, Occurrences<'_>)| self.describe(*incident, occurrences);
         let mut lines = Vec::from_iter(above_pulls.into_iter().map(describe));
-        let delay = below_pulls
+        let retry_sentence = below_pulls
             .iter()
-            .find_map(|(incident, seen)| self.describe_delay(*incident, seen));
+            .find_map(|(incident, occurrences)| self.describe_retried_failure(*incident, occurrences));
         lines.extend(
             self.describe_pulls()
-                .map(|pulls| pulls + &delay.unwrap_or_default()),
+                .map(|pulls| pulls + &retry_sentence.unwrap_or_default()),
         );
         lines.extend(below_pulls.into_iter().map(describe));
         if !self.pulls_outside_rollout.is_empty() {
@@ -123,7 +124,8 @@ impl<'a> WhyReport<'a> {
         lines.iter().map(|line| sanitized(line).into()).collect()
     }
 
-    /// Returns whether no node has any trace of the name, or of a client that may have wanted it.
+    /// Returns whether no node has any record of the name, nor a challenge to a client that may
+    /// have wanted it.
     pub(super) fn is_name_unknown(&self) -> bool {
         self.view.nodes.iter().all(|node| {
             node.pulls.is_empty()
@@ -135,16 +137,16 @@ impl<'a> WhyReport<'a> {
     }
 
     fn incidents(&self) -> BTreeMap<Incident<'a>, Occurrences<'a>> {
-        let mut all = BTreeMap::<_, Occurrences<'a>>::new();
+        let mut incidents = BTreeMap::<_, Occurrences<'a>>::new();
         for node in &self.view.nodes {
-            let mut add = |incident, name: &'a str, last: &'a str, miss: Option<&Miss>| {
-                let seen = all.entry(incident).or_default();
-                seen.nodes.insert(&node.name);
-                seen.names.insert(name);
-                seen.last = seen.last.max(last);
+            let mut add = |incident, name: &'a str, at: &'a str, miss: Option<&Miss>| {
+                let occurrences = incidents.entry(incident).or_default();
+                occurrences.nodes.insert(&node.name);
+                occurrences.names.insert(name);
+                occurrences.last_at = occurrences.last_at.max(at);
                 if let Some(miss) = miss {
-                    seen.requests = seen.requests.saturating_add(miss.requests);
-                    seen.bytes = seen.bytes.saturating_add(miss.bytes);
+                    occurrences.requests = occurrences.requests.saturating_add(miss.requests);
+                    occurrences.bytes = occurrences.bytes.saturating_add(miss.bytes);
                 }
             };
             for miss in &node.misses {
@@ -160,54 +162,53 @@ impl<'a> WhyReport<'a> {
                     add(Incident::Unfinished(error), &pull.name, &pull.ended, None);
                 }
             }
-            // A challenge is *open* until the registry accepts a request for its image. One whose
-            // request named no image may be for any image of that registry.
+            // A node lists a challenge, the registry's demand for credentials, while it is *open*:
+            // until the registry accepts a request for its image. A challenge whose request named
+            // no image is skipped, because it may be for any image of that registry.
             for challenge in node.challenges.iter().filter(|open| open.names_image) {
-                // Most pulls begin with a challenge, which is the registry's demand for
-                // credentials. If the node has a later miss, that miss shows how the pull really
-                // ended.
+                // Most pulls begin with a challenge. If the node has a later miss, that miss shows
+                // how the pull really ended.
                 if node
                     .misses
                     .iter()
                     .all(|miss| miss.last_request_at < challenge.last)
                 {
-                    add(
-                        Incident::Challenged(&challenge.host),
-                        "",
-                        &challenge.last,
-                        None,
-                    );
+                    let incident = Incident::Challenged(&challenge.host);
+                    let unknown_name = "";
+                    add(incident, unknown_name, &challenge.last, None);
                 }
             }
         }
-        all
+        incidents
     }
 
-    /// Returns whether an incident is a better answer than the pulls: a failure that is more
-    /// recent, or a bypass that is larger and not of an earlier rollout.
-    fn outweighs_pulls(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> bool {
+    /// Returns whether an incident is printed above the statement about the latest rollout's pulls.
+    /// A failure is, unless one of those pulls has ended after it. A bypass is if it has more bytes
+    /// than those pulls, and did not happen long before them.
+    fn outweighs_pulls(&self, incident: Incident<'_>, occurrences: &Occurrences<'_>) -> bool {
         match incident {
             Incident::Bypassed(_) => {
-                seen.bytes > self.sum(|pull| pull.bytes)
-                    && !rollout::is_long_before(seen.last, &self.latest_rollout_pulls)
+                occurrences.bytes > self.sum_over_rollout(|pull| pull.bytes)
+                    && !rollout::is_long_before(occurrences.last_at, &self.latest_rollout_pulls)
             }
             _ => self
                 .latest_rollout_pulls
                 .iter()
-                .all(|(_, pull)| *pull.ended <= *seen.last),
+                .all(|(_, pull)| *pull.ended <= *occurrences.last_at),
         }
     }
 
-    fn describe(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> String {
-        let title = match seen.names.first() {
+    fn describe(&self, incident: Incident<'_>, occurrences: &Occurrences<'_>) -> String {
+        let title = match occurrences.names.first() {
             _ if !self.query.is_image_or_file_name() => self.title.clone(),
-            // The pulls may be of another tag than the incident.
-            Some(name) if seen.names.len() == 1 && !name.is_empty() => short_name(name),
+            // The incident's own name is used, because `self.title` names the pulls, which may be
+            // of another tag.
+            Some(name) if occurrences.names.len() == 1 && !name.is_empty() => short_name(name),
             _ => short_name(self.queried_name),
         };
-        let nodes = abbreviated_list(&seen.nodes);
-        let requests = count_with_noun(seen.requests, "request");
-        let last = seen.last;
+        let nodes = abbreviated_list(&occurrences.nodes);
+        let requests = count_with_noun(occurrences.requests, "request");
+        let last = occurrences.last_at;
         match incident {
             Incident::Failed(message) => {
                 format!("{title} failed on {nodes}: {message} ({requests}, the last at {last}).")
@@ -222,7 +223,7 @@ impl<'a> WhyReport<'a> {
             Incident::Bypassed(message) => format!(
                 "{title}: {} bypassed darter on {nodes}, because {message} ({requests}, the last \
                  at {last}).",
-                ByteSize(seen.bytes)
+                ByteSize(occurrences.bytes)
             ),
         }
     }
@@ -231,13 +232,13 @@ impl<'a> WhyReport<'a> {
     fn describe_pulls(&self) -> Option<String> {
         let (node, slowest) = *self.latest_rollout_pulls.first()?;
         let title = title(self.queried_name, self.query, &self.latest_rollout_pulls);
-        let bytes = self.sum(|pull| pull.bytes);
+        let bytes = self.sum_over_rollout(|pull| pull.bytes);
         let is_running = slowest.is_running;
         let size = ByteSize(bytes);
         let took = format_duration_ms(slowest.duration_ms);
-        let from_peers = self.sum(|pull| pull.from_peers);
-        let from_source = self.sum(|pull| pull.from_upstream);
-        let origin = describe_byte_sources(from_peers, from_source, &slowest.upstream);
+        let from_peers = self.sum_over_rollout(|pull| pull.from_peers);
+        let from_upstream = self.sum_over_rollout(|pull| pull.from_upstream);
+        let origin = describe_byte_sources(from_peers, from_upstream, &slowest.upstream);
         let nodes = BTreeSet::from_iter(self.latest_rollout_pulls.iter().map(|(node, _)| node));
         let who = match nodes.len() {
             1 => node.to_owned(),
@@ -265,7 +266,7 @@ impl<'a> WhyReport<'a> {
         if let Some(wait) = slowest.main_wait() {
             text += &format!(" It waited mainly for {}.", slowest.wait_name(wait));
         }
-        // A pull has a `upstream_reason` if it has used the upstream although peers may have had
+        // A pull has an `upstream_reason` if it has used the upstream although peers may have had
         // the bytes.
         if let Some(reason) = &slowest.upstream_reason {
             text += &format!(" It used {} because {reason}.", slowest.upstream);
@@ -276,21 +277,21 @@ impl<'a> WhyReport<'a> {
     /// Returns a sentence to add to the statement about the pulls, if `incident` is a failure that
     /// the latest rollout has had to retry. The duration of a pull does not include the failed
     /// attempts.
-    fn describe_delay(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> Option<String> {
+    fn describe_retried_failure(&self, incident: Incident<'_>, occurrences: &Occurrences<'_>) -> Option<String> {
         let Incident::Failed(message) = incident else {
             return None;
         };
         let is_affected = |(node, pull): &NodePull<'_>| {
-            seen.nodes.contains(node) && seen.names.contains(pull.name.as_str())
+            occurrences.nodes.contains(node) && occurrences.names.contains(pull.name.as_str())
         };
-        let is_delay = self.latest_rollout_pulls.iter().any(is_affected)
-            && !rollout::is_long_before(seen.last, &self.latest_rollout_pulls);
-        let requests = count_with_noun(seen.requests, "request");
-        is_delay.then(|| format!(" Before that, {requests} failed: {message}."))
+        let was_retried = self.latest_rollout_pulls.iter().any(is_affected)
+            && !rollout::is_long_before(occurrences.last_at, &self.latest_rollout_pulls);
+        let requests = count_with_noun(occurrences.requests, "request");
+        was_retried.then(|| format!(" Before that, {requests} failed: {message}."))
     }
 
-    /// Returns the nodes whose agent has relayed a `CONNECT` tunnel to the name's own host without
-    /// intercepting it, and that host.
+    /// Returns the nodes whose agent has relayed a `CONNECT` tunnel to the host in the queried name
+    /// without intercepting it, and that host.
     pub(super) fn tunnel_to_queried_host(&self) -> Option<(Vec<&'a str>, &'a str)> {
         let mut nodes = self.view.nodes.iter();
         let host = nodes.find_map(|node| node.tunnelled_hosts.first());
@@ -306,9 +307,9 @@ impl<'a> WhyReport<'a> {
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
         let nodes = &self.view.nodes;
-        let is_complete =
+        let have_all_answered =
             self.view.members_of_earlier_release.is_empty() && self.view.silent.is_empty();
-        let nobody = if is_complete {
+        let nobody = if have_all_answered {
             "No node"
         } else {
             "No node that answered"
@@ -345,7 +346,7 @@ impl<'a> WhyReport<'a> {
         text
     }
 
-    fn sum(&self, figure: fn(&PullSummary) -> u64) -> u64 {
+    fn sum_over_rollout(&self, figure: fn(&PullSummary) -> u64) -> u64 {
         let figures = self
             .latest_rollout_pulls
             .iter()
@@ -354,14 +355,16 @@ impl<'a> WhyReport<'a> {
     }
 }
 
-/// Returns the name that the nodes have recorded for `latest_rollout_pulls`. Returns the user's
-/// `what` instead if they have none or several, or if the user has asked for a digest.
-fn title(what: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
+/// Returns the name that the nodes have recorded for `pulls`, shortened for printing. Uses
+/// `queried_name` instead if there are no pulls, if their names differ, or if the user has asked
+/// for a digest.
+fn title(queried_name: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
     // A digest stands for one layer, and not for the image that the pull is named after.
     let recorded = sole_name(pulls).filter(|_| !query.is_digest());
-    short_name(recorded.unwrap_or(what))
+    short_name(recorded.unwrap_or(queried_name))
 }
 
+/// Returns the name of the pulls, if there are any and all have the same.
 fn sole_name<'a>(pulls: &[NodePull<'a>]) -> Option<&'a str> {
     let &(_, first) = pulls.first()?;
     let is_same = pulls.iter().all(|(_, pull)| pull.name == first.name);

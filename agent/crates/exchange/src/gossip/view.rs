@@ -36,45 +36,50 @@ impl AgentView {
         Some((transport, Peer { id, addr }))
     }
 
-    /// Returns the zone of each member that has one.
+    /// Returns the zone of each member that has one. A zone is identified by a number that stands
+    /// for its name.
     pub(crate) fn zones(&self) -> BTreeMap<NodeId, u16> {
         let roster = self.gossip().map(Gossip::current_roster);
-        let all = roster
+        let members = roster
             .iter()
             .flat_map(|roster| roster.other_members.values().chain([&roster.me]));
         // Zone 0 means no zone.
-        all.filter(|member| member.zone != 0)
+        members.filter(|member| member.zone != 0)
             .map(|member| (member.id, member.zone))
             .collect()
     }
 }
 
 impl NodeView for AgentView {
+    /// Returns the number of members, including this node.
     fn members(&self) -> usize {
         let gossip = self.gossip();
-        // The roster's `other_members` do not include this node.
-        gossip.map_or(0, |gossip| gossip.roster.borrow().other_members.len()) + 1
+        let peer_count = gossip.map_or(0, |gossip| gossip.roster.borrow().other_members.len());
+        peer_count + 1
     }
 
     fn is_member(&self, node: NodeId) -> bool {
         node == self.me || self.transport_to(node).is_some()
     }
 
-    /// Returns the members in their order as homes of `task`. The list is empty without gossip.
+    /// Returns the members in their order as homes of `task`. The list is empty without gossip, and
+    /// the node then takes itself for the home.
     fn ranked(&self, task: &TaskId) -> Vec<NodeId> {
         let roster = self.gossip().map(Gossip::current_roster);
-        let all = roster
+        let members = roster
             .iter()
             .flat_map(|roster| roster.other_members.values().chain([&roster.me]));
-        rendezvous::rank_as_homes(task, all.map(|member| (member.id, member.role)))
+        rendezvous::rank_as_homes(task, members.map(|member| (member.id, member.role)))
     }
 
     /// Returns the number of packets that have arrived from `node`.
     fn received(&self, node: NodeId) -> u64 {
-        let peers = self.gossip_and_transport.as_ref();
-        peers.map_or(0, |(_, transport)| transport.packets_received(node))
+        self.gossip_and_transport
+            .as_ref()
+            .map_or(0, |(_, transport)| transport.packets_received(node))
     }
 
+    /// Returns the geometry and the pieces that the cache has of a task.
     fn stored(&self, task: &TaskId) -> Option<StoredBlob> {
         let blob = self.store.find(task)?;
         let status = blob.status();

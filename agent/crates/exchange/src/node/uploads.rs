@@ -1,7 +1,9 @@
-//! Passes the requests of peers to the node, and the node's decisions to the peers' streams.
+//! Passes the requests of peers to the node (`darter_swarm::node::Node`), and the node's decisions
+//! to the peers' streams.
 //!
-//! An upload has three stages. The peer waits for a *turn*, which is this node's offer to upload
-//! now. It uses the turn by requesting pieces. The upload starts once an upload slot is free.
+//! An upload has three stages. The peer waits for a *turn*, which is this node's permission to
+//! request pieces now. It uses the turn by requesting pieces. The upload starts once an upload slot
+//! is free.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,12 +22,12 @@ use crate::upload::requests::{PeerRequest, QueuedTurn, UploadPermit};
 /// The streams that wait for a decision of the node. Dropping a sender cancels its turn.
 #[derive(Default)]
 pub(super) struct UploadSignals {
-    /// Tells a queued stream to offer its turn, with the piece to suggest.
+    /// Tells a queued stream to give its peer the turn, and which piece to suggest, if any.
     pub(super) queued_turns: BTreeMap<TurnTicket, oneshot::Sender<Option<PieceIndex>>>,
     /// Tells a stream that an upload slot is free, and which pieces to send.
     pub(super) turns_awaiting_slot: BTreeMap<TurnTicket, oneshot::Sender<PieceRange>>,
     /// Dropping one of these senders stops its upload. Nothing is ever sent on them.
-    stops: BTreeMap<TurnTicket, oneshot::Sender<Infallible>>,
+    stop_on_drop: BTreeMap<TurnTicket, oneshot::Sender<Infallible>>,
 }
 
 impl UploadSignals {
@@ -34,22 +36,22 @@ impl UploadSignals {
     pub(super) fn stop(&mut self, ticket: TurnTicket) {
         self.queued_turns.remove(&ticket);
         self.turns_awaiting_slot.remove(&ticket);
-        self.stops.remove(&ticket);
+        self.stop_on_drop.remove(&ticket);
     }
 
     /// Registers a stream that waits for its turn.
-    fn queue(&mut self, ticket: TurnTicket) -> QueuedTurn {
-        let (offer, offered) = oneshot::channel();
-        self.queued_turns.insert(ticket, offer);
+    fn register_queued_turn(&mut self, ticket: TurnTicket) -> QueuedTurn {
+        let (give_turn, offered) = oneshot::channel();
+        self.queued_turns.insert(ticket, give_turn);
         QueuedTurn { ticket, offered }
     }
 
     /// Registers a stream whose peer has used its turn, and which waits for an upload slot.
-    fn permit(&mut self, ticket: TurnTicket) -> UploadPermit {
+    fn register_used_turn(&mut self, ticket: TurnTicket) -> UploadPermit {
         let (start, may_start) = oneshot::channel();
         let (stop, must_stop) = oneshot::channel();
         self.turns_awaiting_slot.insert(ticket, start);
-        self.stops.insert(ticket, stop);
+        self.stop_on_drop.insert(ticket, stop);
         UploadPermit {
             may_start,
             must_stop,
@@ -66,18 +68,18 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
             PeerRequest::Call(peer, call, reply) => self.dispatch_call(peer, *call, reply),
             PeerRequest::Session(peer, session, reply) => {
                 let (offer, stream) = *session;
-                drop(reply.send(self.open_session(peer, offer, stream)));
+                drop(reply.send(self.answer_session_offer(peer, offer, stream)));
             }
-            PeerRequest::RequestTurn(peer, task, pieces_held, reply) => {
-                let ticket = node.handle_turn_request(peer, task, pieces_held, view, now);
-                drop(reply.send(ticket.map(|ticket| self.uploads.queue(ticket))));
+            PeerRequest::RequestTurn(peer, task, peer_piece_count, reply) => {
+                let ticket = node.handle_turn_request(peer, task, peer_piece_count, view, now);
+                drop(reply.send(ticket.map(|ticket| self.uploads.register_queued_turn(ticket))));
             }
-            // The upload rate limit is delaying the offer of this turn.
+            // The upload rate limit is delaying the message that gives the peer this turn.
             PeerRequest::TurnDelayed(ticket) => node.handle_turn_delayed(ticket, now),
             PeerRequest::DeclineTurn(ticket) => node.handle_turn_passed_up(ticket, view, now),
             PeerRequest::UseTurn(peer, task, ticket, pieces, reply) => {
                 let accepted = node.handle_piece_request(peer, task, ticket, pieces, view, now);
-                drop(reply.send(accepted.map(|()| self.uploads.permit(ticket))));
+                drop(reply.send(accepted.map(|()| self.uploads.register_used_turn(ticket))));
             }
             PeerRequest::Uploaded(ticket, duration) => {
                 node.handle_uploaded(ticket, duration, view, now);
@@ -90,26 +92,26 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
 
     /// Passes a peer's session, the stream on which two nodes tell each other their pieces, to the
     /// pull of its task. If this node is not pulling the task, returns the stream with an
-    /// [`Offer`], which lists the stored pieces. The caller sends that offer. If the pull declines
-    /// the session, the stream is dropped.
-    fn open_session(
+    /// [`Offer`], which lists the stored pieces. The caller sends that `Offer` to the peer. If the
+    /// pull declines the session, the stream is dropped.
+    fn answer_session_offer(
         &mut self,
         peer: NodeId,
-        theirs: Offer,
+        peer_offer: Offer,
         stream: PeerStream,
     ) -> Option<(Offer, PeerStream)> {
-        let task = theirs.task;
+        let task = peer_offer.task;
         match self
             .node
-            .handle_session_offer(peer, theirs, &*self.view, clock::now())
+            .handle_session_offer(peer, peer_offer, &*self.view, clock::now())
         {
-            SessionAnswer::Open(ours) => {
+            SessionAnswer::Open(own_offer) => {
                 let pull = self.pulls.get_mut(&task)?;
                 let (sender, receiver) = stream.split();
-                pull.start_session(peer, sender, receiver, Some(ours));
+                pull.start_session(peer, sender, receiver, Some(own_offer));
                 None
             }
-            SessionAnswer::StoredPiecesOnly(ours) => Some((ours, stream)),
+            SessionAnswer::StoredPiecesOnly(own_offer) => Some((own_offer, stream)),
             SessionAnswer::Declined => None,
         }
     }

@@ -1,13 +1,13 @@
-//! Streams incomplete pieces from the upstream to waiting clients. A client receives the bytes as
-//! they arrive, however large the piece or slow the link. A fast run (one range request) stores
-//! several pieces at once, as a *batch*. Only the batch's first piece is streamed, and the client
-//! waits for the others until they are stored.
+//! Streams a piece to waiting clients while it is still arriving from the upstream. A client
+//! receives the bytes as they arrive, however large the piece or slow the link. A fast run (one
+//! range request) stores several pieces at once, as a *batch*. Only the batch's first piece is
+//! streamed, and the client waits for the others until they are stored.
 //!
 //! The upstream's bytes have no digest per piece, so only the whole blob can be verified. Waiting
 //! for a whole piece would verify nothing, so the bytes are forwarded as received.
 //! [`darter_store::BlobReader`] later compares the forwarded bytes with the stored piece, which may
 //! have come from a peer or from another run. Pieces from peers are never forwarded before they
-//! match their digest.
+//! have matched the hash in their proof.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -29,26 +29,25 @@ const NOTIFY_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) struct ArrivingPieces {
     state: Mutex<ArrivingState>,
     /// Wakes the waiting readers.
-    changes: watch::Sender<()>,
+    wake_ups: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
 struct ArrivingState {
-    /// The pieces that are arriving. Each open run contributes at most those of one batch.
+    /// The pieces that are arriving. Each run in progress has at most the pieces of one batch here.
     pieces: BTreeMap<PieceIndex, PartialPiece>,
     /// The pieces at which a reader has run out of bytes. Most runs are ahead of all readers, and
     /// wake nobody.
     awaited: BTreeSet<PieceIndex>,
-    /// The ID of the latest [`PieceArrival`].
-    last_arrival: u64,
+    last_arrival_id: u64,
 }
 
 #[derive(Debug, Default)]
 struct PartialPiece {
-    /// The ID of the arrival that readers follow. Two runs may fetch the same piece, for example if
-    /// the rest of a slow run is requested a second time. Readers then follow the arrival that
-    /// started last.
-    arrival: u64,
+    /// The ID of the `PieceArrival` whose bytes are in `chunks`. Two runs may fetch the same piece,
+    /// for example if the rest of a slow run is requested a second time. Readers then get the bytes
+    /// of the arrival that started last.
+    arrival_id: u64,
     chunks: Vec<Bytes>,
     /// The bytes received since readers were last woken.
     unnotified_bytes: usize,
@@ -57,9 +56,10 @@ struct PartialPiece {
     notify_at: Option<Instant>,
 }
 
-/// One piece of one run, until it is stored or its response breaks off.
+/// The arrival of one piece in one run. It lasts until the piece is stored or the upstream's
+/// response breaks off. Dropping it discards its chunks.
 pub(super) struct PieceArrival<'a> {
-    owner: &'a ArrivingPieces,
+    arriving: &'a ArrivingPieces,
     piece: PieceIndex,
     /// Distinguishes this arrival from all others.
     id: u64,
@@ -69,15 +69,15 @@ impl ArrivingPieces {
     /// Registers a piece that starts to arrive.
     pub(super) fn begin(&self, piece: PieceIndex) -> PieceArrival<'_> {
         let mut state = lock(&self.state);
-        state.last_arrival += 1;
-        let id = state.last_arrival;
+        state.last_arrival_id += 1;
+        let id = state.last_arrival_id;
         let partial = PartialPiece {
-            arrival: id,
+            arrival_id: id,
             ..PartialPiece::default()
         };
         state.pieces.insert(piece, partial);
         PieceArrival {
-            owner: self,
+            arriving: self,
             piece,
             id,
         }
@@ -86,18 +86,18 @@ impl ArrivingPieces {
     /// Waits, without a timeout, for bytes of `piece` from `offset`, which counts from the start of
     /// the piece.
     pub(super) async fn wait_for_bytes(&self, piece: PieceIndex, offset: u64) -> Bytes {
-        let mut changes = self.changes.subscribe();
+        let mut wake_ups = self.wake_ups.subscribe();
         loop {
-            if let Some(bytes) = self.chunk_or_await(piece, offset) {
+            if let Some(bytes) = self.chunk_or_mark_awaited(piece, offset) {
                 return bytes;
             }
             // This cannot fail, because `self` owns the sender.
-            let _ = changes.changed().await;
+            let _ = wake_ups.changed().await;
         }
     }
 
     /// Returns the bytes of `piece` from `offset`, or else records that a reader waits for them.
-    fn chunk_or_await(&self, piece: PieceIndex, offset: u64) -> Option<Bytes> {
+    fn chunk_or_mark_awaited(&self, piece: PieceIndex, offset: u64) -> Option<Bytes> {
         let mut state = lock(&self.state);
         let partial = state.pieces.get(&piece);
         let chunk = partial.and_then(|partial| chunk_at(&partial.chunks, offset));
@@ -115,13 +115,13 @@ impl PieceArrival<'_> {
 
     /// Adds a chunk to the piece. Wake-ups of readers are batched when chunks arrive quickly.
     pub(super) fn push(&self, bytes: &Bytes) {
-        let mut state = lock(&self.owner.state);
+        let mut state = lock(&self.arriving.state);
         let ArrivingState {
             pieces, awaited, ..
         } = &mut *state;
         let Some(partial) = pieces
             .get_mut(&self.piece)
-            .filter(|partial| partial.arrival == self.id)
+            .filter(|partial| partial.arrival_id == self.id)
         else {
             return;
         };
@@ -134,17 +134,17 @@ impl PieceArrival<'_> {
             partial.unnotified_bytes = 0;
             partial.notify_at = Some(now + NOTIFY_INTERVAL);
             drop(state);
-            self.owner.changes.send_replace(());
+            self.arriving.wake_ups.send_replace(());
         }
     }
 }
 
 impl Drop for PieceArrival<'_> {
     fn drop(&mut self) {
-        let pieces = &mut lock(&self.owner.state).pieces;
+        let pieces = &mut lock(&self.arriving.state).pieces;
         if pieces
             .get(&self.piece)
-            .is_some_and(|partial| partial.arrival == self.id)
+            .is_some_and(|partial| partial.arrival_id == self.id)
         {
             pieces.remove(&self.piece);
         }
@@ -204,23 +204,27 @@ mod tests {
         let arriving = ArrivingPieces::default();
         let chunk = Bytes::from(vec![7; NOTIFY_BYTES / 4]);
         let arrival = arriving.begin(PieceIndex(0));
-        let mut changes = arriving.changes.subscribe();
+        let mut wake_ups = arriving.wake_ups.subscribe();
         arrival.push(&chunk);
-        assert!(!changes.has_changed().unwrap(), "no reader is waiting");
-        // Has a reader wait, pushes this many chunks, and returns whether the reader is woken.
-        let mut notified = |chunks| {
-            assert_eq!(arriving.chunk_or_await(PieceIndex(0), u64::MAX), None);
-            (0..chunks).for_each(|_| arrival.push(&chunk));
-            let notified = changes.has_changed().unwrap();
-            changes.mark_unchanged();
-            notified
+        assert!(!wake_ups.has_changed().unwrap(), "no reader is waiting");
+        // Marks the piece as awaited, as a reader does that has run out of bytes. Then pushes
+        // `chunk_count` chunks, and returns whether readers are woken.
+        let mut wakes_after_chunks = |chunk_count| {
+            assert_eq!(arriving.chunk_or_mark_awaited(PieceIndex(0), u64::MAX), None);
+            (0..chunk_count).for_each(|_| arrival.push(&chunk));
+            let is_woken = wake_ups.has_changed().unwrap();
+            wake_ups.mark_unchanged();
+            is_woken
         };
-        assert!(notified(1), "of the first at once");
-        assert!(!notified(3));
-        assert!(notified(1));
-        assert!(!notified(1));
+        // The first wake-up is not delayed.
+        assert!(wakes_after_chunks(1), "of the first at once");
+        // The next one needs four chunks, which make up `NOTIFY_BYTES`.
+        assert!(!wakes_after_chunks(3));
+        assert!(wakes_after_chunks(1));
+        assert!(!wakes_after_chunks(1));
+        // After `NOTIFY_INTERVAL`, fewer bytes are enough.
         tokio::time::advance(NOTIFY_INTERVAL).await;
-        assert!(notified(1), "of fewer after a while");
+        assert!(wakes_after_chunks(1), "of fewer after a while");
     }
 
     /// The runs may interleave and end in any order. Readers always see the bytes of one response.

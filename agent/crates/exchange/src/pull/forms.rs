@@ -24,10 +24,10 @@ use super::pulls::Pulls;
 use super::request::BlobRequest;
 use super::{by_digest, excerpt, prefetch};
 
-/// How long the first part of a range waits for cache space.
-const SPACE_TIMEOUT: Duration = times::TIMEOUT;
+/// How long a range that is read in parts waits for cache space for its first part.
+const CACHE_SPACE_TIMEOUT: Duration = times::TIMEOUT;
 
-/// How long a plan waits for each call to the home.
+/// How long planning waits for the reply to each call to the home.
 const HOME_CALL_TIMEOUT: Duration = times::BACKOFF;
 
 /// One range of a client's request, with the form and the check against the digest that the planner
@@ -46,7 +46,8 @@ pub(super) struct PlannedRange {
 }
 
 impl PlannedRange {
-    /// Plans a range. For `scanned_bytes`, see [`Knowledge::scanned_bytes`].
+    /// Plans a range. `scanned_bytes` is the length of the series of consecutive ranges that this
+    /// range continues; see [`Knowledge::scanned_bytes`].
     pub(super) async fn new(
         blob: RequestedBlob,
         range: Range<u64>,
@@ -72,17 +73,17 @@ impl PlannedRange {
         planned
     }
 
-    /// Plans the `rest` after a failure of the current form. Returns whether another form is left.
+    /// Chooses another form for `rest`, the unread bytes of the range, after the current form has
+    /// failed. Returns `false` if no form is left.
     pub(super) async fn change_form(&mut self, failure: Failure, rest: &Range<u64>) -> bool {
-        // `UpstreamIgnoresRanges` means that the upstream ignores ranges, and sends only the whole
-        // blob.
         if failure == Failure::UpstreamIgnoresRanges {
             self.blob
                 .pulls
                 .reads
                 .record_upstream_ignores_ranges(self.blob.request.task);
         }
-        // The cached searches are from before the failure, so the members are asked again.
+        // The cached results of searches for holders are from before the failure, so the members
+        // are asked again.
         if self.read.suits_excerpt(self.blob.sizes()) {
             self.blob.forget_searches(rest);
         }
@@ -100,13 +101,14 @@ impl PlannedRange {
         true
     }
 
-    /// Runs the planner, and asks the members whatever it needs to know.
+    /// Runs the planner, and asks the members whatever the planner needs to know. Returns `None` if
+    /// every form that could serve the range has failed.
     async fn decide(&mut self, rest: &Range<u64>) -> Option<(Form, Check)> {
         loop {
             match plan(&self.read, &self.known, self.blob.sizes()) {
                 Next::AskMembers(form) => {
-                    let is_held = self.blob.members_have(form, rest).boxed().await;
-                    self.known.members_have_form.push((form, is_held));
+                    let members_have = self.blob.members_have(form, rest).boxed().await;
+                    self.known.members_have_form.push((form, members_have));
                 }
                 Next::Serve(form, check) => return Some((form, check)),
                 Next::Refuse => return None,
@@ -121,9 +123,9 @@ impl PlannedRange {
 
     /// Returns how long the first part may wait for cache space.
     pub(super) fn cache_space_timeout(&self) -> Duration {
-        // After a failure the client has waited already, and its upstream can respond instead.
+        // After a failure the client has waited already, and the upstream can serve it instead.
         if self.known.failed.is_empty() {
-            SPACE_TIMEOUT
+            CACHE_SPACE_TIMEOUT
         } else {
             Duration::ZERO
         }
@@ -133,12 +135,13 @@ impl PlannedRange {
     pub(super) fn record_opening(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
         // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
-        // digest, so `by_digest` lists the blobs that are read in those forms.
+        // digest, so the module `by_digest` lists the blobs that are read in those forms.
         if self.form != Form::Whole {
             by_digest::record_parts_or_excerpt(pulls, request.task, request.length, self.form);
         }
-        // `prefetch` tracks which layers a client requests. It knows a layer by the layer's own
-        // task ID, so it would not recognise the request for the excerpt.
+        // The module `prefetch` tracks which layers a client requests. It knows a layer by the
+        // layer's own task ID, so it would not recognise the request for the excerpt. The client's
+        // original request is therefore recorded here.
         if self.form == Form::Excerpt {
             drop(prefetch::record_request(pulls, request));
         }
@@ -175,7 +178,8 @@ impl RequestedBlob {
         self.pulls.sizes()
     }
 
-    /// Returns the request for a range in one form. A request for parts names the whole file.
+    /// Returns the request for a range in one form. For `Form::Parts`, the request still has the
+    /// whole file's task, and is split into parts later.
     pub(super) fn request_for(&self, form: Form, range: Range<u64>) -> BlobRequest {
         let task = match form {
             Form::Excerpt => excerpt::excerpt_id_of(&self.request.task),
@@ -214,29 +218,30 @@ impl RequestedBlob {
             verifies_before_stream: store.verifies_before_stream(),
             ..Knowledge::default()
         };
-        // A slow disk has made this node stream the blob without storing it, and the client now
-        // asks for the rest.
+        // This is true if a slow disk has made this node stream the blob without storing it, and
+        // the client now asks for the remaining bytes.
         known.is_rest_of_truncated_blob = read.range.start > 0
             && read.intent.is_open_ended
             && pulls.reads.was_stream_only(*task)
             && (store.is_stream_only(task)
-                || store.peek(task).is_none_or(|(_, held)| held.is_empty()));
+                || store.peek(task).is_none_or(|(_, pieces)| pieces.is_empty()));
         // A range that is the rest of the file may come from a client that resumes a download.
         if read.resumption(self.sizes()).is_some() {
             known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
             known.member_may_have_served_start = self.knows_holder_of_start();
         }
         if read.suits_excerpt(self.sizes()) {
-            let usual = read.whole_download_form(self.sizes());
+            // The usual form is the one in which a download of the whole blob is shared.
+            let usual_form = read.whole_download_form(self.sizes());
             let is_full = |quarters| quarters == QUARTERS_ALL;
             known.is_pulling_whole_blob = pulls.running.is_pulling_whole_blob(task);
             known.is_verified_elsewhere =
                 read.has_digest && self.announced_quarters(task).any(is_full);
             known.upstream_ignores_ranges = pulls.reads.upstream_ignores_ranges(*task);
-            known.local_forms = vec![usual, Form::Excerpt];
+            known.local_forms = vec![usual_form, Form::Excerpt];
             known.local_forms.retain(|form| self.is_cached(*form, rest));
             known.usual_and_excerpt_upstream_bytes =
-                self.cost(usual, rest).zip(self.cost(Form::Excerpt, rest));
+                self.upstream_bytes(usual_form, rest).zip(self.upstream_bytes(Form::Excerpt, rest));
         }
         known
     }
@@ -250,15 +255,16 @@ impl RequestedBlob {
                  range,
              }| {
                 let stored = self.pulls.context.store.peek(task);
-                stored.is_some_and(|(geometry, held)| {
-                    has_range(&geometry, &held, *task_length, range)
+                stored.is_some_and(|(geometry, stored_pieces)| {
+                    has_range(&geometry, &stored_pieces, *task_length, range)
                 })
             },
         )
     }
 
-    /// Returns the bytes that the upstream sends for a range, which is rounded to whole pieces.
-    fn cost(&self, form: Form, range: &Range<u64>) -> Option<u64> {
+    /// Returns how many bytes the upstream would send for a range in one form, once the range is
+    /// rounded to whole pieces. Returns `None` if a task of that form has no valid geometry.
+    fn upstream_bytes(&self, form: Form, range: &Range<u64>) -> Option<u64> {
         let mut bytes = 0;
         for TaskRange {
             task,
@@ -284,7 +290,7 @@ impl RequestedBlob {
         let is_large_file =
             self.request.is_file && self.sizes().exceeds_split_threshold(self.request.length);
         if form == Form::Whole && is_large_file {
-            return self.is_held_whole(range.start).await;
+            return self.member_has_unsplit_file(range.start).await;
         }
         for TaskRange {
             task,
@@ -299,11 +305,11 @@ impl RequestedBlob {
                 .pulls
                 .reads
                 .cached_search(task, self.pulls.announced_holders(&task));
-            let held = cached_search
+            let members_pieces = cached_search
                 .pieces_of_any_member
                 .get_or_init(|| self.search(task, geometry))
                 .await;
-            if !has_range(&geometry, held, task_length, &range) {
+            if !has_range(&geometry, members_pieces, task_length, &range) {
                 return false;
             }
         }
@@ -323,32 +329,33 @@ impl RequestedBlob {
     /// Asks all members for their pieces of a task, and returns the union of those that are
     /// reported within [`times::SILENCE`]. Pieces of another `geometry` do not count.
     async fn search(&self, task: TaskId, geometry: Geometry) -> Bitmap {
-        let mut held = Bitmap::new(geometry.pieces());
+        let mut members_pieces = Bitmap::new(geometry.pieces());
         let deadline = Box::pin(sleep(times::SILENCE));
         let mut search = self.pulls.find_holders(task).take_until(deadline);
         while let Some(progress) = search.next().await {
             match progress {
                 SearchProgress::Holder(holder) if holder.geometry == geometry => {
-                    held.add_all(&holder.have)
+                    members_pieces.add_all(&holder.have)
                 }
                 SearchProgress::Holder(_) => {}
-                // A member is verifying its runtime's copy, and will then have all pieces.
-                SearchProgress::Verifying => held = Bitmap::full(geometry.pieces()),
+                // A member is verifying its container runtime's copy of the blob, and will then
+                // have all pieces.
+                SearchProgress::Verifying => members_pieces = Bitmap::full(geometry.pieces()),
                 // `ResponsiveMembersAnswered` means that all members have answered, except those
                 // that failed to answer an earlier search.
                 SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => break,
             }
-            if held.is_full() {
+            if members_pieces.is_full() {
                 break;
             }
         }
-        held
+        members_pieces
     }
 
-    /// Returns whether a member has a large file as one task. Only earlier releases store such
-    /// copies. Those releases do not answer searches for holders, so this relies on gossip and on
-    /// the home.
-    async fn is_held_whole(&self, offset: u64) -> bool {
+    /// Returns whether a member has a large file as one task, and not in parts. `offset` is where
+    /// the read continues. Only earlier releases store a large file that way. Those releases do not
+    /// answer searches for holders, so this relies on gossip and on the home.
+    async fn member_has_unsplit_file(&self, offset: u64) -> bool {
         let pulls = &self.pulls;
         let task = &self.request.task;
         if pulls.find_complete(task).is_some() || pulls.running.get(task).is_some() {
@@ -371,13 +378,14 @@ impl RequestedBlob {
         let Some(home) = tracker.home(&task) else {
             return false;
         };
-        let request = RegisterRequest::new(task, None, None);
+        let (geometry, own_pieces) = (None, None);
+        let request = RegisterRequest::new(task, geometry, own_pieces);
         let Ok(Ok(response)) = timeout(HOME_CALL_TIMEOUT, tracker.register(home, request)).await
         else {
             return false;
         };
-        // The registration was only a question, so `service_down` cancels it unless a pull has
-        // started.
+        // This node has registered only to get the home's reply. So it leaves the task again, with
+        // the call `service_down`, unless a pull has started meanwhile.
         if self.pulls.running.get(&task).is_none() {
             let cancellation = tracker.service_down(home, ServiceDownRequest { task });
             let _ = timeout(HOME_CALL_TIMEOUT, cancellation).await;
@@ -390,7 +398,7 @@ impl RequestedBlob {
         is_same_length && !response.neighbours.is_empty()
     }
 
-    /// Returns the task that has the start of the file.
+    /// Returns the task that contains the file's first byte: its first part, or the whole file.
     fn first_task(&self) -> TaskId {
         if self.sizes().exceeds_split_threshold(self.request.length) {
             part_at(&self.request.task, 0, self.sizes())
@@ -399,35 +407,36 @@ impl RequestedBlob {
         }
     }
 
-    /// Returns whether the cache or gossip shows a member that may have served the bytes before the
-    /// requested range. The client may then be resuming a download whose start no digest has
-    /// checked.
+    /// Returns whether the cache or gossip shows a member, possibly this node, that may have served
+    /// the bytes before the requested range (the *start*). The client may then be resuming a
+    /// download whose start no digest has checked.
     fn knows_holder_of_start(&self) -> bool {
         let first = self.first_task();
         let stored = self.pulls.context.store.peek(&first);
-        let own = stored.map(|(_, held)| quarters(&held));
-        let mut holdings = self.announced_quarters(&first).chain(own);
-        holdings.any(|quarters| self.may_include_start(quarters))
+        let own_quarters = stored.map(|(_, pieces)| quarters(&pieces));
+        let mut quarters_per_holder = self.announced_quarters(&first).chain(own_quarters);
+        quarters_per_holder.any(|quarters| self.may_include_start(quarters))
     }
 
     /// Like [`Self::knows_holder_of_start`], but also asks the members, because gossip may have
-    /// dropped the announcement.
+    /// dropped a holder's announcement.
     pub(super) async fn finds_holder_of_start(&self) -> bool {
-        let holds_start = |progress| match progress {
+        let may_have_start = |progress| match progress {
             SearchProgress::Holder(holder) => ready(self.may_include_start(quarters(&holder.have))),
             _ => ready(false),
         };
         let search = self.pulls.find_holders(self.first_task());
         let search = search
             .take_while(|progress| ready(*progress != SearchProgress::ResponsiveMembersAnswered));
-        self.knows_holder_of_start() || search.any(holds_start).await
+        self.knows_holder_of_start() || search.any(may_have_start).await
     }
 
     /// Returns whether a holder of `quarters` quarters of the blob may have all bytes before the
-    /// requested range. Quarters are rounded down, so the holder may have up to one more.
+    /// requested range. Quarters are rounded down, so the holder may have up to one quarter more.
     fn may_include_start(&self, quarters: u8) -> bool {
-        let start = u128::from(self.request.range.start);
-        let quarters_before = start * u128::from(QUARTERS_ALL) / u128::from(self.request.length);
+        let bytes_before = u128::from(self.request.range.start);
+        let quarters_before =
+            bytes_before * u128::from(QUARTERS_ALL) / u128::from(self.request.length);
         u128::from(quarters) + 1 >= quarters_before
     }
 }

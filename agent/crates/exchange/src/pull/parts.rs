@@ -1,14 +1,14 @@
 //! Splits large files into parts, each a task of its own. A node then needs space only for the
-//! parts that its clients are reading. Even a model that is larger than every cache is fetched from
-//! its upstream only once.
+//! parts that its clients are reading. The members can thus share even a model that is larger than
+//! any one cache.
 //!
 //! A file is large if it exceeds `Sizes::unsplit_file_bytes_max`. Any other file, and a layer of
-//! any length, is normally one task. It is split if the cache has no space for all of it, or if the
-//! cache's disk is too slow. It may also be read from the members' parts after another form has
-//! failed.
+//! any length, is normally one task. Such a task is still split if the cache has no space for all
+//! of it, or if the cache's disk is too slow. It may also be read from the parts that members have,
+//! after a read of the whole blob or of its excerpt has failed.
 //!
-//! This file names the parts, and `reader` streams them. The module `segments` splits files of
-//! unknown length instead.
+//! This module computes the parts' task IDs, and `reader` streams the parts. The module `segments`
+//! splits files of unknown length instead.
 
 pub(super) mod reader;
 
@@ -19,13 +19,13 @@ use darter_tracker::TaskId;
 
 /// Separates the IDs of parts from every other use of the hash. A change of the length of parts
 /// needs a new value here.
-const CONTEXT: &str = "darter: a part of a large file";
+const ID_HASH_CONTEXT: &str = "darter: a part of a large file";
 
 /// A range of one task.
 pub(super) struct TaskRange {
     pub(super) task: TaskId,
-    /// The length of the task.
     pub(super) task_length: u64,
+    /// The offsets count from the start of the task, and not of the file that it may be a part of.
     pub(super) range: Range<u64>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn whole_or_part_tasks(file: TaskId, length: u64, sizes: &Sizes) -> V
     parts_of(file, length, sizes).collect()
 }
 
-/// Returns the parts of a file of any length, with their lengths.
+/// Returns the task ID and the length of each part of a file, whether or not the file is large.
 pub(super) fn parts_of(
     file: TaskId,
     length: u64,
@@ -80,7 +80,7 @@ pub(super) fn split_range(
 
 /// Returns the ID of the part that begins at `start`.
 fn part_id(file: &TaskId, start: u64) -> TaskId {
-    let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
+    let mut hasher = blake3::Hasher::new_derive_key(ID_HASH_CONTEXT);
     hasher.update(file.to_string().as_bytes());
     hasher.update(&start.to_le_bytes());
     TaskId::file(*hasher.finalize().as_bytes())
@@ -92,26 +92,28 @@ mod tests {
 
     const SIZES: &Sizes = &Sizes::DEFAULT;
     const PART_BYTES: u64 = SIZES.part_bytes;
-    const WHOLE_BYTES_MAX: u64 = SIZES.unsplit_file_bytes_max;
+    const UNSPLIT_BYTES_MAX: u64 = SIZES.unsplit_file_bytes_max;
 
     #[test]
     fn parts_are_contiguous_and_cover_the_file() {
         assert_eq!(
-            [0, PART_BYTES - 1, PART_BYTES].map(|it| part_end(it, SIZES)),
+            [0, PART_BYTES - 1, PART_BYTES].map(|offset| part_end(offset, SIZES)),
             [PART_BYTES, PART_BYTES, 2 * PART_BYTES]
         );
         let file = TaskId::file([1; 32]);
         assert_eq!(
-            whole_or_part_tasks(file, WHOLE_BYTES_MAX, SIZES),
-            [(file, WHOLE_BYTES_MAX)]
+            whole_or_part_tasks(file, UNSPLIT_BYTES_MAX, SIZES),
+            [(file, UNSPLIT_BYTES_MAX)]
         );
-        let parts = whole_or_part_tasks(file, WHOLE_BYTES_MAX + 1, SIZES);
+        let parts = whole_or_part_tasks(file, UNSPLIT_BYTES_MAX + 1, SIZES);
         assert_eq!(
             parts.iter().map(|(_, length)| length).sum::<u64>(),
-            WHOLE_BYTES_MAX + 1
+            UNSPLIT_BYTES_MAX + 1
         );
-        assert_eq!((parts.len(), parts[8].1), (9, 1));
-        let names: std::collections::BTreeSet<_> = parts.iter().map(|(task, _)| task).collect();
-        assert_eq!(names.len(), parts.len());
+        assert_eq!(parts.len(), 9);
+        let (_, last_part_length) = parts[8];
+        assert_eq!(last_part_length, 1);
+        let distinct_ids: std::collections::BTreeSet<_> = parts.iter().map(|(task, _)| task).collect();
+        assert_eq!(distinct_ids.len(), parts.len());
     }
 }

@@ -1,6 +1,6 @@
-//! A pull's jobs at peers: opening sessions, reading their frames, and fetching *batches*, which
-//! are consecutive pieces that travel on one turn. Each job sends its results to the node's loop as
-//! events.
+//! The tokio tasks (*jobs*) with which a pull talks to peers: opening sessions, reading their
+//! frames, and fetching *batches*, which are consecutive pieces that travel on one turn. Each job
+//! sends its results to the node's loop as events.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,8 +22,8 @@ use super::task::PullEvent;
 use crate::peer::{self, BatchRequest, PeerError};
 use crate::traces::FinishedSpan;
 
-/// The time after which the stream is freed if a peer does not answer the request for a session.
-/// The node's loop gives up on that request earlier.
+/// How long the job waits for a peer to answer the request for a session. The node gives up on that
+/// request earlier, so this timeout only closes the stream.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fetches a batch from a peer on the turn `ticket` and stores it.
@@ -39,18 +39,18 @@ pub(super) async fn fetch_pieces(
     let blob = &handle.blob;
     let rate_limit = &handle.download.bandwidth_limit;
     let task = *blob.task();
-    let first @ PieceIndex(first_index) = pieces.first;
+    let first_piece @ PieceIndex(first_index) = pieces.first;
     if rate_limit.is_set() {
         // The rate limit works by delaying the next request, so a batch would exceed it in a burst.
         pieces.count = 1;
     }
     let started_at = clock::now();
     let vouchers = pulls.vouchers.clone();
-    let length = batch::length_in_bytes(blob.geometry(), pieces);
-    let buffer = context.store.buffers().take(length as usize);
-    // `content` is the digest of the task's bytes, if it has one. A part has none, but its reader
-    // may hash it for the digest of the whole file.
-    let is_hashed = task.content().is_some()
+    let batch_bytes = batch::length_in_bytes(blob.geometry(), pieces);
+    let buffer = context.store.buffers().take(batch_bytes as usize);
+    // `content()` is the digest of the task's bytes, if the task has one. A part has none, but its
+    // reader may need the hashes of its pieces for the digest of the whole file.
+    let needs_sha256 = task.content().is_some()
         || handle
             .download
             .hashes_pieces_on_arrival
@@ -58,7 +58,7 @@ pub(super) async fn fetch_pieces(
     let request = BatchRequest {
         ticket,
         pieces,
-        needs_sha256: is_hashed,
+        needs_sha256,
     };
     let result = peer::fetch_pieces(transport, vouchers, peer, blob, request, buffer).await;
     let span = || {
@@ -76,7 +76,8 @@ pub(super) async fn fetch_pieces(
         Ok(received) => received,
         Err(error) => {
             if let PeerError::InvalidResponse(what) = error {
-                context.metrics.peer_wrong_bytes.inc_by(u64::from(length));
+                let wrong_bytes = u64::from(batch_bytes);
+                context.metrics.peer_wrong_bytes.inc_by(wrong_bytes);
                 tracing::warn!(
                     %task,
                     piece = first_index,
@@ -85,7 +86,7 @@ pub(super) async fn fetch_pieces(
                     "a peer sent a wrong piece"
                 );
             }
-            return PullEvent::PeerBatchFailed(peer.id, first, error.kind_to_report());
+            return PullEvent::PeerBatchFailed(peer.id, first_piece, error.kind_to_report());
         }
     };
     pieces.count = received.len() as u32;
@@ -110,10 +111,10 @@ pub(super) async fn fetch_pieces(
     let write = blob.write_pieces(received, PieceOrigin::Peer);
     // While the write waits for this node's disk, these events keep the node from blaming the peer
     // for the delay.
-    let storing = || PullEvent::PeerBatchAwaitsDisk(peer.id);
+    let awaits_disk_event = || PullEvent::PeerBatchAwaitsDisk(peer.id);
     let written = handle
         .events
-        .send_periodically_during(write, times::PULSE, storing);
+        .send_periodically_during(write, times::PULSE, awaits_disk_event);
     if let Err(error) = written.await {
         return PullEvent::StoreFailed(Box::new(error));
     }
@@ -127,11 +128,11 @@ pub(super) async fn fetch_pieces(
         .send(PullEvent::ThrottledPeerBatchStored(peer.id, pieces))
         .await;
     rate_limit.wait_for_capacity().await;
-    PullEvent::ThrottleOver(peer.id, first)
+    PullEvent::ThrottleOver(peer.id, first_piece)
 }
 
-/// Opens a session with a peer, and sends it this node's `offer` of pieces. `number` tells the
-/// node's loop which of its requests the returned event answers.
+/// Opens a session with a peer, and sends it `offer`, which lists this node's pieces. `number`
+/// tells the node's loop which of its requests the returned event answers.
 pub(super) async fn offer_session(
     transport: &Transport,
     peer: Peer,
@@ -153,19 +154,20 @@ pub(super) async fn offer_session(
     }
 }
 
-/// Turns a neighbour's frames into events until the session ends. Returns whether the neighbour
-/// keeps serving pieces.
+/// Turns a neighbour's frames into events until the session ends. Returns whether the neighbour has
+/// ended it with `Finished`, and so still serves its pieces.
 pub(super) async fn receive_frames(
     mut receiver: FrameReceiver,
     peer: NodeId,
     events: &PullSender,
 ) -> bool {
-    // All pulls share the queue of events, so one session must not be able to fill it.
-    let queued = Arc::new(Semaphore::new(1));
+    // All pulls share the queue of events, so one session must not be able to fill it. Each event
+    // carries this semaphore's only permit, so the session has at most one event in the queue.
+    let queue_slot = Arc::new(Semaphore::new(1));
     loop {
         match receiver.receive::<SessionFrame>().await {
             Ok(Some(SessionFrame::Have(pieces))) => {
-                let Ok(permit) = queued.clone().acquire_owned().await else {
+                let Ok(permit) = queue_slot.clone().acquire_owned().await else {
                     return false;
                 };
                 if events
@@ -176,10 +178,11 @@ pub(super) async fn receive_frames(
                     return false;
                 }
             }
-            // Some agents name their home in this frame. The receiver has no use for that.
+            // Some agents send the member that they take for the task's home. This node has no use
+            // for that.
             Ok(Some(SessionFrame::Home(_))) => {}
             Ok(Some(SessionFrame::Finished)) => return true,
-            // An offer is valid only as the first frame, which has been read already.
+            // An `Offer` is valid only as the first frame, which has been read already.
             Ok(Some(SessionFrame::Offer(_)) | None) | Err(_) => return false,
         }
     }

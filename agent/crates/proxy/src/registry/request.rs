@@ -1,4 +1,5 @@
-//! A request to a registry, with everything that its handling needs.
+//! A request to a registry, with everything that its handling needs, and the state that all such
+//! requests share.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -31,45 +32,45 @@ use crate::authorize::{
 use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
 
-/// How often the access of the node identity (the cloud role behind the node's credential
-/// providers) to a manifest is checked while the registry refuses that access, since the operator
-/// may be granting the permission. A node also starts no further check of a manifest within this
-/// time.
+/// How long a registry's refusal of the node identity is trusted before the module
+/// `identity_grants` may check again. It is short, because the operator may be granting the
+/// permission. It is also the least time between two checks that a node starts for one manifest.
 pub(super) const REFUSED_IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How many stale responses for tags are remembered, and for how long. A tool that deletes an image
-/// does so right after it has resolved the tag, so a short time is enough.
+/// How many entries `RegistryState::served_stale` has, and for how long. A tool that deletes an
+/// image does so right after it has resolved the tag, so a short time is enough.
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 
 /// The number of images whose missing blobs the module `complete` fetches at one time. A further
 /// image is skipped until its next pull.
-const COMPLETIONS_MAX: usize = 16;
+const MISSING_BLOB_DOWNLOADS_MAX: usize = 16;
 
-/// The number of tokio tasks of `background_checks` that run at one time. They get grants for the
-/// blobs and manifests of an image that a client does not request. A further check is skipped until
-/// its client's next request.
-const CHECKS_MAX: usize = 64;
+/// The number of tokio tasks of the module `background_checks` that run at one time. They get
+/// grants for those blobs and manifests of an image that its client skips. A further check is
+/// skipped until its client's next request.
+const ACCESS_CHECKS_MAX: usize = 64;
 
-/// The number of manifests that `identity_grants`, and likewise `possession`, works on at one time.
-/// A node that starts may pull a hundred images, with three requests each. A further manifest is
-/// skipped until its next pull.
+/// The number of checks that run at one time, in each set of tokio tasks of the modules
+/// `identity_grants` and `possession`. A node that starts may pull a hundred images, with three
+/// requests for manifests each. A further manifest is skipped until its next pull.
 const MANIFEST_CHECKS_MAX: usize = 512;
 
-/// How many results of `background_checks` are remembered, and for how long. A forgotten check is
-/// repeated. `attempted_proofs` has the same limits, and `started_identity_checks` the same size.
-const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
-const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
+/// How many entries each table of recent checks in `RegistryState` has, and for how long. A
+/// forgotten check is repeated. Only `started_identity_checks` has a shorter lifetime.
+const RECENT_CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const RECENT_CHECKS_TTL: Duration = Duration::from_secs(3600);
 
-/// How many passwords are kept, sealed (encrypted), after a client has got a token with them, and
-/// for how long. A pull may use its token for minutes. If the registry refuses the token, the
-/// module `password` tests whether the password has become wrong for the whole registry. It cannot
-/// test a password that is not kept, so the refusal then revokes the grants for only one
+/// How many passwords are remembered, sealed, after a client has got a token with them, and for how
+/// long. A pull may use its token for minutes. If the registry refuses the token, the module
+/// `password` tests whether the password has become wrong for the whole registry. It cannot test a
+/// password that has been forgotten, so the refusal then revokes the grants for only one
 /// repository.
-const SEALED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
-const SEALED_TTL: Duration = Duration::from_secs(900);
+const SEALED_PASSWORDS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+const SEALED_PASSWORDS_TTL: Duration = Duration::from_secs(900);
 
-/// What this process remembers of registries. The facts that outlast it are in `FactStore`.
+/// What this process remembers of registries. The facts that outlast the process are in
+/// `FactStore`.
 pub(crate) struct RegistryState {
     pub(crate) tags: TagResolver,
     /// The tokio tasks of `background_checks`.
@@ -84,28 +85,29 @@ pub(crate) struct RegistryState {
     pub(crate) challenges: Challenges,
     /// `None` until `Proxy::with_images` sets it, which an agent does at its start.
     pub(crate) images: Option<Arc<Images>>,
-    /// The downloads of blobs that clients have left out of images which the nodes keep or unpack
-    /// (`complete`).
+    /// The tokio tasks of the module `complete`. For an image that the nodes keep or unpack, they
+    /// download the blobs that its client has skipped.
     pub(crate) missing_blob_downloads: BackgroundTasks,
     /// The tokio tasks of `identity_grants` that follow a pull.
     pub(super) identity_checks_after_pull: BackgroundTasks,
-    /// The manifests for which such a task has just started.
+    /// The manifests for which one of `identity_checks_after_pull` has recently started.
     pub(super) started_identity_checks: Expiring<(Repository, Digest)>,
-    /// The tokio tasks of `identity_grants` that follow a refusal. They may end grants, so they
+    /// The tokio tasks of `identity_grants` that follow a refusal. They may revoke grants, so they
     /// have their own limit, which the checks after pulls cannot use up.
     pub(super) identity_checks_after_refusal: BackgroundTasks,
     /// The tokio tasks of `possession`. Each asks a repository of an untrusted registry to prove
     /// that it has the layers that a client has skipped.
     pub(super) possession_checks: BackgroundTasks,
-    /// The blobs whose proof `possession` is working on, or has recently settled: it has got the
-    /// proof, or the repository has served wrong bytes.
+    /// The blobs for which a proof of possession is being requested, or has recently been settled:
+    /// the repository has given the proof, or has served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
+    /// What the repositories of metered registries have reported about their quotas.
     pub(super) quotas: Quotas,
     /// The running GETs, by digest, of the manifests that tags have resolved to. The key is a hash
     /// of the URL and the credentials.
     pub(super) manifest_gets: SingleFlight<blake3::Hash, ()>,
-    /// For each password, the token service that it was sent to, and the sealed password. The
-    /// sealed form is that of a token which the agent issues itself (see `crate::realm`).
+    /// For each password, the token service that it was sent to, and the sealed password. It is
+    /// sealed in the format of a substitute token (see `crate::realm`).
     pub(super) sealed_passwords: Expiring<(Server, OutageIdentity), (Uri, String)>,
     /// The manifests that were recently the stale response for a tag. A `DELETE` of one is refused,
     /// because its tag may have moved.
@@ -116,27 +118,38 @@ impl RegistryState {
     pub(crate) fn new(grant_sharing: Option<GrantSharing>) -> Self {
         Self {
             tags: TagResolver::new(),
-            access_checks: BackgroundTasks::new(CHECKS_MAX),
-            granted_platform_manifests: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
+            access_checks: BackgroundTasks::new(ACCESS_CHECKS_MAX),
+            granted_platform_manifests: Arc::new(Expiring::new(
+                RECENT_CHECKS_MAX,
+                RECENT_CHECKS_TTL,
+            )),
             grant_sharing,
             challenges: Challenges::default(),
             images: None,
-            missing_blob_downloads: BackgroundTasks::new(COMPLETIONS_MAX),
+            missing_blob_downloads: BackgroundTasks::new(MISSING_BLOB_DOWNLOADS_MAX),
             identity_checks_after_pull: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
-            started_identity_checks: Expiring::new(CONFIRMED_MAX, REFUSED_IDENTITY_CHECK_INTERVAL),
+            started_identity_checks: Expiring::new(
+                RECENT_CHECKS_MAX,
+                REFUSED_IDENTITY_CHECK_INTERVAL,
+            ),
             identity_checks_after_refusal: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             possession_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
-            attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
+            attempted_proofs: Arc::new(Expiring::new(RECENT_CHECKS_MAX, RECENT_CHECKS_TTL)),
             quotas: Quotas::new(),
             manifest_gets: SingleFlight::default(),
-            sealed_passwords: Expiring::new(SEALED_MAX, SEALED_TTL),
+            sealed_passwords: Expiring::new(SEALED_PASSWORDS_MAX, SEALED_PASSWORDS_TTL),
             served_stale: Expiring::new(SERVED_STALE_MAX, SERVED_STALE_TTL),
         }
     }
 
-    /// Invalidates the resolution of a tag or digest and its shared grants, for all credentials.
-    pub(crate) async fn invalidate_lookup_and_grants(&self, repository: &Repository, name: &str) {
-        let tag = TagQuery::for_any_accept_header(repository, name).tag;
+    /// Invalidates the cached resolution of a tag or digest, and the grants for it that nodes
+    /// share. This applies to all credentials.
+    pub(crate) async fn invalidate_lookup_and_grants(
+        &self,
+        repository: &Repository,
+        tag_or_digest: &str,
+    ) {
+        let tag = TagQuery::for_any_accept_header(repository, tag_or_digest).tag;
         // The tag's home caches the digest that the tag resolves to. That entry is invalidated
         // first, because this node's running lookups of the tag read it. Next, those lookups are
         // closed to further clients. The grants that nodes share under `manifest_ttl` are last,
@@ -145,7 +158,7 @@ impl RegistryState {
         self.tags.homes.tell(tag, TagUpdate::Forget).await;
         self.tags
             .in_flight
-            .close_to_new_waiters(|(pending, _)| *pending == tag);
+            .close_to_new_waiters(|(looked_up_tag, _)| *looked_up_tag == tag);
         if self.grant_sharing.is_some() {
             self.tags
                 .homes
@@ -173,8 +186,8 @@ impl RegistryState {
     }
 }
 
-/// Returns the subjects of a tag: the first is for clients that accept an index, and the second for
-/// the others.
+/// Returns the two subjects under which facts about a tag are stored: the first is for clients that
+/// accept an image index, and the second for the others.
 pub(super) fn tag_subjects(tag: &str) -> [Subject; 2] {
     [Subject::Tag, Subject::TagForNoIndexClients].map(|subject| subject(tag.to_owned()))
 }
@@ -210,7 +223,8 @@ impl<'a> RegistryRequest<'a> {
         }
     }
 
-    /// Returns the same request with the repository at the registry's pull-through cache.
+    /// Returns a copy of this request whose `repository` is the one at the registry's pull-through
+    /// cache, if there is such a cache.
     pub(super) fn at_pull_through_cache(&self) -> Option<Self> {
         let (repository, _) = Repository::from_request(
             self.client_request.pull_through_cache_request.as_ref()?,
@@ -271,9 +285,9 @@ impl<'a> RegistryRequest<'a> {
     /// Returns the task for a digest. Returns `None` for a SHA-512 digest at an untrusted registry,
     /// because a repository can have no task of its own for such a digest.
     ///
-    /// Any server can claim to have a digest. Trusted registries share one task per
-    /// digest. Any other repository has its own, so its clients cannot read what it would not
-    /// serve, and other clients never receive its bytes.
+    /// Any server can claim to have a digest. Trusted registries share one task per digest. Each
+    /// repository of an untrusted registry has its own task, so its clients cannot read what that
+    /// repository would not serve, and other clients never receive its bytes.
     pub(super) fn task(&self, digest: Digest) -> Option<TaskId> {
         if self.client_request.is_upstream_trusted {
             return Some(TaskId::blob(digest));
@@ -294,7 +308,7 @@ impl<'a> RegistryRequest<'a> {
         })
     }
 
-    /// Returns the name under which the swarm follows this client's requests, in order to prefetch.
+    /// Returns the identity by which prefetching recognises this client's requests.
     pub(super) fn prefetch_identity(&self) -> ClientIdentity {
         ClientIdentity {
             registry: self.repository.registry.clone(),
@@ -340,7 +354,7 @@ impl<'a> RegistryRequest<'a> {
                 is_confirmed: self.has_no_query() && granted_at.is_some(),
             },
             upstream_request: client_request.upstream_request.clone(),
-            // The intent has what affects how the swarm serves the request, such as `no-cache`.
+            // The intent is what the client's headers say about its purpose, such as `no-cache`.
             intent: client_request.intent(),
             task: self.task(digest),
             digest: Some(digest),
@@ -350,6 +364,7 @@ impl<'a> RegistryRequest<'a> {
         }
     }
 
+    /// Returns the handle through which grants and other facts are recorded and read for outages.
     pub(super) fn outage_grants(&self) -> &'a OutageGrants {
         &self.services.authorizer.outage_grants
     }
@@ -390,16 +405,22 @@ impl<'a> RegistryRequest<'a> {
 
     /// Records the manifest that the requested tag has resolved to. The client's `Accept` decides
     /// under which of the [`tag_subjects`] it is recorded.
-    pub(super) fn record_tag(&self, (resolved_tag, at): DatedTag) {
-        let Some([any, narrow]) = self.tag().map(tag_subjects) else {
+    pub(super) fn record_tag(&self, (resolved_tag, resolved_at): DatedTag) {
+        let Some([index_subject, no_index_subject]) = self.tag().map(tag_subjects) else {
             return;
         };
-        let is_for_any = accepts_index_for(self.client_request.headers(), resolved_tag.media_type)
-            || resolved_tag.media_type.is_index();
-        let subject = if is_for_any { any } else { narrow };
+        let media_type = resolved_tag.media_type;
+        let is_for_index_clients =
+            accepts_index_for(self.client_request.headers(), media_type) || media_type.is_index();
+        let subject = if is_for_index_clients {
+            index_subject
+        } else {
+            no_index_subject
+        };
         let value = FactValue::Manifest(resolved_tag);
+        let resolved_at = WallTime::from_instant(resolved_at);
         self.outage_grants()
-            .record(&self.repository, subject, value, WallTime::from_instant(at));
+            .record(&self.repository, subject, value, resolved_at);
     }
 
     /// Records that a stale response has resolved the requested tag to `digest`.
@@ -431,8 +452,8 @@ impl<'a> RegistryRequest<'a> {
         }
     }
 
-    /// Records the client's name for the manifest that it gets: its tag, or its digest if no other
-    /// name is known.
+    /// Records the image name under which the client has requested the manifest `digest`. A name
+    /// with a tag is always recorded, and one with a digest only if the manifest has no name yet.
     pub(super) fn record_image_name(&self, digest: Digest) {
         let names = self.services.blobs.names();
         let name = self.client_request.requested_item(names).name;

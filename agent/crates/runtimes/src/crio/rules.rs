@@ -1,6 +1,6 @@
-//! Finds the operator's rule that applies to a registry without its own `[[registry]]` entry in
-//! `registries.conf` or its drop-ins. Such a rule has a wildcard prefix like `*.example.org`, or
-//! names the registry's host without the port.
+//! Finds the *rule* for a registry that has no `[[registry]]` entry of its own in `registries.conf`
+//! or its drop-ins. A rule is an entry by the operator that covers several registries: its prefix
+//! is a wildcard like `*.example.org`, or a host without a port.
 //!
 //! Only the matching entry with the longest prefix applies (containers-registries.conf(5)). An
 //! entry from `darter node configure` would have the longest prefix and override the rule, so no
@@ -10,18 +10,20 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::{DocumentMut, Item, Table};
 
-/// An entry that covers several registries, including the one in the field `registry`.
+/// A rule, as it applies to one of the registries that it covers.
 #[derive(Debug)]
 pub(super) struct RegistryRule<'a> {
     file: &'a Path,
     prefix: String,
     entry: &'a Table,
+    /// The host, and port if any, of the registry for which the rule was looked up.
     registry: &'a str,
     /// Where the rule sends pulls for `registry`.
     location: String,
 }
 
-/// Returns the rule that applies to a registry.
+/// Returns the rule that applies to a registry. `files` are the parsed configuration files, in the
+/// order in which CRI-O reads them.
 pub(super) fn find<'a>(
     files: &'a [(PathBuf, DocumentMut)],
     registry: &'a str,
@@ -31,9 +33,9 @@ pub(super) fn find<'a>(
         .flat_map(|(file, document)| tables(document, "registry").map(move |entry| (file, entry)));
     let matching = entries.filter_map(|(file, entry)| {
         let prefix = prefix_or_location(entry)?;
-        let rest = strip_rule_prefix(&prefix, registry)?;
+        let port_suffix = strip_rule_prefix(&prefix, registry)?;
         let location = non_empty_string(entry, "location")
-            .map_or_else(|| registry.to_owned(), |location| location + rest);
+            .map_or_else(|| registry.to_owned(), |location| location + port_suffix);
         Some(RegistryRule {
             file,
             prefix,
@@ -46,7 +48,8 @@ pub(super) fn find<'a>(
     matching.max_by_key(|rule| rule.prefix.len())
 }
 
-/// Returns the rest of a registry's name after a matching prefix. As in podman, a port may follow.
+/// Returns what follows `prefix` in a registry's name: nothing, or `:PORT`. Returns `None` if the
+/// prefix does not match. As in podman, a prefix without a port matches every port.
 fn strip_rule_prefix<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
     let rest = match prefix
         .strip_prefix('*')
@@ -59,16 +62,17 @@ fn strip_rule_prefix<'a>(prefix: &str, registry: &'a str) -> Option<&'a str> {
 }
 
 impl RegistryRule<'_> {
-    /// Returns the hosts in the order in which they are tried.
+    /// Returns the rule's mirrors and then its location, which is the order in which CRI-O tries
+    /// them.
     pub(super) fn hosts_in_order(&self) -> Vec<String> {
         let mirrors =
             tables(self.entry, "mirror").filter_map(|mirror| non_empty_string(mirror, "location"));
         mirrors.chain([self.location.clone()]).collect()
     }
 
-    /// Explains why the registry is skipped and how to route it through the agent. `mirror` is the
-    /// `[[registry.mirror]]` entry for the agent, and `via_advice` describes any change that the
-    /// agent's own configuration needs.
+    /// Explains why the registry is skipped and how to pull from it through the agent. `mirror` is
+    /// the `[[registry.mirror]]` entry for the agent, and `via_advice` describes any change that
+    /// the agent's own configuration needs, namely its setting `via` for a pull-through cache.
     pub(super) fn instructions(&self, mirror: &str, via_advice: &str) -> String {
         let Self {
             prefix,
@@ -97,9 +101,9 @@ impl RegistryRule<'_> {
     }
 }
 
-/// Renders the plain values of a table as lines.
-fn render_settings(table: &Table, without: &[&str]) -> String {
-    let values = table.iter().filter(|(key, _)| !without.contains(key));
+/// Renders a table's `key = value` lines, without its sub-tables.
+fn render_settings(table: &Table, omitted_keys: &[&str]) -> String {
+    let values = table.iter().filter(|(key, _)| !omitted_keys.contains(key));
     let values =
         values.filter_map(|(key, value)| Some((key, value.as_value()?.clone().decorated(" ", ""))));
     values
@@ -107,12 +111,13 @@ fn render_settings(table: &Table, without: &[&str]) -> String {
         .collect()
 }
 
-/// Returns the name that an entry is matched by.
+/// Returns the text that image names are matched against: an entry's `prefix`, which defaults to
+/// its `location`.
 pub(super) fn prefix_or_location(entry: &Table) -> Option<String> {
     non_empty_string(entry, "prefix").or_else(|| non_empty_string(entry, "location"))
 }
 
-/// Returns a string setting, or `None` if it is empty.
+/// Returns a string setting, or `None` if it is missing or empty.
 pub(super) fn non_empty_string(table: &Table, key: &str) -> Option<String> {
     table
         .get(key)?
@@ -121,7 +126,7 @@ pub(super) fn non_empty_string(table: &Table, key: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns the tables of an array.
+/// Returns the `[[key]]` entries of `table`.
 pub(super) fn tables<'a>(table: &'a Table, key: &str) -> impl Iterator<Item = &'a Table> {
     table
         .get(key)

@@ -1,4 +1,5 @@
-//! Chooses who resolves a name: the node's resolver, or the DNS of its Kubernetes cluster.
+//! Chooses who resolves a name: the node's resolver (`getaddrinfo`), or the DNS of the node's
+//! Kubernetes cluster, which the module `services` asks.
 //!
 //! The cluster's DNS runs in pods, whose images the agent may have to pull, so pulls must not
 //! depend on that DNS. That DNS is therefore asked only for the names that can be Kubernetes
@@ -25,7 +26,7 @@ use super::{DialError, canonical_host, with_attempt_timeout};
 const HOSTS_FILE: &str = "/etc/hosts";
 
 /// How glibc and musl describe `EAI_NONAME`. The standard library passes on only the description.
-const UNKNOWN_NAME: [&str; 2] = ["Name or service not known", "Name does not resolve"];
+const UNKNOWN_NAME_MESSAGES: [&str; 2] = ["Name or service not known", "Name does not resolve"];
 
 /// The addresses of a name.
 #[derive(Debug)]
@@ -35,23 +36,23 @@ pub(super) struct Resolved {
     pub(super) is_from_cluster_dns: bool,
 }
 
-/// Resolves the names of upstreams. The default knows only the node's resolver.
+/// Resolves the names of upstreams. `Resolver::default()` uses only the node's resolver.
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     cluster: Option<ClusterDns>,
     /// The names in [`HOSTS_FILE`], which overrides every DNS. The node's resolver reads that file,
     /// so the cluster's DNS is not asked for them.
-    aliases: BTreeSet<String>,
+    hosts_file_names: BTreeSet<String>,
 }
 
 impl Resolver {
     /// Reads the resolv.conf of a pod that uses the cluster's DNS. An unusable file is logged, and
-    /// leaves all names to the node.
+    /// the node's resolver is then used for all names.
     pub(super) fn with_cluster(resolv_conf: &Path) -> Self {
         match ClusterDns::read(resolv_conf) {
             Ok(cluster) => Self {
                 cluster: Some(cluster),
-                aliases: names_in(&fs::read_to_string(HOSTS_FILE).unwrap_or_default()),
+                hosts_file_names: names_in_hosts_file(&fs::read_to_string(HOSTS_FILE).unwrap_or_default()),
             },
             Err(error) => {
                 tracing::warn!(
@@ -72,31 +73,32 @@ impl Resolver {
                 is_from_cluster_dns: false,
             });
         }
-        let failed = |reason| DialError::ServiceUnresolved {
+        let service_unresolved = |reason| DialError::ServiceUnresolved {
             host: host.to_owned(),
             reason,
         };
         let Some(cluster) = &self.cluster else {
-            let is_service = host.ends_with(".svc") || host.ends_with(".svc.cluster.local");
+            let has_service_suffix = host.ends_with(".svc") || host.ends_with(".svc.cluster.local");
             return match resolve_on_node(host, port).await {
-                Err(_) if is_service => Err(failed(ServiceError::NoClusterDns)),
+                Err(_) if has_service_suffix => Err(service_unresolved(ServiceError::NoClusterDns)),
                 result => result,
             };
         };
         let service = cluster.service_name(host);
-        match service.filter(|_| !self.aliases.contains(host)) {
+        match service.filter(|_| !self.hosts_file_names.contains(host)) {
             None => resolve_on_node(host, port).await,
-            // The name has `.svc` in it, so the cluster's DNS is asked first.
+            // The host ends in `.svc` or `.svc.CLUSTER_DOMAIN`, so the cluster's DNS is asked
+            // first. `name` is the Service's full name.
             Some(ServiceName::Certain(name)) => {
                 match resolve_in_cluster(cluster, &name, port).await {
                     Ok(found) => Ok(found),
                     Err(reason) => resolve_on_node(host, port)
                         .await
-                        .map_err(|_| failed(reason)),
+                        .map_err(|_| service_unresolved(reason)),
                 }
             }
-            // The name is `NAME` or `NAME.NAMESPACE`, and may be a machine's as well as a
-            // Service's. So the node is asked first.
+            // The host has the form `NAME` or `NAME.NAMESPACE`, so it may name either a machine or
+            // a Service. The node's resolver is asked first.
             Some(ServiceName::Possible(name)) => match resolve_on_node(host, port).await {
                 Ok(found) => Ok(found),
                 // While the node's DNS is down, the cluster's DNS is not asked. Otherwise the owner
@@ -106,7 +108,7 @@ impl Resolver {
                 Err(error) if host.contains('.') && !is_unknown_name(&error) => Err(error),
                 Err(_) => resolve_in_cluster(cluster, &name, port)
                     .await
-                    .map_err(failed),
+                    .map_err(service_unresolved),
             },
         }
     }
@@ -118,13 +120,13 @@ fn is_unknown_name(error: &DialError) -> bool {
         return false;
     };
     let text = source.to_string();
-    UNKNOWN_NAME
+    UNKNOWN_NAME_MESSAGES
         .iter()
         .any(|description| text.ends_with(description))
 }
 
 /// Returns the canonical names in a hosts file.
-fn names_in(hosts: &str) -> BTreeSet<String> {
+fn names_in_hosts_file(hosts: &str) -> BTreeSet<String> {
     let entries = hosts.lines().filter_map(|line| line.split('#').next());
     let names = entries.flat_map(|entry| entry.split_whitespace().skip(1));
     names.map(canonical_host).collect()
