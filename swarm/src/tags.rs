@@ -2,15 +2,14 @@
 //! currently resolving the tag.
 //!
 //! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
-//! Agents of earlier releases also use the cache while the registry is down. An entry is keyed by a
-//! hash of the tag ([`TagId`]), and has one *variant* for each hash of the accepted media types
+//! Agents of earlier releases also read the cache while the registry is down. An entry is keyed by
+//! a hash of the tag ([`TagId`]), and has one *variant* for each hash of the accepted media types
 //! ([`AcceptHash`]). A registry may choose its response by those types, so clients that accept
 //! different types never share a variant.
 //!
-//! A tag's entry grants no access. A *grant* is the registry's confirmation that given credentials
-//! may read the tag. Grants have entries of their own ([`TagId::id_for_grants`]), with one variant
-//! per set of credentials. Each caller specifies the maximum age that it accepts, and supplies the
-//! time.
+//! A tag's entry grants no access. The grants for a tag are cached too, in an entry of their own
+//! ([`TagId::id_for_grants`]), with one variant per set of credentials and media types. Each caller
+//! specifies the maximum age that it accepts, and supplies the current time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,16 +21,17 @@ use crate::hash::add_field;
 use crate::lru::LruMap;
 use crate::times;
 
-/// The maximum age of an entry. It is the highest value of the setting `tag_ttl`.
+/// The maximum age of an entry. It is also the highest value that the setting `tag_ttl` may have.
 pub const TAG_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Limit on tags. At the limit, the least recently used one is evicted and must be resolved again.
-/// The cache takes about 12 MiB with [`ACCEPTS_MAX`] variants per tag, and 2 MiB with the usual one
-/// or two.
+/// The cache takes about 12 MiB if each tag has as many variants as it may, and 2 MiB with the
+/// usual one or two.
 pub const TAGS_MAX: usize = 4096;
 
-/// Limit on `Accept` variants per tag, roughly the number of container runtimes. It also limits the
-/// variants of a tag's grants. At the limit, the least recently used one is evicted.
+/// Limit on variants per tag. Each container runtime sends an `Accept` header of its own, and there
+/// are about this many runtimes. The limit also applies to the variants of a tag's grants. At the
+/// limit, the least recently used variant is evicted.
 pub const ACCEPTS_MAX: usize = 8;
 
 /// Maximum manifest length. Registries reject larger ones.
@@ -61,8 +61,8 @@ impl TagId {
         Self(blake3::derive_key("darter grants v1", &self.0))
     }
 
-    /// The id that selects this tag's home. It cannot collide with a blob, since no blob has a
-    /// BLAKE3 digest as its SHA-256.
+    /// The id that selects this tag's home. It has the form of a blob's task, but cannot collide
+    /// with one, since no blob's SHA-256 equals this BLAKE3 hash.
     #[must_use]
     pub const fn home_key(&self) -> TaskId {
         TaskId::blob(Digest::Sha256(self.0))
@@ -74,20 +74,22 @@ impl TagId {
 pub struct AcceptHash([u8; 32]);
 
 impl AcceptHash {
-    /// Hashes the values of a request's `Accept` headers. Only order, repetition and case are
-    /// ignored (RFC 9110, section 12.5.1).
+    /// Hashes the values of a request's `Accept` headers. Their order, repetition, case and
+    /// surrounding whitespace do not affect the hash (RFC 9110, section 12.5.1).
     #[must_use]
     pub fn new<'a>(values: impl IntoIterator<Item = &'a str>) -> Self {
-        let ranges = values
+        let media_ranges = values
             .into_iter()
             .flat_map(|value| value.split(','))
             .map(|range| range.trim().to_ascii_lowercase());
-        let ranges: BTreeSet<String> = ranges.filter(|range| !range.is_empty()).collect();
-        Self(hash("darter accept v1", ranges.iter().map(String::as_str)))
+        let distinct: BTreeSet<String> = media_ranges.filter(|range| !range.is_empty()).collect();
+        let fields = distinct.iter().map(String::as_str);
+        Self(hash("darter accept v1", fields))
     }
 
-    /// The variant, among the grants of `tag`, for clients whose credentials have the hash
-    /// `credential`. Someone who lacks the secret `key` cannot use the result to guess a password.
+    /// The variant, among the grants of `tag`, for clients that accept these media types, and whose
+    /// credentials have the hash `credential`. Someone who lacks the secret `key` cannot use the
+    /// result to guess a password.
     #[must_use]
     pub fn with_credential(&self, key: &[u8; 32], tag: &TagId, credential: &[u8; 32]) -> Self {
         Self(*blake3::keyed_hash(key, [tag.0, self.0, *credential].as_flattened()).as_bytes())
@@ -100,11 +102,11 @@ impl AcceptHash {
     }
 }
 
-/// Hashes a list of fields.
-fn hash<'a>(domain: &str, parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] {
+/// Hashes a list of fields. `domain` keeps the hashes for different purposes apart.
+fn hash<'a>(domain: &str, fields: impl IntoIterator<Item = &'a str>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key(domain);
-    for part in parts {
-        add_field(&mut hasher, part.as_bytes());
+    for field in fields {
+        add_field(&mut hasher, field.as_bytes());
     }
     *hasher.finalize().as_bytes()
 }
@@ -146,9 +148,9 @@ pub struct ResolvedTag {
 pub enum TagAnswer {
     /// The tag is cached.
     Resolved {
-        /// The manifest.
+        /// The manifest that the tag resolves to.
         meaning: ResolvedTag,
-        /// The time since the registry request.
+        /// The time since the registry was asked.
         age: Duration,
     },
     /// The tag is not cached. The caller should ask the registry and report the result.
@@ -167,9 +169,9 @@ pub enum TagUpdate {
     Resolved {
         /// The media types of the request.
         accepts: AcceptHash,
-        /// The manifest.
+        /// The manifest that the tag resolves to.
         meaning: ResolvedTag,
-        /// The time since the registry request.
+        /// The time since the registry was asked.
         age: Duration,
     },
     /// The member that was told to ask the registry got no usable response. The other members ask
@@ -186,8 +188,9 @@ pub enum TagUpdate {
 #[derive(Debug)]
 pub struct TagCache {
     tags: LruMap<TagId, TagEntry>,
-    /// When each tag was last invalidated. Results of registry requests before that time may be
-    /// outdated. These times are kept apart from `tags`, so that invalidating an unknown tag evicts no cached one.
+    /// When each tag was last invalidated. The result of a registry request from before that time
+    /// may be outdated. These times are kept apart from `tags`, so that invalidating an unknown tag
+    /// evicts no cached one.
     invalidated: LruMap<TagId, Instant>,
 }
 
@@ -200,7 +203,7 @@ struct TagEntry {
 struct TagVariant {
     cached: Option<CachedManifest>,
     asker: Option<TagAsker>,
-    /// When the last member that was sent to the registry reported a failure.
+    /// When a member that was told to ask the registry last reported a failure.
     failed_at: Option<Instant>,
 }
 
@@ -217,8 +220,8 @@ struct CachedManifest {
 struct TagAsker {
     node: NodeId,
     since: Instant,
-    /// The number of lookups that have had to wait for it.
-    waiting: u32,
+    /// The number of lookups that have been told to wait for this member.
+    deferred_lookups: u32,
 }
 
 impl Default for TagCache {
@@ -231,12 +234,13 @@ impl Default for TagCache {
 }
 
 impl TagCache {
-    /// Looks up a tag for `from`, which accepts results younger than `max_age`. A member that is
-    /// sent to the registry has [`times::GONE`] to report back before another is sent.
+    /// Looks up a tag for the member `from`, which accepts results younger than `max_age`. A member
+    /// that is told to ask the registry has [`times::GONE`] to report back, before another is told
+    /// to.
     ///
     /// For [`times::GONE`] after a failure, no member has to wait for another. The usual failure is
-    /// a 401 with a challenge, which each client must get for itself. Members that asked one after
-    /// another would add up their round trips.
+    /// a 401 with a challenge, which each client must get for itself. If members asked one after
+    /// another, their round trips would add up.
     pub fn look_up(
         &mut self,
         from: NodeId,
@@ -263,19 +267,19 @@ impl TagCache {
         }
         match &mut variant.asker {
             Some(asker) if is_recent(asker.since) => {
-                // The delay grows with the number of waiting members, which bounds the rate of
-                // their calls. `times::SILENCE` serves only as the longest delay.
+                // The delay grows with the number of deferred lookups, which bounds the rate of the
+                // waiting members' calls. `times::SILENCE` is used only for its length.
                 let retry_after = times::POLL_INTERVAL_PER_MEMBER
-                    .saturating_mul(asker.waiting)
+                    .saturating_mul(asker.deferred_lookups)
                     .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);
-                asker.waiting = asker.waiting.saturating_add(1);
+                asker.deferred_lookups = asker.deferred_lookups.saturating_add(1);
                 TagAnswer::Wait { retry_after }
             }
             asker => {
                 *asker = Some(TagAsker {
                     node: from,
                     since: now,
-                    waiting: 0,
+                    deferred_lookups: 0,
                 });
                 TagAnswer::AskRegistry
             }
@@ -300,8 +304,8 @@ impl TagCache {
             .if_fresh(max_age, now)
     }
 
-    /// Applies a report from `from`. The newer of two results wins. Results older than the last
-    /// [`TagUpdate::Forget`] are ignored.
+    /// Applies a report from the member `from`. The newer of two results wins. Results older than
+    /// the last [`TagUpdate::Forget`] are ignored.
     pub fn apply_update(&mut self, from: NodeId, tag: TagId, update: TagUpdate, now: Instant) {
         match update {
             TagUpdate::Resolved {
@@ -313,17 +317,19 @@ impl TagCache {
                 {
                     return;
                 }
-                let outdated = self
+                let predates_invalidation = self
                     .invalidated
                     .peek(&tag)
                     .is_some_and(|at| now.saturating_duration_since(*at) <= age);
-                let tag = self.tags.get_or_insert_with(tag, TagEntry::new);
-                let variant = tag.accepts.get_or_insert_with(accepts, TagVariant::default);
-                let younger = variant
+                let entry = self.tags.get_or_insert_with(tag, TagEntry::new);
+                let variant = entry
+                    .accepts
+                    .get_or_insert_with(accepts, TagVariant::default);
+                let is_newer_than_cached = variant
                     .cached
                     .as_ref()
                     .is_none_or(|cached| age < cached.age(now));
-                if younger && !outdated {
+                if is_newer_than_cached && !predates_invalidation {
                     variant.cached = Some(CachedManifest {
                         resolved: meaning,
                         reported_at: now,
@@ -339,7 +345,7 @@ impl TagCache {
                 let variant = self
                     .tags
                     .get_mut(&tag)
-                    .and_then(|tag| tag.accepts.get_mut(&accepts));
+                    .and_then(|entry| entry.accepts.get_mut(&accepts));
                 if let Some(variant) = variant
                     && variant.clear_asker(from)
                 {

@@ -1,8 +1,7 @@
 //! `darter images`: lists the images in the cluster with what an outage would do to each, and
 //! releases kept ones.
 //!
-//! A *kept* image is one that a number of nodes have pinned after `darter preheat --keep`.
-//! *Releasing* it ends that.
+//! To *release* an image is to stop keeping it, so that the nodes unpin it.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -18,7 +17,7 @@ use super::preheat::image_reference;
 use super::query::{ListArgs, parse};
 use super::words::{abbreviate, json_name, short_name, table};
 
-/// The advice for an empty list.
+/// The advice that is printed if there are no images.
 const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter status` says \
      whether the container runtime uses the agent, and `darter tasks` lists all layers.";
 
@@ -32,9 +31,9 @@ const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret th
 const NEEDS_NODE_IDENTITY: &str = "a new node with credential_provider starts it, because the \
      nodes' role may read it";
 
-/// The legend for an image that is available although no node has all of it.
-const SPREAD: &str = "no single node has all of it, but nodes and seeds have its layers between \
-     them";
+/// The legend for an image that some client would get in an outage, although no node has all of it.
+const SPREAD_OVER_NODES: &str = "no single node has all of it, but nodes and seeds have its \
+     layers between them";
 
 /// Arguments of `darter images`.
 #[derive(Clone, Debug, clap::Args)]
@@ -53,12 +52,12 @@ pub struct ImagesArgs {
 /// Fails if the request to the agent fails or no node keeps the image to release.
 pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     let agent = &args.list.agent;
-    let listing = agent.get("/api/v1/images").await?;
+    let listing_json = agent.get("/api/v1/images").await?;
     let ImageListing {
         images,
-        silent,
+        silent: unanswered_members,
         agent_image,
-    } = parse(&listing)?;
+    } = parse(&listing_json)?;
     if let Some(image) = &args.release {
         let name = image_reference(image)?.full_name();
         let is_kept = images
@@ -66,7 +65,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             .any(|image| image.name == name && image.kept > 0);
         ensure!(
             // A member that has not answered may be the one that keeps it.
-            is_kept || !silent.is_empty(),
+            is_kept || !unanswered_members.is_empty(),
             "no node keeps {name}; `darter images` lists the kept images"
         );
         let (status, _) = agent
@@ -83,19 +82,20 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
         return Ok(print(&format!("{name} is no longer kept")));
     }
     if args.list.json {
-        return Ok(print(&sanitized_json(&listing)));
+        return Ok(print(&sanitized_json(&listing_json)));
     }
-    if !silent.is_empty() {
+    if !unanswered_members.is_empty() {
         print_error(&format!(
             "these members did not answer, or run an earlier release: {}",
-            abbreviated_list(silent)
+            abbreviated_list(unanswered_members)
         ));
     }
-    Ok(print(&text(&images, agent_image.as_ref())))
+    Ok(print(&table_with_legend(&images, agent_image.as_ref())))
 }
 
-/// Returns the table of images, followed by its legend.
-fn text(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
+/// Returns the table of images, followed by its legend. If the agent's own image is known, a
+/// warning about it comes last.
+fn table_with_legend(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
     let row = |image: &ListedImage| {
         [
             short_name(&image.name.to_string()),
@@ -104,10 +104,10 @@ fn text(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
             sanitized(&platforms(image)).into_owned(),
             image.nodes.to_string(),
             image.kept.to_string(),
-            sanitized(&audience(&image.outage)).into_owned(),
+            sanitized(&outage_cell(&image.outage)).into_owned(),
         ]
     };
-    let head = [
+    let headings = [
         "IMAGE",
         "DIGEST",
         "SIZE",
@@ -116,7 +116,7 @@ fn text(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
         "KEPT ON",
         "IN AN OUTAGE",
     ];
-    let mut lines = vec![table(head, images.iter().map(row))];
+    let mut lines = vec![table(headings, images.iter().map(row))];
     if images.is_empty() {
         lines.push(NO_IMAGES.to_owned());
     }
@@ -125,10 +125,10 @@ fn text(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
     lines.join("\n").trim_end().to_owned()
 }
 
-/// Returns the column "IN AN OUTAGE": who could start the image on a new node, and in brackets why
-/// others could not. The brackets have the forecast's `gap`, which is the reason that the image is
-/// not available offline under its name.
-fn audience(forecast: &OutageForecast) -> String {
+/// Returns an image's cell in the column "IN AN OUTAGE". It names the *audience*: the clients that
+/// could start the image on a new node. The forecast's `gap` follows in brackets, and is the reason
+/// that the image is not available offline under its name.
+fn outage_cell(forecast: &OutageForecast) -> String {
     let mut text = json_name(forecast.by_digest);
     if forecast.by_name != forecast.by_digest {
         text += " by digest";
@@ -142,28 +142,29 @@ fn audience(forecast: &OutageForecast) -> String {
     text
 }
 
-/// Returns a legend that explains each term in the last column once.
+/// Returns a legend that explains each term in the column "IN AN OUTAGE" once, and also a count of
+/// 0 in "NODES".
 fn legend(images: &[ListedImage]) -> Vec<String> {
-    let mut notes = BTreeMap::new();
+    let mut by_term = BTreeMap::new();
     for ListedImage { outage, nodes, .. } in images {
-        notes.extend(outage.gap.map(json_name).zip(outage.message.as_deref()));
+        by_term.extend(outage.gap.map(json_name).zip(outage.message.as_deref()));
         let explanation = match outage.by_digest {
             Audience::KnownCredentials => Some(NEEDS_PULL_SECRET),
             Audience::NodeIdentity => Some(NEEDS_NODE_IDENTITY),
             Audience::Nobody | Audience::Unknown | Audience::Anybody => None,
         };
-        notes.extend(explanation.map(|text| (json_name(outage.by_digest), text)));
+        by_term.extend(explanation.map(|text| (json_name(outage.by_digest), text)));
         // Audiences are ordered from the fewest clients to the most. Above `Unknown`, some client
         // would get the image.
         if *nodes == 0 && outage.by_digest > Audience::Unknown {
-            notes.insert("0 nodes".to_owned(), SPREAD);
+            by_term.insert("0 nodes".to_owned(), SPREAD_OVER_NODES);
         }
         if !outage.except_platforms.is_empty() {
             let explanation = "`darter preheat --platform all IMAGE` covers the other platforms";
-            notes.insert("except".to_owned(), explanation);
+            by_term.insert("except".to_owned(), explanation);
         }
     }
-    notes
+    by_term
         .iter()
         .map(|(term, explanation)| format!("{term}: {}.", sanitized(explanation)))
         .collect()
@@ -179,10 +180,11 @@ pub(super) fn available_offline_summary(images: &[ListedImage]) -> Option<String
         let counted = images.iter().filter(|image| is_counted(&image.outage));
         counted.count()
     };
-    // These are the audiences that need no pull secret: `NodeIdentity` and `Anybody`.
+    // A new node would start these images without a pull secret: their audience is `NodeIdentity`
+    // or `Anybody`.
     let starting = count(|outage| outage.by_name >= Audience::NodeIdentity);
-    // `KnownCredentials` has a `gap` if only a cloud's short-lived password has pulled the image. A
-    // new node would not have that password.
+    // An image with the audience `KnownCredentials` has a `gap` if only a cloud's short-lived
+    // password has pulled it. A new node would not have that password.
     let with_secret =
         count(|outage| outage.by_name == Audience::KnownCredentials && outage.gap.is_none());
     let mut text = format!(
@@ -209,7 +211,8 @@ fn agent_image_warning(agent_image: &ImageName) -> String {
     )
 }
 
-/// Returns the platforms of an index, or a dash for a single image.
+/// Returns the platforms of a multi-platform image that the nodes have, or a dash for any other
+/// image.
 fn platforms(image: &ListedImage) -> String {
     if image.platforms.is_empty() {
         "-".to_owned()
@@ -248,6 +251,7 @@ mod tests {
             ),
         ]))
         .unwrap();
-        snapshot::assert_matches("images", &text(&images, None));
+        let agent_image = None;
+        snapshot::assert_matches("images", &table_with_legend(&images, agent_image));
     }
 }

@@ -1,6 +1,6 @@
 //! Adapts the files that an earlier list of `hold` entries has left on the node to the current
 //! list. An *entry* is an image, a model or a file that the node must always have. It is stored in
-//! the cache, or as a *folder* of plain files that pods mount.
+//! the cache, or as a held folder. Its *record* on the disk describes its last complete revision.
 
 use std::io;
 
@@ -10,7 +10,8 @@ use super::context::HoldContext;
 use super::status::content_id;
 use super::{cached, upkeep};
 
-/// Prepares the disk for the entries that are about to start. Blocking.
+/// Prepares the disk for the `starting` entries, which the agent is about to begin maintaining.
+/// Blocking.
 pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
     if let Err(error) = apply_renames(context, starting) {
         tracing::warn!(%error, "a renamed entry is fetched again");
@@ -20,15 +21,18 @@ pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
     }
 }
 
-/// Hides from new pods the folders whose entry now names other content. Only then does it create
-/// the links through which the pods of each Kubernetes namespace mount the folders. The order
-/// matters, because a pod in a newly listed namespace may already be waiting to mount its volume,
-/// and would get the old content.
+/// Updates the *volume links*, the symlinks through which the pods of each Kubernetes namespace
+/// mount the held folders.
+///
+/// A folder whose entry now names other content is hidden from new pods (`unpublish`) before any
+/// link is created. A pod in a namespace that was just added to the entry may already be waiting to
+/// mount its volume, and would otherwise get the old content.
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
     // This removes the links that no entry of the current list needs.
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
-        // This undoes any earlier removal of the entry, and saves its settings for old revisions.
+        // This undoes any earlier removal of the entry, and saves the settings that decide when its
+        // old revisions are deleted.
         context.disk.mark_entry_held(entry)?;
         let record = context.disk.read_record(&entry.name);
         // A content ID identifies what the entry names. All revisions of a model share one ID.
@@ -45,19 +49,22 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
 /// that a rename downloads nothing.
 fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
     let disk = &context.disk;
-    let entries = context.status.entries();
-    let names = disk.entry_names()?;
-    let mut new = Vec::from_iter(starting.iter().filter(|entry| !names.contains(&entry.name)));
-    for name in names
+    let listed = context.status.entries();
+    let names_on_disk = disk.entry_names()?;
+    let mut new_entries: Vec<_> = starting
         .iter()
-        .filter(|name| entries.iter().all(|entry| entry.name != **name))
+        .filter(|entry| !names_on_disk.contains(&entry.name))
+        .collect();
+    for old_name in names_on_disk
+        .iter()
+        .filter(|name| listed.iter().all(|entry| entry.name != **name))
     {
-        let content = disk.read_record(name).map(|record| record.content_id);
-        if let Some(index) = new
+        let old_content_id = disk.read_record(old_name).map(|record| record.content_id);
+        if let Some(index) = new_entries
             .iter()
-            .position(|entry| Some(content_id(entry)) == content)
+            .position(|entry| Some(content_id(entry)) == old_content_id)
         {
-            disk.rename_entry(name, &new.remove(index).name)?;
+            disk.rename_entry(old_name, &new_entries.remove(index).name)?;
         }
     }
     Ok(())
@@ -81,10 +88,10 @@ pub(super) async fn remove_unlisted(context: &HoldContext) {
 /// Removes an entry, and returns whether that has succeeded. Its files stay while they may be in
 /// use.
 pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
-    let owned = name.to_owned();
+    let owned_name = name.to_owned();
     let removed = context.run_disk_work(move |disk| {
-        let record = disk.read_record(&owned);
-        Ok(disk.mark_removed(&owned).map(|()| record)?)
+        let record = disk.read_record(&owned_name);
+        Ok(disk.mark_removed(&owned_name).map(|()| record)?)
     });
     match removed.await {
         Ok(record) => {
@@ -97,7 +104,7 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
             .await;
             upkeep::sweep_old_revisions(context).await;
             if record.is_some() {
-                // The sweep above deletes the old revisions of folders. This one is the cache's own
+                // `sweep_old_revisions` deletes only from held folders. This sweep runs the cache's
                 // eviction.
                 context.preheats.store.sweep().await;
                 tracing::info!(entry = name, "an entry was removed");

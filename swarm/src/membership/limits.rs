@@ -1,4 +1,4 @@
-//! The limits that several parts of membership depend on.
+//! The limits that several modules of `membership` depend on.
 
 use super::seal;
 
@@ -7,6 +7,7 @@ use super::seal;
 /// member costs about 340 bytes, and the time to handle a datagram grows with the member count.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// The largest message that fits in a sealed datagram. The first byte of the plaintext says whether
-/// the message belongs to SWIM or to the module `compare`.
+/// The size of the largest message that fits in an encrypted gossip datagram. One byte of the
+/// plaintext is taken by a tag, which says whether the message belongs to SWIM or to the
+/// anti-entropy protocol (`compare`).
 pub(super) const MESSAGE_BYTES_MAX: usize = seal::PLAINTEXT_BYTES_MAX - 1;

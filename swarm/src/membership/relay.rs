@@ -4,10 +4,10 @@
 //! An event is encoded as a format byte followed by the signed event in postcard. Unknown
 //! encodings are dropped rather than forwarded, since their signature cannot be checked.
 //!
-//! A *register* is a value that each newer event overwrites. Each author has three per task:
-//! `Holding` (Start, Progress and Remove replace each other), `Length` and `Recover`. An event's
-//! *version* is its (epoch, sequence), and the highest wins. Older events are dropped before the
-//! costly signature check.
+//! A *register* is a value that each newer event overwrites. The member that publishes an event is
+//! its *author*. Each author has three registers per task: `Holding` (which the events Start,
+//! Progress and Remove write), `Length` and `Recover`. An event's *version* is its (epoch,
+//! sequence), and the highest wins. Older events are dropped before the costly signature check.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,54 +23,57 @@ use crate::lru::LruMap;
 /// would silently never send it.
 pub const EVENT_BYTES_MAX: usize = 400;
 
-/// Limit on remembered registers, at about 200 bytes each. This covers ten minutes of gossip at
-/// full rate. If a register is evicted while its event still circulates, the event is handled
+/// Limit on remembered registers, at about 200 bytes each. This covers ten minutes of gossip at its
+/// highest rate. If a register is evicted while its event still circulates, the event is handled
 /// twice, which is harmless.
-const SEEN_MAX: usize = 16_384;
+const REGISTERS_MAX: usize = 16_384;
 
-const FORMAT: u8 = 1;
+const FORMAT_BYTE: u8 = 1;
 
-/// The register that an event writes. Events with the same subject replace each other.
+/// Identifies the register that an event writes. Events with the same subject replace each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventSubject {
     author: NodeId,
-    register: Register,
+    kind: RegisterKind,
     /// `None` is for a `Recover` event that concerns all tasks.
     task: Option<TaskId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Register {
+enum RegisterKind {
     /// How much of the task the author has.
     Holding,
     /// The task's geometry.
     Length,
-    /// The author's request that holders gossip what they hold again.
+    /// The author's request that holders announce their tasks again.
     Recover,
 }
 
 impl EventSubject {
     fn from_event(event: &GossipEvent) -> Self {
-        let (register, task) = match event.body {
+        let (kind, task) = match event.body {
             EventBody::Start { task }
             | EventBody::Progress { task, .. }
-            | EventBody::Remove { task } => (Register::Holding, Some(task)),
-            EventBody::Length { task, .. } => (Register::Length, Some(task)),
-            EventBody::Recover { task } => (Register::Recover, task),
+            | EventBody::Remove { task } => (RegisterKind::Holding, Some(task)),
+            EventBody::Length { task, .. } => (RegisterKind::Length, Some(task)),
+            EventBody::Recover { task } => (RegisterKind::Recover, task),
         };
         Self {
             author: event.author,
-            register,
+            kind,
             task,
         }
     }
 }
 
-/// An event's subject and version.
+/// An event's epoch and sequence number.
+type EventVersion = (u64, u64);
+
+/// The key by which foca decides whether an event replaces another that it has yet to send.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EventKey {
     subject: EventSubject,
-    version: (u64, u64),
+    version: EventVersion,
 }
 
 impl foca::Invalidates for EventKey {
@@ -81,7 +84,7 @@ impl foca::Invalidates for EventKey {
 
 /// Encodes an event. Returns `None` if it is longer than [`EVENT_BYTES_MAX`].
 pub(super) fn encode(event: &SignedEvent) -> Option<Vec<u8>> {
-    let bytes = postcard::to_extend(event, vec![FORMAT]).ok()?;
+    let bytes = postcard::to_extend(event, vec![FORMAT_BYTE]).ok()?;
     (bytes.len() <= EVENT_BYTES_MAX).then_some(bytes)
 }
 
@@ -90,7 +93,7 @@ fn decode(bytes: &[u8]) -> Option<SignedEvent> {
         return None;
     }
     match bytes.split_first()? {
-        (&FORMAT, rest) => match postcard::take_from_bytes(rest) {
+        (&FORMAT_BYTE, rest) => match postcard::take_from_bytes(rest) {
             Ok((event, [])) => Some(event),
             _ => None,
         },
@@ -98,18 +101,20 @@ fn decode(bytes: &[u8]) -> Option<SignedEvent> {
     }
 }
 
-/// Limit on events per datagram. 1200 bytes hold eight of the smallest.
-const ACCEPTED_MAX: usize = 32;
+/// The capacity of the channel for accepted events, which must hold those of one datagram. A
+/// datagram of 1200 bytes has room for only eight of the smallest events.
+const ACCEPTED_EVENTS_MAX: usize = 32;
 
 /// foca's broadcast handler. Accepted events go into a channel that `Membership` drains after every
-/// call.
+/// call into foca.
 pub(super) struct Relay {
     keys: Arc<ClusterKeys>,
     me: NodeId,
     /// The highest version that was accepted for each subject.
-    seen: LruMap<EventSubject, (u64, u64)>,
+    seen: LruMap<EventSubject, EventVersion>,
     accepted: mpsc::SyncSender<SignedEvent>,
-    /// Set while the send backlog is too long. Events are then handled but not forwarded.
+    /// Set while foca has too many events left to send. The events of peers are then accepted but
+    /// not forwarded.
     congested: Arc<AtomicBool>,
 }
 
@@ -120,12 +125,12 @@ pub(super) struct AcceptedEvents {
 }
 
 impl AcceptedEvents {
-    /// The next event.
+    /// Returns the next accepted event, without waiting for one.
     pub(super) fn next(&self) -> Option<SignedEvent> {
         self.events.try_recv().ok()
     }
 
-    /// Sets whether the send backlog is too long.
+    /// Tells the relay whether foca has too many events left to send.
     pub(super) fn set_congested(&self, congested: bool) {
         self.congested.store(congested, Ordering::Relaxed);
     }
@@ -133,25 +138,25 @@ impl AcceptedEvents {
 
 impl Relay {
     pub(super) fn new(keys: Arc<ClusterKeys>, me: NodeId) -> (Self, AcceptedEvents) {
-        let (accepted, events) = mpsc::sync_channel(ACCEPTED_MAX);
+        let (accepted, events) = mpsc::sync_channel(ACCEPTED_EVENTS_MAX);
         let congested = Arc::new(AtomicBool::new(false));
         let relay = Self {
             keys,
             me,
-            seen: LruMap::new(SEEN_MAX),
+            seen: LruMap::new(REGISTERS_MAX),
             accepted,
             congested: congested.clone(),
         };
         (relay, AcceptedEvents { events, congested })
     }
 
-    /// Checks an event, which is this member's `own` or a peer's. Returns its key if foca should
-    /// forward it.
-    fn receive(&mut self, data: &[u8], own: bool) -> Option<EventKey> {
+    /// Checks an event that this member has just published (`is_local`), or that a peer has sent.
+    /// Returns its key if foca should forward it.
+    fn receive(&mut self, data: &[u8], is_local: bool) -> Option<EventKey> {
         let signed = decode(data)?;
         let subject = EventSubject::from_event(&signed.event);
         let version = (signed.event.epoch, signed.event.sequence);
-        if !own && signed.event.author == self.me {
+        if !is_local && signed.event.author == self.me {
             return None;
         }
         if self
@@ -161,11 +166,11 @@ impl Relay {
         {
             return None;
         }
-        if !own && signed.verify(&self.keys).is_err() {
+        if !is_local && signed.verify(&self.keys).is_err() {
             return None;
         }
         self.seen.insert(subject, version);
-        if own {
+        if is_local {
             return Some(EventKey { subject, version });
         }
         // This cannot fail. The channel holds a datagram's events and is drained after each one,
@@ -196,11 +201,19 @@ mod tests {
     use crate::identity::NodeKey;
     use darter_tracker::{Digest, Geometry, PieceSize};
 
+    const EPOCH: u64 = 5;
+
     fn relay(keys: &Arc<ClusterKeys>) -> (Relay, AcceptedEvents) {
         Relay::new(keys.clone(), NodeId::from_bytes([0; 16]))
     }
 
-    fn count(accepted: &AcceptedEvents) -> usize {
+    /// Passes an event to the relay as if a peer had sent it. Returns whether it is forwarded.
+    fn forwards(relay: &mut Relay, bytes: &[u8]) -> bool {
+        let is_local = false;
+        relay.receive(bytes, is_local).is_some()
+    }
+
+    fn drain_and_count(accepted: &AcceptedEvents) -> usize {
         std::iter::from_fn(|| accepted.next()).count()
     }
 
@@ -230,7 +243,7 @@ mod tests {
     #[test]
     fn only_new_and_signed_events_pass() {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
-        let node = NodeKey::new(&keys, &[2; 32], 5).unwrap();
+        let node = NodeKey::new(&keys, &[2; 32], EPOCH).unwrap();
         let task = TaskId::blob(Digest::Sha256([7; 32]));
         let start = encode(&node.sign_event(event(&node, 1, EventBody::Start { task }))).unwrap();
         let progress =
@@ -238,42 +251,36 @@ mod tests {
                 .unwrap();
         let (mut relay, accepted) = relay(&keys);
 
-        assert!(relay.receive(&progress, false).is_some());
-        assert!(relay.receive(&progress, false).is_none(), "seen");
-        assert!(relay.receive(&start, false).is_none(), "overtaken");
-        assert_eq!(count(&accepted), 1);
+        assert!(forwards(&mut relay, &progress));
+        assert!(!forwards(&mut relay, &progress), "seen");
+        assert!(!forwards(&mut relay, &start), "overtaken");
+        assert_eq!(drain_and_count(&accepted), 1);
 
-        let outsiders = ClusterKeys::new("lab", &[[9; 32]]).unwrap();
-        let outsider = NodeKey::new(&outsiders, &[3; 32], 5).unwrap();
+        let other_cluster = ClusterKeys::new("lab", &[[9; 32]]).unwrap();
+        let outsider = NodeKey::new(&other_cluster, &[3; 32], EPOCH).unwrap();
         let outsider_event =
             encode(&outsider.sign_event(event(&outsider, 1, EventBody::Start { task }))).unwrap();
-        assert!(
-            relay.receive(&outsider_event, false).is_none(),
-            "not a member's"
-        );
-        let mut version = start.clone();
-        version[0] = 2;
-        assert!(
-            relay.receive(&version, false).is_none(),
-            "an unknown format"
-        );
+        assert!(!forwards(&mut relay, &outsider_event), "not a member's");
+        let mut unknown_format = start.clone();
+        unknown_format[0] = 2;
+        assert!(!forwards(&mut relay, &unknown_format), "an unknown format");
         for at in 0..start.len() {
             let mut damaged = start.clone();
             damaged[at] ^= 1;
-            assert!(relay.receive(&damaged, false).is_none());
+            assert!(!forwards(&mut relay, &damaged));
         }
-        assert_eq!(count(&accepted), 0);
+        assert_eq!(drain_and_count(&accepted), 0);
     }
 
     #[test]
     fn a_congested_relay_delivers_but_does_not_forward() {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
-        let node = NodeKey::new(&keys, &[2; 32], 5).unwrap();
+        let node = NodeKey::new(&keys, &[2; 32], EPOCH).unwrap();
         let (mut relay, accepted) = relay(&keys);
         accepted.set_congested(true);
         let bytes =
             encode(&node.sign_event(event(&node, 1, EventBody::Recover { task: None }))).unwrap();
-        assert!(relay.receive(&bytes, false).is_none());
-        assert_eq!(count(&accepted), 1);
+        assert!(!forwards(&mut relay, &bytes));
+        assert_eq!(drain_and_count(&accepted), 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Checks that values are consistent with each other and with this host.
 //!
-//! With `reader.offline`, the configuration is checked for another machine, so this host's
-//! addresses do not count. The *listeners for members* are `peer.listen` and `gossip.listen`.
+//! With `reader.is_for_another_machine`, addresses are not compared with those of this host. The
+//! *listeners for members* are `peer.listen` and `gossip.listen`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -27,7 +27,7 @@ pub(super) struct ListenAddresses {
     pub(super) endpoints: Option<SocketAddr>,
 }
 
-/// A socket that the agent opens: its key, protocol and address.
+/// A socket that the agent opens: its configuration key, protocol and address.
 pub(super) type PlannedSocket = (&'static str, Protocol, SocketAddr);
 
 /// A transport protocol.
@@ -67,8 +67,8 @@ impl ListenAddresses {
     }
 }
 
-/// Reads the listen address for pieces or gossip. Its default changes to the IPv6 wildcard if this
-/// host advertises an IPv6 address, or reaches other networks only over IPv6.
+/// Reads the address of one of the listeners for members. Its default changes to the IPv6 wildcard
+/// if this host advertises an IPv6 address, or reaches other networks only over IPv6.
 pub(super) fn member_listen_address(
     reader: &mut TreeReader<'_>,
     key: &'static str,
@@ -90,8 +90,8 @@ pub(super) fn member_listen_address(
 /// Returns whether this host reaches other networks only over IPv6. It may still have IPv4 for its
 /// containers.
 fn is_ipv6_only() -> bool {
-    // The result is for IPv4, then for IPv6.
-    route::has_route_out_v4_v6() == [false, true]
+    let [has_ipv4_route, has_ipv6_route] = route::has_route_out_v4_v6();
+    !has_ipv4_route && has_ipv6_route
 }
 
 /// Checks that the listeners use this host's addresses and do not conflict.
@@ -100,7 +100,7 @@ pub(super) fn validate_listeners(reader: &mut TreeReader<'_>, listeners: &Listen
     for (index, (key, protocol, listen)) in sockets.iter().enumerate() {
         let ip = listen.ip();
         let earlier = &sockets[..index];
-        // The peer port has two sockets, and its address is reported only once.
+        // The peer port has two sockets, but a problem with its address is reported only once.
         let is_repeated = earlier
             .iter()
             .any(|(other_key, _, other)| other_key == key && other == listen);
@@ -110,6 +110,7 @@ pub(super) fn validate_listeners(reader: &mut TreeReader<'_>, listeners: &Listen
         let conflict = earlier.iter().find(|(_, other_protocol, other)| {
             other_protocol == protocol && overlap(*other, *listen)
         });
+        // `before` is the key of the earlier socket.
         if let Some((before, ..)) = conflict {
             reader.report_problem(
                 key,
@@ -119,9 +120,8 @@ pub(super) fn validate_listeners(reader: &mut TreeReader<'_>, listeners: &Listen
     }
 }
 
-/// Returns whether an address belongs to this host. In offline mode, which checks a file for
-/// another machine, every address is accepted, and all but loopback addresses are listed as
-/// unchecked.
+/// Returns whether an address belongs to this host. If the configuration is for another machine,
+/// every address is accepted, and `reader` records each one that is not loopback as unchecked.
 fn is_local_address(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
     (reader.is_for_another_machine && ip.is_loopback())
         || reader.skip_if_for_another_machine(ip)
@@ -130,15 +130,16 @@ fn is_local_address(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
 
 /// Returns whether two sockets of the same protocol conflict. Port 0 never does.
 fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
-    let covers = |any: SocketAddr, other: SocketAddr| {
+    let covers = |wildcard: SocketAddr, other: SocketAddr| {
         // The IPv6 wildcard covers IPv4 too.
-        any.ip().is_unspecified() && (any.is_ipv6() || other.is_ipv4())
+        wildcard.ip().is_unspecified() && (wildcard.is_ipv6() || other.is_ipv4())
     };
     a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || covers(a, b) || covers(b, a))
 }
 
 /// Returns the address to advertise, configured or detected. `has_peers` is false for an agent
-/// without `secret_file`, which is only a proxy. `None` means that a problem has been reported.
+/// without `secret_file`, which joins no cluster. Returns `None` only if a problem has been
+/// reported.
 pub(super) fn address_to_advertise(
     reader: &mut TreeReader<'_>,
     listeners: &ListenAddresses,
@@ -206,22 +207,23 @@ fn default_advertise(
         ("peer.listen", listeners.peer?),
         ("gossip.listen", listeners.gossip?),
     ];
-    let bound = member_listeners
+    let bound_ip = member_listeners
         .iter()
         .map(|(_, listen)| listen.ip())
         .find(|ip| !ip.is_unspecified());
-    // `v6` and `v4` say whether both listeners accept that family. `[::]` accepts IPv4 too.
-    let v6 = member_listeners.iter().all(|(_, listen)| listen.is_ipv6());
-    let v4 = member_listeners
+    let both_accept_ipv6 = member_listeners.iter().all(|(_, listen)| listen.is_ipv6());
+    // `[::]` accepts IPv4 too.
+    let both_accept_ipv4 = member_listeners
         .iter()
         .all(|(_, listen)| listen.is_ipv4() || listen.ip().is_unspecified());
-    let ip = match bound {
+    let ip = match bound_ip {
         Some(ip) => Some(ip),
         None if reader.is_for_another_machine => None,
-        None => host::outward_address(v4, v6),
+        None => host::outward_address(both_accept_ipv4, both_accept_ipv6),
     };
     if !has_peers || (reader.is_for_another_machine && ip.is_none()) {
-        // Neither an agent without peers nor an offline check advertises, so any value works.
+        // An agent without peers advertises nothing, and a configuration for another machine is
+        // only checked. So any value works.
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
     }
     if ip.is_none() && is_ipv6_only() {

@@ -1,8 +1,10 @@
-//! One provider: caches its responses, and decides when its program runs.
+//! One credential provider: caches its responses, and decides when its program (the `Plugin`) runs.
 //!
 //! A *run* here is one execution of that program. Each registry has one run at a time, so
-//! concurrent callers share a response as far as its `cacheKeyType` allows. A failure delays only
-//! the runs for its own registry, because a provider may fail at one registry and work at another.
+//! concurrent callers share a response if it covers their repositories. A response's `cacheKeyType`
+//! (`CacheScope`) says whether it covers one repository, one registry or all registries. A failure
+//! delays only the runs for its own registry, because a provider may fail at one registry and work
+//! at another.
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,7 +27,8 @@ use crate::plugin::{CacheScope, Plugin, PluginError, PluginResponse};
 /// After a failed run, the next run for the same registry is also delayed by this time.
 pub(crate) const RECENT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// The size of each table. A full table evicts the least recently used, which costs another run.
+/// The number of entries in each of a provider's tables. A full table evicts its least recently
+/// used entry, which may cost another run.
 const ENTRIES_MAX: usize = 256;
 
 /// A registry's latest run, until a caller has seen that run finish. It is a Tokio task, so that a
@@ -39,15 +42,16 @@ pub(crate) struct Provider {
     run_locks: LruTable<String, Arc<tokio::sync::Mutex<PendingRun>>, ENTRIES_MAX>,
 }
 
-/// What the runs of a provider have returned.
+/// A provider's program, and what its runs have returned.
 #[derive(Debug)]
 struct ProviderState {
     plugin: Plugin,
+    /// The responses by their `cache_key`.
     responses: LruTable<(CacheScope, String), Arc<CachedResponse>, ENTRIES_MAX>,
     response_count: AtomicU64,
     recent_passwords: Expiring<HeaderValue>,
-    /// The registries for which a run has failed recently.
-    failures: Expiring<String>,
+    /// The registries for which a run has failed within `RECENT_AGE_MAX`.
+    failed_registries: Expiring<String>,
     /// The cause and the remedy of the last failure. The next successful run clears it.
     problem: Mutex<Option<String>>,
 }
@@ -61,7 +65,7 @@ pub(crate) struct CachedResponse {
     cache_duration: Duration,
     /// Whether a registry has refused this response's password, or the password that this response
     /// was fetched to replace. The response is then reused while it is recent, even beyond its
-    /// `cache_duration`, so that a lasting refusal cannot cause a run per request.
+    /// `cache_duration`, so that a registry that goes on refusing cannot cause a run per request.
     follows_refusal: AtomicBool,
 }
 
@@ -74,11 +78,11 @@ impl Provider {
             responses: LruTable::default(),
             response_count: AtomicU64::new(0),
             recent_passwords: Expiring::new(capacity, RECENT_AGE_MAX),
-            failures: Expiring::new(capacity, RECENT_AGE_MAX),
+            failed_registries: Expiring::new(capacity, RECENT_AGE_MAX),
             problem: Mutex::default(),
         };
         if let Err(error) = access(&state.plugin.program, Access::EXEC_OK) {
-            state.report(&PluginError::Io(error.into()), None);
+            state.report_problem(&PluginError::Io(error.into()), None);
         }
         Self {
             state: Arc::new(state),
@@ -86,6 +90,7 @@ impl Provider {
         }
     }
 
+    /// Returns whether the provider's `matchImages` cover `repository`.
     pub(crate) fn matches(&self, repository: &str) -> bool {
         self.state.plugin.matches(repository)
     }
@@ -94,51 +99,52 @@ impl Provider {
         lock(&self.state.problem).clone()
     }
 
+    /// Returns whether the provider has issued `password` within `RECENT_AGE_MAX`.
     pub(crate) fn has_just_issued(&self, password: &HeaderValue) -> bool {
         self.state.recent_passwords.contains(password)
     }
 
     /// Records that a registry has refused a password for `repository`.
     pub(crate) fn note_refusal(&self, repository: &str) {
-        if let Some(response) = self.state.cached(repository) {
+        if let Some(response) = self.state.newest_response(repository) {
             response.follows_refusal.store(true, Ordering::Relaxed);
         }
     }
 
     /// Returns the response for `repository`, or `None` if the provider fails. `refused` is a
-    /// password that a registry has just refused, if any. A cached response then counts only if it
-    /// is recent, or if it has not expired and has another password.
+    /// password that a registry has just refused, if any. A cached response is then used only if it
+    /// is recent, or if it has not expired and has a different password.
     pub(crate) async fn cached_or_new_response(
         &self,
         repository: &str,
         refused: Option<&HeaderValue>,
     ) -> Option<Arc<CachedResponse>> {
         let next_serial = self.state.response_count.load(Ordering::Relaxed);
-        let usable = || {
-            let response = self.state.cached(repository)?;
-            // A response that arrives during the call counts, whatever its cache duration.
+        let usable_response = || {
+            let response = self.state.newest_response(repository)?;
+            // A response that arrives during this call is used, whatever its cache duration.
             let is_new = response.serial >= next_serial;
             (is_new || response.is_reusable(repository, refused)).then_some(response)
         };
-        if let Some(response) = usable() {
+        if let Some(response) = usable_response() {
             return Some(response);
         }
         let registry = registry_of(repository).to_owned();
         let run_lock = self.run_locks.get_or_insert(registry.clone(), Arc::default);
         let mut pending = run_lock.lock().await;
-        finish(&mut pending).await;
-        if usable().is_none() && !self.state.failures.contains(&registry) {
+        await_run(&mut pending).await;
+        if usable_response().is_none() && !self.state.failed_registries.contains(&registry) {
             let run = self.state.clone().run(repository.to_owned());
             *pending = Some(AbortOnDropHandle::new(tokio::spawn(run)));
-            finish(&mut pending).await;
+            await_run(&mut pending).await;
         }
-        usable()
+        usable_response()
     }
 }
 
 impl ProviderState {
     /// Returns the newest response that covers `repository`, even if it has expired.
-    fn cached(&self, repository: &str) -> Option<Arc<CachedResponse>> {
+    fn newest_response(&self, repository: &str) -> Option<Arc<CachedResponse>> {
         let scopes = [CacheScope::Image, CacheScope::Registry, CacheScope::Global];
         let keys = scopes.map(|scope| cache_key(scope, repository));
         let responses = keys.iter().filter_map(|key| self.responses.get(key));
@@ -147,16 +153,16 @@ impl ProviderState {
 
     async fn run(self: Arc<Self>, repository: String) {
         match self.plugin.run(&repository).await {
-            Ok(response) => self.store(&repository, response),
+            Ok(response) => self.cache_response(&repository, response),
             Err(error) => {
                 let registry = registry_of(&repository);
-                self.failures.insert(registry.to_owned(), ());
-                self.report(&error, Some(registry));
+                self.failed_registries.insert(registry.to_owned(), ());
+                self.report_problem(&error, Some(registry));
             }
         }
     }
 
-    fn store(&self, repository: &str, response: PluginResponse) {
+    fn cache_response(&self, repository: &str, response: PluginResponse) {
         for password in response.keyring.passwords() {
             self.recent_passwords.insert(password.clone(), ());
         }
@@ -177,7 +183,7 @@ impl ProviderState {
 
     /// Sets the problem, and logs it if the provider had none. `registry` is `None` if the error
     /// does not stem from a run.
-    fn report(&self, error: &PluginError, registry: Option<&str>) {
+    fn report_problem(&self, error: &PluginError, registry: Option<&str>) {
         let remedy = match error {
             PluginError::Io(_) => {
                 "Set credential_provider.bin_dir (credentialProvider in the chart) to the kubelet's \
@@ -201,21 +207,22 @@ impl ProviderState {
 impl CachedResponse {
     fn is_reusable(&self, repository: &str, refused: Option<&HeaderValue>) -> bool {
         let age = self.issued_at.elapsed();
-        let is_fresh = age < self.cache_duration;
+        let is_unexpired = age < self.cache_duration;
         let Some(refused) = refused else {
-            return is_fresh
+            return is_unexpired
                 || (age < RECENT_AGE_MAX && self.follows_refusal.load(Ordering::Relaxed));
         };
         let password = self.keyring.lookup(repository).next();
-        age < RECENT_AGE_MAX || (is_fresh && password.is_some_and(|password| password != refused))
+        let has_other_password = password.is_some_and(|password| password != refused);
+        age < RECENT_AGE_MAX || (is_unexpired && has_other_password)
     }
 }
 
 /// Waits for the pending run, if any. If the caller gives up, the run stays pending for the next
 /// caller.
-async fn finish(pending: &mut PendingRun) {
+async fn await_run(pending: &mut PendingRun) {
     if let Some(run) = pending {
-        // The task stores its own result.
+        // The Tokio task has itself cached its response, or recorded its failure.
         run.await.ok();
     }
     *pending = None;

@@ -1,5 +1,6 @@
-//! Reads an image pull Secret: docker's `config.json`, or the older `.dockercfg`, which is only the
-//! part under `auths`.
+//! Reads an image pull Secret: docker's `config.json`, or the older `.dockercfg`, which has only
+//! the object under `auths`. Each entry of that object has credentials, and its *key* is a pattern
+//! for the repositories that they cover, such as `registry.example.org/team`.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -11,8 +12,8 @@ use serde_json::{Map, Value};
 use crate::keyring::Keyring;
 use crate::pattern::ImagePattern;
 
-/// The most passwords for one repository, each of which may cost a refused sign-in. Less specific
-/// ones are dropped.
+/// The limit on passwords for one repository, each of which may cost a refused sign-in. Beyond it,
+/// the passwords of less specific keys are dropped.
 const PASSWORDS_MAX: usize = 8;
 
 /// Decodes as leniently as the kubelet.
@@ -67,10 +68,10 @@ pub fn pull_secret_passwords(
                     by_host.add(rest.split('/').next().unwrap_or(rest), &password);
                 }
             }
-            Some(Err(fault))
+            Some(Err(entry_error))
                 if ImagePattern::parse_key(key).is_some_and(|key| key.matches(repository)) =>
             {
-                error = fault;
+                error = entry_error;
             }
             Some(Err(_)) | None => {}
         }
@@ -80,7 +81,7 @@ pub fn pull_secret_passwords(
     found.find(|passwords| !passwords.is_empty()).ok_or(error)
 }
 
-/// Returns a field whatever its case, as Go's JSON parser does.
+/// Returns a field whatever the case of its name, as Go's JSON parser does.
 fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     let mut fields = object.iter();
     let in_other_case = fields.find(|(key, _)| key.eq_ignore_ascii_case(name));
@@ -127,7 +128,7 @@ mod tests {
 
     const APP: &str = "r.example/team/app";
 
-    /// Returns each password as `USER:PASSWORD`.
+    /// Returns the passwords that `file` has for `repository`, each as `USER:PASSWORD`.
     fn read(file: &Value, repository: &str) -> Result<Vec<String>, PullSecretError> {
         let decode = |password: &HeaderValue| {
             let encoded = &password.as_bytes()["Basic ".len()..];
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_key_matches_by_the_rules_of_the_kubelet_or_of_docker() {
-        let hub = "docker.io/team/app";
+        let docker_hub = "docker.io/team/app";
         for (key, repository, is_match) in [
             ("r.example", APP, true),
             ("r.example/", APP, true),
@@ -153,12 +154,12 @@ mod tests {
             ("*.example:5000/team", "r.example:5000/team/app", true),
             ("https://r.example/v2", APP, true),
             ("https://r.example/api/docker", APP, true),
-            ("https://index.docker.io/v1/", hub, true),
-            ("index.docker.io", hub, true),
-            ("docker.io/team", hub, true),
-            ("registry-1.docker.io", hub, true),
-            ("https://registry-1.docker.io/v2", hub, true),
-            ("docker.io/other", hub, false),
+            ("https://index.docker.io/v1/", docker_hub, true),
+            ("index.docker.io", docker_hub, true),
+            ("docker.io/team", docker_hub, true),
+            ("registry-1.docker.io", docker_hub, true),
+            ("https://registry-1.docker.io/v2", docker_hub, true),
+            ("docker.io/other", docker_hub, false),
             ("https://index.docker.io/v1/", APP, false),
             ("r.example/other", APP, false),
             ("r.example:5000", APP, false),
@@ -167,8 +168,8 @@ mod tests {
             ("*", APP, false),
             ("", APP, false),
         ] {
-            let legacy = json!({key: {"auth": "YTpi"}});
-            for file in [json!({"auths": legacy}), legacy] {
+            let dockercfg = json!({key: {"auth": BASE64.encode("a:b")}});
+            for file in [json!({"auths": dockercfg}), dockercfg] {
                 assert_eq!(read(&file, repository).is_ok(), is_match, "{file}");
             }
         }
@@ -177,6 +178,7 @@ mod tests {
     #[test]
     fn an_entry_is_read_as_the_kubelet_reads_it() {
         use PullSecretError::{IdentityToken, MalformedAuth, NoPassword};
+        // In base64, `YTpi` is `a:b`, `YTo=` is `a:`, and `YWJj` is `abc`.
         for (entry, expected) in [
             (json!({"username": "a", "password": "b:c"}), Ok("a:b:c")),
             (json!({"Username": "a", "PASSWORD": "b"}), Ok("a:b")),

@@ -2,7 +2,8 @@
 //! connection inside a tunnel, so that the swarm can serve the requests in it.
 //!
 //! This applies only to the hosts in `hijack.hosts`. The agent presents either the operator's
-//! certificate for those hosts, or a per-host leaf minted from the operator's CA; see [`leaf`].
+//! certificate for those hosts, or a leaf certificate per host, which it mints with the operator's
+//! CA; see [`leaf`]. `distrust` warns about clients that do not trust the certificate.
 
 pub mod leaf;
 
@@ -22,7 +23,8 @@ use leaf::{LeafError, LeafIssuer};
 /// The hosts to intercept, and the certificate to present for them.
 #[derive(Clone)]
 pub struct HijackSettings {
-    /// A CA, or a certificate that names the intercepted hosts, with its key.
+    /// The operator's certificate and its private key. It is either a CA, or a server certificate
+    /// that names the intercepted hosts.
     pub certificate_pair: CertificatePair,
     /// The hosts whose TLS is intercepted. An empty list disables interception.
     pub hosts: Vec<HostPattern>,
@@ -43,8 +45,8 @@ pub enum HijackError {
 }
 
 impl HijackError {
-    /// If a client has rejected the certificate, returns the details for `darter status`, which may
-    /// be empty.
+    /// If a client has rejected the certificate, returns the reason to show in `darter status`. The
+    /// text is empty if the agent knows no reason.
     pub(crate) fn rejection_detail(&self) -> Option<String> {
         match self {
             Self::OutOfDate => Some(self.to_string()),
@@ -66,17 +68,18 @@ pub(crate) struct TlsInterceptor {
 
 enum CertificateSource {
     /// One certificate for all hosts.
-    Certificate(ServerIdentity),
+    Fixed(ServerIdentity),
     /// A leaf per host.
     Leaves(Box<LeafIssuer>),
 }
 
 impl TlsInterceptor {
-    /// Treats the certificate as a CA if it may issue other certificates.
+    /// Creates an interceptor. The operator's certificate is used as a CA if it may issue other
+    /// certificates, and is otherwise presented as it is.
     pub(crate) fn new(settings: &HijackSettings) -> Result<Self, HijackError> {
         let certificates = match LeafIssuer::new(&settings.certificate_pair)? {
-            Some(authority) => CertificateSource::Leaves(Box::new(authority)),
-            None => CertificateSource::Certificate(ServerIdentity::for_tunnel(
+            Some(issuer) => CertificateSource::Leaves(Box::new(issuer)),
+            None => CertificateSource::Fixed(ServerIdentity::for_tunnel(
                 settings.certificate_pair.clone(),
             )?),
         };
@@ -92,10 +95,10 @@ impl TlsInterceptor {
         })
     }
 
-    /// Returns whether TLS to `address` is intercepted.
-    pub(crate) fn intercepts(&self, address: &Server) -> bool {
+    /// Returns whether TLS to `server` is intercepted.
+    pub(crate) fn intercepts(&self, server: &Server) -> bool {
         let mut patterns = self.hosts.iter();
-        patterns.any(|pattern| pattern.intercepts(address.host(), address.port()))
+        patterns.any(|pattern| pattern.intercepts(server.host(), server.port()))
     }
 
     /// Accepts the handshake of a client whose tunnel leads to `host`. Logs a warning if the client
@@ -106,15 +109,15 @@ impl TlsInterceptor {
         host: &Server,
     ) -> Result<TlsStream<I>, HijackError> {
         let identity = match &self.certificates {
-            CertificateSource::Certificate(identity) => identity.clone(),
-            CertificateSource::Leaves(authority) => {
-                authority.get_or_mint_leaf(host.host(), SystemTime::now())?
+            CertificateSource::Fixed(identity) => identity.clone(),
+            CertificateSource::Leaves(issuer) => {
+                issuer.get_or_mint_leaf(host.host(), SystemTime::now())?
             }
         };
         // If the client sends a server name (SNI), that name must be the tunnel's host.
         let accepted = identity.accept(io, Some(host.host())).await;
         // If a certificate of the chain is outside its validity period, every failed handshake is
-        // attributed to that, whichever alert the client has sent.
+        // blamed on that certificate, whichever TLS alert the client has sent.
         if matches!(accepted, Err(TlsError::Handshake(_)))
             && !self.validities.iter().all(Validity::is_valid)
         {

@@ -2,6 +2,13 @@
 //!
 //! Each connection runs as one Tokio task, including any tunnel that a CONNECT turns it into. This
 //! module owns all of these tasks, so none outlives [`Proxy::serve`].
+//!
+//! A *transfer* is a running request or tunnel, for which a stopping agent waits (`transfers`). To
+//! reach a moment without transfers, such an agent *pauses* its listeners: they accept no clients.
+//!
+//! `heartbeat` sends interim responses to clients that would otherwise give up waiting. `unread`
+//! notices an HTTP/2 client that reads none of its responses, and `span` has a request's tracing
+//! span.
 
 mod heartbeat;
 mod http1;
@@ -61,8 +68,8 @@ use crate::settings::{ProxyError, ProxySettings};
 use crate::tls::{self, ServerIdentity, negotiated_http2};
 use crate::{framing, respond};
 
-/// The send buffer for a client on this machine. It has no latency to cover, and a larger buffer
-/// costs more CPU time.
+/// The send buffer for a client on this machine. Loopback has no latency that a larger buffer would
+/// have to cover, and a larger one costs more CPU time.
 const LOCAL_SEND_BUFFER_BYTES: usize = 256 << 10;
 
 /// The role of a listener.
@@ -70,12 +77,13 @@ const LOCAL_SEND_BUFFER_BYTES: usize = 256 << 10;
 pub enum ListenerKind {
     /// Serves everything in [`ProxySettings`].
     Proxy,
-    /// Serves the same, but mirrors this registry instead of the default one.
+    /// Like `Proxy`, but mirrors this registry instead of the default one.
     Mirror(Server),
-    /// Serves only the endpoints and S3, for programs that an environment variable points here.
+    /// Serves only the endpoints and S3, for programs that are pointed at the agent by an
+    /// environment variable, such as `HF_ENDPOINT`.
     Endpoints,
     /// Serves only local clients that use the agent as an HTTP proxy. It is for an agent in
-    /// pass-through mode, which has no usable configuration and only forwards requests.
+    /// pass-through mode.
     PassThrough,
 }
 
@@ -83,20 +91,21 @@ pub enum ListenerKind {
 enum Upgrade {
     /// A blind tunnel, whose bytes the agent copies without reading them.
     Tunnel {
-        server: UpstreamStream,
-        /// Counts the tunnel and its bytes for the metrics.
-        guard: TunnelGuard,
+        upstream_stream: UpstreamStream,
+        /// Counts the tunnel and its bytes.
+        metrics_guard: TunnelGuard,
+        /// Decides whether a stopping agent waits for the tunnel.
         purpose: TransferPurpose,
         /// The span of the CONNECT.
         span: Span,
     },
     /// TLS interception for this host.
-    Hijack(Server),
+    Intercept(Server),
 }
 
 /// A client's connection, or the one inside its tunnel.
 struct Connection {
-    client: IpAddr,
+    client_ip: IpAddr,
     inbound: Inbound,
     /// Tracks whether the client is reading.
     activity: Activity,
@@ -105,9 +114,9 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(client: IpAddr, inbound: Inbound, activity: Activity) -> Arc<Self> {
+    fn new(client_ip: IpAddr, inbound: Inbound, activity: Activity) -> Arc<Self> {
         Arc::new(Self {
-            client,
+            client_ip,
             inbound,
             activity,
             upgrade: Mutex::default(),
@@ -115,7 +124,7 @@ impl Connection {
     }
 }
 
-/// The front end of one agent.
+/// The agent's HTTP server for clients, which all of its listeners share.
 pub struct Proxy {
     pub(crate) pipeline: Pipeline,
     /// The listener's own certificate, if it has TLS.
@@ -125,7 +134,7 @@ pub struct Proxy {
     /// Limits the number of concurrent HTTP/2 requests.
     http2_request_slots: Arc<Semaphore>,
     /// How long clients have to finish at shutdown.
-    drain: Duration,
+    drain_timeout: Duration,
     /// The requests and tunnels that are running.
     pub transfers: Transfers,
 }
@@ -156,7 +165,7 @@ impl Proxy {
             pipeline: Pipeline::new(settings, upstream, blobs, facts, metrics)?,
             hijack: hijack.map(TlsInterceptor::new).transpose()?,
             http2_request_slots: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            drain: settings.drain_timeout,
+            drain_timeout: settings.drain_timeout,
             transfers: Transfers::default(),
         })
     }
@@ -172,13 +181,11 @@ impl Proxy {
         self
     }
 
-    /// Serves shared repositories from `images`. The nodes serve the images of such a repository
-    /// even if the registry lacks them. The proxy also downloads the missing blobs of the images
-    /// that `images` keeps.
+    /// Serves shared repositories from `images`. For an image that the nodes are configured to keep
+    /// or unpack, the proxy then also downloads the blobs that its client does not request.
     ///
     /// This method also lets other members confirm outages, and loads the outages that the previous
-    /// agent has saved for a *hot restart*, in which a running agent is replaced by its
-    /// *successor*.
+    /// agent has saved for a hot restart.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
         let monitor = &self.pipeline.services().monitor;
@@ -210,10 +217,10 @@ impl Proxy {
         self.pipeline.services().monitor.save_outages();
     }
 
-    /// Handles a request of the agent's own *preheat*, which downloads content before any client
-    /// asks for it. Like a trusted client, a preheat may reach any host. `keeps_copy` says whether
-    /// it reads in order to fill the cache, as opposed to a held folder, for example. With
-    /// `agent_signs_in`, the agent signs in with the `Authorization` among `headers`.
+    /// Handles a request of the agent's own preheat, which may reach any host. `fills_cache` says
+    /// whether the preheat reads in order to fill the cache, and not, for example, a held folder.
+    /// It then waits for a slow disk. With `agent_signs_in`, the agent answers the upstream's
+    /// challenge itself, with any `Authorization` among `headers`.
     ///
     /// # Errors
     /// See [`Failure`].
@@ -222,15 +229,16 @@ impl Proxy {
         method: http::Method,
         url: Uri,
         headers: HeaderMap,
-        keeps_copy: bool,
+        fills_cache: bool,
         agent_signs_in: bool,
     ) -> Result<Reply, Failure> {
         let (mut head, mut inbound) = preheat_request(url, headers);
         head.method = method;
-        inbound.preheat_fills_cache = keeps_copy;
+        inbound.preheat_fills_cache = fills_cache;
         inbound.agent_signs_in = agent_signs_in;
         let span = span::for_request(&head.method);
-        let handled = self.pipeline.produce_outcome(head, None, &inbound);
+        let request_body = None;
+        let handled = self.pipeline.produce_outcome(head, request_body, &inbound);
         let (_, outcome) = handled.instrument(span.clone()).await?;
         let mut reply = outcome?;
         reply.response = reply
@@ -239,17 +247,18 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// Returns the task names for the documents (the small responses that are saved for outages) of
-    /// the repository that a preheat's request to the hub is for. Returns `None` if the cluster
-    /// does not save them.
+    /// Returns what names the tasks of a hub repository's *documents*, the small responses that are
+    /// saved for outages. `url` and `headers` are those of a preheat's request for that repository.
+    /// Returns `None` if the cluster does not save its documents.
     #[must_use]
     pub fn hub_document_names(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
         let (head, inbound) = preheat_request(url, headers);
         self.pipeline.hub_document_names(head, &inbound)
     }
 
-    /// Returns the cluster's copy of the listing or description of a commit, for a preheat whose
-    /// credentials the hub has accepted for the repository. It sends nothing to the hub.
+    /// Returns the cluster's copy of the hub's response that describes a commit or lists its files,
+    /// for a preheat whose credentials the hub has accepted for the repository. It sends nothing to
+    /// the hub.
     pub async fn saved_hub_response(&self, url: Uri, headers: HeaderMap) -> Option<Reply> {
         let (head, inbound) = preheat_request(url, headers);
         self.pipeline.saved_hub_response(head, &inbound).await
@@ -262,8 +271,9 @@ impl Proxy {
         respond::failure_response(url.host().unwrap_or_default(), failure, metrics)
     }
 
-    /// Returns `url` as the mirror's clients reach it. An image's name has no scheme, and the
-    /// cluster treats HTTP and HTTPS as two registries, so a preheat must use the mirror's scheme.
+    /// If `url` is at the registry that the agent mirrors by default, gives it the scheme that is
+    /// configured for that registry. An image's name has no scheme, and the cluster treats HTTP and
+    /// HTTPS as two registries, so a preheat must use the same scheme as the mirror's clients.
     #[must_use]
     pub fn with_mirror_scheme(&self, url: Uri) -> Uri {
         let mirror = &self.pipeline.identifier.mirror;
@@ -277,7 +287,7 @@ impl Proxy {
     }
 
     /// Serves clients until `stop`, and then lets their connections finish. Once
-    /// [`Transfers::stopping`] is cancelled too, they have the configured time for that.
+    /// [`Transfers::stopping`] is cancelled too, the connections have `drain_timeout` to finish.
     pub fn serve(
         self: Arc<Self>,
         listener: TcpListener,
@@ -292,13 +302,13 @@ impl Proxy {
                 is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 mirror_port_registry: match kind {
                     // `api_server` replaces `docker.io` with the host of Docker Hub's API.
-                    ListenerKind::Mirror(remote) => api_server(remote).ok(),
+                    ListenerKind::Mirror(registry) => api_server(registry).ok(),
                     _ => None,
                 },
                 ..Inbound::default()
             };
             let listen_ip = listener.local_addr().ok().map(|address| address.ip());
-            let on_loopback = listen_ip.is_some_and(is_loopback);
+            let listens_on_loopback = listen_ip.is_some_and(is_loopback);
             let is_paused = self.transfers.is_paused.subscribe();
             let mut connections = clients::serve(
                 &listener,
@@ -306,18 +316,18 @@ impl Proxy {
                 &stop,
                 is_paused,
                 |stream, client| {
-                    let local = is_loopback(client.ip());
+                    let is_loopback_client = is_loopback(client.ip());
                     let inbound = Inbound {
                         // A trusted client may reach hosts that the configuration does not name. A
                         // listener that is not on loopback trusts no client, except the local ones
                         // in pass-through mode.
-                        is_trusted_client: local
-                            && (on_loopback || listener_inbound.is_pass_through_mode),
-                        is_loopback_client: local,
+                        is_trusted_client: is_loopback_client
+                            && (listens_on_loopback || listener_inbound.is_pass_through_mode),
+                        is_loopback_client,
                         // The client is on this host, and has connected to the address that
                         // `darter node configure` gives a runtime: loopback, or the listener's
                         // only address.
-                        is_at_runtime_address: local || listen_ip == Some(client.ip()),
+                        is_at_runtime_address: is_loopback_client || listen_ip == Some(client.ip()),
                         agent_address: stream.get_ref().local_addr().ok(),
                         ..listener_inbound.clone()
                     };
@@ -334,11 +344,12 @@ impl Proxy {
                     result.unwrap_or_else(|error| clients::log_panic(&error));
                 }
             };
-            let is_late = tokio::select! {
+            let stopping = self.transfers.stopping.cancelled();
+            let has_drain_timed_out = tokio::select! {
                 () = drained => false,
-                () = self.transfers.stopping.cancelled().then(|()| sleep(self.drain)) => true,
+                () = stopping.then(|()| sleep(self.drain_timeout)) => true,
             };
-            if is_late {
+            if has_drain_timed_out {
                 tracing::info!(
                     connections = connections.len(),
                     "disconnecting clients that did not finish in time"
@@ -352,7 +363,7 @@ impl Proxy {
     async fn accept(
         self: &Arc<Self>,
         mut stream: WatchedConnection<TcpStream>,
-        client: IpAddr,
+        client_ip: IpAddr,
         inbound: Inbound,
         stop: &CancellationToken,
     ) {
@@ -361,40 +372,45 @@ impl Proxy {
         if inbound.is_loopback_client {
             _ = SockRef::from(stream.get_ref()).set_send_buffer_size(LOCAL_SEND_BUFFER_BYTES);
         }
-        // With a linger time of zero, closing the socket sends a TCP reset.
+        // A connection is aborted if a response fails whose end is marked only by the close of the
+        // connection. With a linger time of zero, that close sends a TCP reset, which tells the
+        // client of the failure.
         stream.on_abort(|socket| _ = socket.set_zero_linger());
-        let connection = Connection::new(client, inbound, stream.activity());
+        let connection = Connection::new(client_ip, inbound, stream.activity());
         let handle = |request| self.clone().handle(request, connection.clone());
         match &self.tls {
             None => http1::serve(stream, &connection.activity, stop, handle).await,
+            // Outside a tunnel, no particular server name (SNI) is expected.
             Some(identity) => match identity.accept(stream, None).await {
                 Ok(stream) => http1::serve(stream, &connection.activity, stop, handle).await,
                 Err(error) => tracing::debug!(%error, "a client's TLS connection failed"),
             },
         }
         let upgrade = lock(&connection.upgrade).take();
-        let Some((client, upgrade)) = upgrade else {
+        let Some((on_upgrade, upgrade)) = upgrade else {
             return;
         };
-        match (client.await.map(TokioIo::new), upgrade) {
+        match (on_upgrade.await.map(TokioIo::new), upgrade) {
             (
                 Ok(client),
                 Upgrade::Tunnel {
-                    server,
-                    guard,
+                    upstream_stream,
+                    metrics_guard,
                     purpose,
                     span,
                 },
             ) => {
                 let mut transfer = self.transfers.begin(purpose);
                 let _in_use = connection.activity.track_request_or_tunnel();
-                let relayed = tunnel::relay(client, server, &guard, &self.transfers.stopping);
-                let bytes = relayed.instrument(span).await;
-                // The agent cannot see into the tunnel, so only its volume tells whether it carried
-                // content.
-                transfer.is_content = bytes >= SWARM_FILE_BYTES_MIN;
+                let stopping = &self.transfers.stopping;
+                let relayed = tunnel::relay(client, upstream_stream, &metrics_guard, stopping);
+                let relayed_bytes = relayed.instrument(span).await;
+                // The agent cannot see into the tunnel, so only its volume tells whether it has
+                // carried content, after which a stopping agent waits for the client's next
+                // request.
+                transfer.is_content = relayed_bytes >= SWARM_FILE_BYTES_MIN;
             }
-            (Ok(client), Upgrade::Hijack(host)) => {
+            (Ok(client), Upgrade::Intercept(host)) => {
                 self.serve_intercepted(client, host, &connection, stop)
                     .await
             }
@@ -414,24 +430,23 @@ impl Proxy {
         let span = span::for_request(request.method());
         let body_span = span.clone();
         let handled = async move {
-            let purpose = TransferPurpose::for_request(connection.client, &request);
+            let purpose = TransferPurpose::for_request(connection.client_ip, &request);
             let mut transfer = self.transfers.begin(purpose);
             let in_use = connection.activity.track_request_or_tunnel();
             let is_blob = request.uri().path().contains("/blobs/");
             let is_get = request.method() == Method::GET;
-            let can_close =
+            let supports_connection_close =
                 request.version() < Version::HTTP_2 && request.method() != Method::CONNECT;
             let mut response = self.respond(request, &connection).await;
-            if can_close && *self.transfers.is_paused.borrow() {
-                // A stopping agent pauses its listeners to reach a moment without transfers, and
-                // new clients wait in the kernel's backlog. This client's next request must wait
-                // there too.
+            if supports_connection_close && *self.transfers.is_paused.borrow() {
+                // While the listeners are paused, new clients wait in the kernel's backlog. This
+                // client's next request must wait there too.
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
             // A stopping agent waits for the next request of a client that is transferring content.
-            // Every request of a blob's push counts as content, and so does any response that is
-            // long enough for the swarm (`SWARM_FILE_BYTES_MIN`).
+            // Content is a blob's download, every request of a blob's push, any range, and any
+            // response that is long enough for the swarm (`SWARM_FILE_BYTES_MIN`).
             transfer.is_content = is_blob && (!is_get || response.status().is_success())
                 || response.status() == StatusCode::PARTIAL_CONTENT
                 || response.size_hint().lower() >= SWARM_FILE_BYTES_MIN;
@@ -452,7 +467,8 @@ impl Proxy {
         Box::pin(handled.instrument(span))
     }
 
-    /// Checks a request's framing, and then opens its tunnel or passes it to the pipeline.
+    /// Checks that a request's framing is safe to forward, and then opens its tunnel or passes it
+    /// to the pipeline.
     async fn respond(
         &self,
         mut request: Request<Incoming>,
@@ -507,14 +523,14 @@ impl Proxy {
             .as_ref()
             .is_some_and(|hijack| hijack.intercepts(&server))
         {
-            Upgrade::Hijack(server)
+            Upgrade::Intercept(server)
         } else if may_reach_any_host || self.pipeline.identifier.is_configured(&server) {
-            let stream = tunnel::dial(&services.upstream, &server).await?;
-            let guard = services.metrics.record_blind_tunnel(&server.authority());
+            let upstream_stream = tunnel::dial(&services.upstream, &server).await?;
+            let metrics_guard = services.metrics.record_blind_tunnel(&server.authority());
             Upgrade::Tunnel {
-                server: stream,
-                guard,
-                purpose: TransferPurpose::for_request(connection.client, request),
+                upstream_stream,
+                metrics_guard,
+                purpose: TransferPurpose::for_request(connection.client_ip, request),
                 span: Span::current(),
             }
         } else {
@@ -526,6 +542,7 @@ impl Proxy {
     }
 
     /// Ends the client's TLS connection inside a tunnel to `host`, and serves the requests in it.
+    /// `outer` is the connection that carries the tunnel.
     async fn serve_intercepted(
         self: &Arc<Self>,
         client: impl Io + 'static,
@@ -547,8 +564,8 @@ impl Proxy {
                     let item = RequestedItem {
                         host,
                         name: String::new(),
-                        // The agent has seen no request, and counts a failed handshake as the
-                        // failure of a pull of an image.
+                        // The handshake has failed before any request, so the agent cannot know
+                        // what the client wants. It assumes an image.
                         is_registry_request: true,
                         is_unconfigured_host: false,
                     };
@@ -563,7 +580,7 @@ impl Proxy {
             intercepted_host: Some(host),
             ..outer.inbound.clone()
         };
-        let connection = Connection::new(outer.client, inbound, outer.activity.clone());
+        let connection = Connection::new(outer.client_ip, inbound, outer.activity.clone());
         let handle = |request| self.clone().handle(request, connection.clone());
         if negotiated_http2(&client) {
             let mut is_paused = self.transfers.is_paused.subscribe();

@@ -19,14 +19,14 @@ impl Adapter for OtherAdapter<'_> {
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
             // Only a download is recorded as a bypass of the swarm. The swarm could never serve a
-            // write or a token.
-            let is_content = client_request.is_get()
+            // write, such as a push, or a request for a token.
+            let is_download = client_request.is_get()
                 && !matches!(client_request.item, Item::TokenAtRegistryRealm);
-            let miss = is_content.then_some(MissReason::Unusual);
+            let miss = is_download.then_some(MissReason::Unusual);
             let outcome = self.services.forwarder.forward(client_request, miss).await;
-            // The agent briefly caches its check of a file's URL, with the version that the
-            // upstream had then. This response may have told the client of a newer version, so that
-            // check is dropped.
+            // The URL may be that of a file. The agent briefly caches its access check for a file,
+            // together with the version that the upstream had then. The forwarded response may have
+            // told the client of a newer version, so any cached check is dropped.
             self.services
                 .authorizer
                 .file_checks

@@ -1,9 +1,11 @@
 //! Finds a runtime's certificates for registries, and saves its CAs in a file, so that the agent
-//! trusts them too. These are the imported CAs, which messages and the configuration crate call
-//! adopted.
+//! trusts them too. These are the imported CAs, which some messages call adopted.
 //!
 //! A client certificate is only reported. The agent would present it for every user of the node, so
 //! configuring it is the operator's decision.
+//!
+//! A parameter `root` is the host's file system, which this process may see under another directory
+//! than `/`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -34,38 +36,39 @@ pub(super) struct RuntimeTls {
 }
 
 impl RuntimeTls {
-    /// Adds the certificates in each registry's directory. If several of `folders` have a directory
-    /// for a registry, only the first counts.
+    /// Adds the certificates in `folders`, which are laid out like docker's `certs.d`, with one
+    /// directory per registry. If several of `folders` have a directory for a registry, only the
+    /// first counts.
     pub(super) fn add_from_certs_dirs(&mut self, root: &FsRoot, folders: &[PathBuf]) {
         let mut seen = BTreeSet::new();
-        for (host, folder) in directories(root, folders) {
+        for (host, folder) in registry_directories(root, folders) {
             // `hosts::settings_from_certificate_files` describes the directory's files as a
             // `hosts.toml` would.
             if seen.insert(host.clone())
                 && let Ok(document) =
                     hosts::settings_from_certificate_files(root, &root.resolve_symlinks(&folder))
             {
-                self.add_document(&host, &folder, &document);
+                self.add_from_hosts_toml(&host, &folder, &document);
             }
         }
     }
 
     /// Adds the certificates that containerd finds in `folders`, the directories of its
-    /// `config_path`. The fallback directory `_default` counts only for the `named` registries,
-    /// which are those that this command configures.
+    /// `config_path`. The fallback directory `_default` counts only for the `configured`
+    /// registries, which are those that `darter node configure` sets up.
     pub(super) fn add_from_hosts_folders(
         &mut self,
         root: &FsRoot,
         folders: &[PathBuf],
-        named: &[HostPort],
+        configured: &[HostPort],
     ) {
         let Some((first, others)) = folders.split_first() else {
             return;
         };
-        let found = directories(root, folders).map(|(host, _)| host);
-        for host in found.chain(named.iter().cloned()) {
+        let found = registry_directories(root, folders).map(|(host, _)| host);
+        for host in found.chain(configured.iter().cloned()) {
             if let Ok(hosts) = HostsConfig::find(root, first, others, &registry_name(&host)) {
-                self.add_document(&host, &hosts.folder, &hosts.document);
+                self.add_from_hosts_toml(&host, &hosts.folder, &hosts.document);
             }
         }
     }
@@ -77,7 +80,7 @@ impl RuntimeTls {
         host: &str,
         get: impl Fn(&str) -> Option<&'a str>,
     ) {
-        let Some(server) = host.parse().ok().and_then(|host| server(&host)) else {
+        let Some(server) = host.parse().ok().and_then(|host| api_server(&host)) else {
             return;
         };
         let file = |key| get(key).filter(|path| !path.is_empty());
@@ -91,11 +94,11 @@ impl RuntimeTls {
 
     /// Adds the certificates that the `hosts.toml` of `host` lists. Its paths are relative to
     /// `folder`.
-    fn add_document(&mut self, host: &HostPort, folder: &Path, document: &DocumentMut) {
+    fn add_from_hosts_toml(&mut self, host: &HostPort, folder: &Path, document: &DocumentMut) {
         for (url, table) in hosts_in_order(document) {
             let server = match url {
                 // An empty URL stands for the registry itself.
-                "" => server(host),
+                "" => api_server(host),
                 url => api_base_url(url, table).and_then(|url| Server::from_url(&url).ok()),
             };
             let Some(server) = server.filter(Server::is_https) else {
@@ -107,23 +110,24 @@ impl RuntimeTls {
             for file in list.chain(ca).filter_map(Value::as_str) {
                 self.cas.push((server.clone(), folder.join(file)));
             }
+            // `client` names a client certificate.
             if table.contains_key("client") {
                 self.mutual_tls_servers.push(server);
             }
         }
     }
 
-    /// Returns the runtime's CAs, except those that the agent's `registries` already list for the
-    /// same server. The certificate of the agent's port and any CA from `darter gen-ca` are left
-    /// out too, because they vouch for no registry.
+    /// Returns the runtime's CAs, except those that `config.registries` already lists for the same
+    /// server. The certificate of the agent's port and any CA from `darter gen-ca` are left out
+    /// too, because they vouch for no registry.
     pub(super) fn cas_to_import(
         &self,
         root: &FsRoot,
         runtime: RuntimeKind,
         config: &Config,
     ) -> Vec<ListedCa> {
-        let agent = local_address(config.proxy.listen).to_string();
-        let listed = |(server, file): &(Server, PathBuf)| {
+        let agent_address = local_address(config.proxy.listen).to_string();
+        let to_listed_ca = |(server, file): &(Server, PathBuf)| {
             // `resolve_symlinks` follows symlinks as the host would, and `locate` gives the path at
             // which this process finds the host's file.
             let mut cas =
@@ -135,31 +139,32 @@ impl RuntimeTls {
                         .any(|registry| registry.ca_certificates.contains(ca))
             });
             let server = server.address().to_string();
-            let is_agents_certificate = server == agent || file.ends_with(AGENT_CERT_FILE);
+            let is_agents_certificate = server == agent_address || file.ends_with(AGENT_CERT_FILE);
             (!is_agents_certificate && !cas.is_empty()).then(|| ListedCa {
                 runtime: command_line_name(&runtime),
                 server,
                 file: file.clone(),
-                // The agent can watch the file for changes only if this path is valid for it too.
+                // The agent *follows* a file by watching it for changes. It can do so only if the
+                // path is valid for the agent too, which is assumed if `root` is `/`.
                 is_followed: root.is_host(),
                 // The certificates are encoded again, because the file may also hold a private key.
                 pem: cas.iter().map(|ca| pem(ca)).collect(),
             })
         };
-        self.cas.iter().filter_map(listed).collect()
+        self.cas.iter().filter_map(to_listed_ca).collect()
     }
 
-    /// Returns a note for each server to which the runtime presents a client certificate, but for
-    /// which the agent has none. Only `registries` and the agent's pull-through caches (`via`)
-    /// count.
+    /// Returns a warning for each server to which the runtime presents a client certificate, but
+    /// for which the agent has none. Only the `configured` registries, which
+    /// `darter node configure` sets up, and the agent's pull-through caches (`via`) count.
     pub(super) fn client_certificate_warnings(
         &self,
         config: &Config,
-        registries: &[HostPort],
+        configured: &[HostPort],
     ) -> Vec<String> {
         let vias = config.registries.values();
         let vias = vias.filter_map(|registry| Server::from_url(registry.via.as_ref()?).ok());
-        let note = |server: Server| {
+        let warning = |server: Server| {
             let host = server.authority();
             format!(
                 "the runtime has a client certificate for {host}, and the agent has none. If that \
@@ -167,15 +172,15 @@ impl RuntimeTls {
                  all users of this node then have its rights"
             )
         };
-        let used = registries.iter().filter_map(server).chain(vias);
-        let notes = used
+        let used_servers = configured.iter().filter_map(api_server).chain(vias);
+        let warnings = used_servers
             .filter(|server| self.mutual_tls_servers.contains(server))
             .filter(|server| {
                 agent_settings(config, server)
                     .all(|registry| registry.client_tls_identity.is_none())
             })
-            .map(note);
-        BTreeSet::from_iter(notes).into_iter().collect()
+            .map(warning);
+        BTreeSet::from_iter(warnings).into_iter().collect()
     }
 }
 
@@ -190,20 +195,20 @@ pub(super) fn save_imported_cas(
     let list = imported_cas::read(path);
     let is_usable = list.is_ok();
     let list = list.unwrap_or_default().into_iter();
-    let (earlier, others): (Vec<_>, Vec<_>) =
+    let (earlier, of_other_runtimes): (Vec<_>, Vec<_>) =
         list.partition(|ca| ca.runtime == command_line_name(&runtime));
     cas.sort();
     cas.dedup();
     if is_usable && cas == earlier {
         return Ok(None);
     }
-    cas.extend(others);
+    cas.extend(of_other_runtimes);
     let text = serde_json::to_string_pretty(&cas)?;
-    let failed = || format!("the runtime's CAs cannot be saved in {}", path.display());
+    let failure_message = || format!("the runtime's CAs cannot be saved in {}", path.display());
     ensure!(
         text.len() as u64 <= imported_cas::FILE_BYTES_MAX,
         "{}: they are too many",
-        failed()
+        failure_message()
     );
     let written = if cas.is_empty() {
         fs::remove_file(path)
@@ -211,12 +216,13 @@ pub(super) fn save_imported_cas(
         let overwrite = true;
         atomic_file::write(path, &text, atomic_file::PUBLIC_MODE, overwrite)
     };
-    written.with_context(failed)?;
+    written.with_context(failure_message)?;
     Ok(Some(earlier))
 }
 
-/// Like [`save_imported_cas`], but adds the outcome to `notes`. A failure returns `None` and is not
-/// fatal, because it only affects the registries that need these CAs.
+/// Like [`save_imported_cas`], but adds the outcome to `notes`, which are messages for the
+/// operator. A failure returns `None` and is not fatal, because it only affects the registries that
+/// need these CAs.
 pub(super) fn import_cas(
     path: &Path,
     runtime: RuntimeKind,
@@ -230,17 +236,20 @@ pub(super) fn import_cas(
             ca.server
         )
     };
-    let imported: BTreeSet<_> = cas.iter().map(note).collect();
+    let success_notes: BTreeSet<_> = cas.iter().map(note).collect();
     let saved = save_imported_cas(path, runtime, cas);
     match &saved {
-        Ok(_) => notes.extend(imported),
+        Ok(_) => notes.extend(success_notes),
         Err(error) => notes.push(format!("{error:#}")),
     }
     saved.ok()?
 }
 
-/// Returns each registry's directory in `folders`.
-fn directories(root: &FsRoot, folders: &[PathBuf]) -> impl Iterator<Item = (HostPort, PathBuf)> {
+/// Returns the directories in `folders` that are named after a registry, each with that registry.
+fn registry_directories(
+    root: &FsRoot,
+    folders: &[PathBuf],
+) -> impl Iterator<Item = (HostPort, PathBuf)> {
     let entries = folders
         .iter()
         .flat_map(|folder| root.entries(folder).unwrap_or_default());
@@ -249,21 +258,22 @@ fn directories(root: &FsRoot, folders: &[PathBuf]) -> impl Iterator<Item = (Host
         .filter_map(|entry| Some((hosts::registry_of_folder(&entry)?, entry)))
 }
 
-/// Returns the server of a registry.
-fn server(host: &HostPort) -> Option<Server> {
+/// Returns the HTTPS server that has a registry's API.
+fn api_server(host: &HostPort) -> Option<Server> {
     match registry_name(host) {
         name if name == DOCKER_HUB_NAME => Server::https(DOCKER_HUB_API_HOST).ok(),
         name => Server::https(&name).ok(),
     }
 }
 
-/// Returns the entries of the agent's `registries` that apply to a server.
+/// Returns the entries of `config.registries` that apply to the server `wanted`.
 fn agent_settings<'a>(
     config: &'a Config,
     wanted: &Server,
 ) -> impl Iterator<Item = &'a RegistryConfig> {
     let registries = config.registries.iter();
-    registries.filter_map(move |(host, registry)| (server(host)? == *wanted).then_some(registry))
+    registries
+        .filter_map(move |(host, registry)| (api_server(host)? == *wanted).then_some(registry))
 }
 
 fn pem(certificate: &[u8]) -> String {

@@ -1,9 +1,8 @@
 //! One cached blob, complete or partial.
 //!
 //! A piece's *record* is its entry in the blob's journal, and has its proof. A *held file* is a
-//! file outside the cache that the agent has written for the configuration's `hold` list. The
-//! *held* pieces of a blob are simply those that it has stored, and have nothing to do with held
-//! files.
+//! file outside the cache that the agent has written for the configuration's `hold` list. A blob's
+//! `CacheArea` is the subdirectory of the cache that has its files.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,18 +34,19 @@ pub struct Blob {
     pub(super) id: BlobId,
     task: TaskId,
     pub(crate) geometry: Geometry,
-    /// When this process created or recovered the blob.
+    /// When this process created the blob, or found it in the cache at its start.
     pub(super) created_at: SystemTime,
     state: Mutex<BlobState>,
     /// The channel for progress updates. It is created for the first subscriber, because it is
     /// large and most cached blobs never get one.
     progress: OnceLock<watch::Sender<BlobProgress>>,
-    /// The open files, while they are in use. Never locked during a write to the disk.
+    /// The open files, while they are in use. This mutex is never locked during a write to the
+    /// disk.
     pub(super) files: Mutex<Weak<BlobFiles>>,
-    /// Held while a piece is written, because the kernel serialises writes to a file and makes
-    /// other writers spin. Also held while a corrupt piece is *dropped* from the blob, so that the
-    /// piece is not rewritten before its record is erased. Code that replaces the blob's files or
-    /// shrinks its reservation of space holds it too.
+    /// Locked while a piece is written, because the kernel serialises writes to a file and makes
+    /// other writers spin. Also locked while a corrupt piece is *dropped* from the blob, so that
+    /// the piece is not rewritten before its record is erased. Code that replaces the blob's files
+    /// or shrinks its reservation of space locks it too.
     ///
     /// The map has the dropped pieces with their former digests, where those are known. A rewrite
     /// compares the new digest with the former one to decide whether `changed_piece_count` must
@@ -69,17 +69,17 @@ pub struct BlobVersion {
 }
 
 impl Blob {
-    /// Creates a blob whose files are in `area` and contain the pieces `held`. It was last used
-    /// `idle` ago.
+    /// Creates a blob whose files are in `area` and contain `stored_pieces`. `idle_for` is the time
+    /// since its last use.
     pub(super) fn new(
         context: &Arc<StoreContext>,
         task: TaskId,
         geometry: Geometry,
-        held: Bitmap,
+        stored_pieces: Bitmap,
         area: CacheArea,
-        idle: Duration,
+        idle_for: Duration,
     ) -> Self {
-        let state = BlobState::new(*task.digest(), geometry, held, area, idle);
+        let state = BlobState::new(*task.digest(), geometry, stored_pieces, area, idle_for);
         Self {
             id: context.piece_cache.allocate_blob_id(),
             task,
@@ -137,13 +137,13 @@ impl Blob {
     /// the latest one after that.
     pub fn subscribe(&self) -> watch::Receiver<BlobProgress> {
         let state = lock(&self.state);
-        let new = || watch::Sender::new(state.progress());
-        self.progress.get_or_init(new).subscribe()
+        let new_sender = || watch::Sender::new(state.progress());
+        self.progress.get_or_init(new_sender).subscribe()
     }
 
     /// Returns what members have signed about the stored pieces, or nothing if the journal cannot
-    /// be read. A poisoned blob has no files, and returns the statements that were saved when it
-    /// was poisoned, but only once.
+    /// be read. A poisoned blob has no files. The first call for it returns the statements that
+    /// were saved when it was poisoned, and later calls return nothing.
     ///
     /// Blocks the thread to read the journal. It is meant for the rare case in which a blob is
     /// wrong, and the caller must find the member that is to blame.
@@ -163,7 +163,7 @@ impl Blob {
             tracing::warn!(task = %self.task, %error, "the proofs of a blob cannot be read");
             Vec::new()
         });
-        let held = self.with_state(|state| state.stored_pieces().clone());
+        let stored_pieces = self.with_state(|state| state.stored_pieces().clone());
         let proofs = proofs.into_iter();
         let statement = |(piece, proof)| SignedPieceStatement {
             piece,
@@ -174,7 +174,7 @@ impl Blob {
                 .map(|midstates| Box::new(midstates.states)),
         };
         proofs
-            .filter(|(piece, _)| held.contains(*piece))
+            .filter(|(piece, _)| stored_pieces.contains(*piece))
             .map(statement)
             .collect()
     }
@@ -185,8 +185,8 @@ impl Blob {
         self.with_state(|state| state.guarantees.is_digest_unconfirmed(piece))
     }
 
-    /// Returns the midstates against which an unconfirmed piece was checked on arrival. Returns
-    /// `None` for any other piece. Blocking.
+    /// Returns the midstates against which a piece was checked on arrival. Returns `None` unless
+    /// `is_digest_unconfirmed` is true for the piece. Blocking.
     pub(super) fn vouched_midstates(
         &self,
         files: &BlobFiles,
@@ -207,10 +207,10 @@ impl Blob {
     /// # Errors
     /// [`StoreError::ProofMismatch`] or [`StoreError::NoSuchPiece`] if the sender is at fault.
     /// [`StoreError::Full`], [`StoreError::Unwritable`] or [`StoreError::Unreadable`] if the disk
-    /// is. [`StoreError::Poisoned`] or [`StoreError::Gone`] if the blob no longer accepts pieces.
-    /// [`StoreError::Stopped`] if the agent is shutting down. The piece is not stored in these
-    /// cases, except that a write may still finish after a shutdown has begun or the disk has timed
-    /// out.
+    /// is at fault. [`StoreError::Poisoned`] or [`StoreError::Gone`] if the blob no longer accepts
+    /// pieces. [`StoreError::Stopped`] if the agent is shutting down. The piece is not stored in
+    /// these cases, except that a write may still finish after a shutdown has begun or the disk has
+    /// timed out.
     pub async fn write(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -238,16 +238,17 @@ impl Blob {
                 verify::read_piece_without_waiting(&files, &self.context.buffers, piece)
             })
         };
-        let stored = match self.piece_in_memory(piece).or_else(read_from_page_cache) {
-            Some(stored) => stored,
+        let verified = match self.piece_in_memory(piece).or_else(read_from_page_cache) {
+            Some(verified) => verified,
             None => self.read_from_disk(piece).await?,
         };
         // The blob may have been poisoned during the read.
         self.with_state(|state| state.check_servable_and_touch(piece))?;
-        Ok(stored.into_parts())
+        Ok(verified.into_parts())
     }
 
-    /// Returns a piece that is in memory. The caller must check that it may be served.
+    /// Returns a piece that is in memory: in the buffer where it waits to be written, or in the
+    /// store's cache of pieces. The caller must check that it may be served.
     pub(super) fn piece_in_memory(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
         let buffered = self.files_if_open().and_then(|files| files.buffered(piece));
         buffered.or_else(|| self.context.piece_cache.get(self.id, piece))
@@ -291,9 +292,13 @@ impl Blob {
                 .directory
                 .open_data_and_journal(area, self.task.digest())
             {
-                Ok(pair) => {
-                    let mut opened =
-                        BlobFiles::new(self.task, self.geometry, pair, &self.check_memo);
+                Ok(data_and_journal) => {
+                    let mut opened = BlobFiles::new(
+                        self.task,
+                        self.geometry,
+                        data_and_journal,
+                        &self.check_memo,
+                    );
                     opened.blob_offset = held_file_offset.unwrap_or(0);
                     let opened = Arc::new(opened);
                     // After a failed sync to the disk, pieces are verified on every read.
@@ -352,8 +357,9 @@ impl Blob {
         })
     }
 
-    /// Returns whether the task's id is not just the digest of its bytes. Such an id includes an
-    /// upstream (`TaskId::claimed`), or a file's version (`TaskId::file`).
+    /// Returns whether the task's id is not just the digest of its bytes. Such an id also names the
+    /// upstream that claims to have that digest (`TaskId::claimed`), or names a file's version
+    /// instead of a digest (`TaskId::file`).
     pub(super) fn is_named_by_more_than_digest(&self) -> bool {
         self.task.content() != Some(*self.task.digest())
     }
@@ -363,7 +369,7 @@ impl Blob {
         self.with_state(|state| state.held_file_offset.is_some())
     }
 
-    /// Returns whether the bytes belong to a container runtime.
+    /// Returns whether the bytes are in the container runtime's content store.
     pub(super) fn is_in_runtime(&self) -> bool {
         self.is_in_runtime_or_held_file() && !self.is_in_held_file()
     }

@@ -1,14 +1,14 @@
 //! The SHA-256 [`Midstates`] of pieces, and their format on disk. With them this node hashes each
-//! piece only once, and its peers can hash pieces in parallel. A *part* is a slice of a large file
-//! that is shared as a task of its own. It has no digest of its own, so its midstates are states of
-//! the SHA-256 of the whole file that it belongs to.
+//! piece only once, and its peers can hash pieces in parallel. A part of a large file has no digest
+//! of its own, so its midstates are states of the SHA-256 of the whole file that it belongs to.
 //!
 //! The encoded midstates of one piece are a *record*. Records are at first in memory, where they
 //! last only while the blob's files are open. They are saved in the blob's journal (see `journal`)
-//! after the proofs, where earlier releases do not read. Each piece has a fixed slot with its eight
-//! starting states, its final state, a little-endian CRC-32 and a checksum. The checksum is keyed
-//! with the piece's digest, so a hole, a torn record or the record of replaced bytes reads as
-//! missing. A missing record only means that its piece is hashed again.
+//! after the proofs, where earlier releases of darter do not read. Each piece has a fixed slot
+//! there for its record: the state before each eighth of the piece, the final state, a
+//! little-endian CRC-32 of the piece's bytes, and a checksum of the record. The checksum is keyed
+//! with the piece's digest, so an unwritten slot, a torn record or the record of replaced bytes
+//! reads as missing. A missing record only means that its piece is hashed again.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,11 @@ use bytes::Bytes;
 use darter_sha256::{Midstates, SliceStartStates, StateBytes};
 use darter_tracker::{PieceDigest, PieceIndex};
 
+const CRC_BYTES: usize = size_of::<u32>();
 const CHECKSUM_BYTES: usize = 16;
 
 pub(super) const RECORD_BYTES: usize =
-    size_of::<SliceStartStates>() + size_of::<StateBytes>() + 4 + CHECKSUM_BYTES;
+    size_of::<SliceStartStates>() + size_of::<StateBytes>() + CRC_BYTES + CHECKSUM_BYTES;
 
 /// The midstates that this node has computed from the bytes of a piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,17 +44,17 @@ impl PieceMidstates {
         Self { states, crc }
     }
 
-    /// Returns whether `chunks`, as read from this piece of a part, are still the bytes that were
-    /// hashed. A caller needs this cheap check before it uses the midstates instead of hashing the
-    /// bytes, because the store does not notice damage on disk while it trusts an earlier
-    /// verification of the piece (see `checks`).
+    /// Returns whether `chunks` are still the bytes from which these midstates were computed. It is
+    /// only for the pieces of a part. A caller needs this cheap check before it uses the midstates
+    /// instead of hashing the bytes. The store does not hash a piece on every read (see `checks`),
+    /// and so may not have noticed damage on disk.
     #[must_use]
     pub fn matches_bytes(&self, chunks: &[Bytes]) -> bool {
         let length: usize = chunks.iter().map(Bytes::len).sum();
         length == self.states.length && crc(chunks) == self.crc
     }
 
-    /// Returns the state before each eighth of the piece, which a peer needs to hash them in
+    /// Returns the state before each eighth of the piece, with which a peer can hash the eighths in
     /// parallel.
     #[must_use]
     pub fn slice_start_states(&self) -> SliceStartStates {
@@ -73,8 +74,8 @@ impl PieceMidstates {
         [&body, &checksum.as_bytes()[..CHECKSUM_BYTES]].concat()
     }
 
-    /// Decodes the record of a piece of `length` bytes. Returns `None` unless its checksum matches
-    /// `digest`.
+    /// Decodes the record of a piece of `length` bytes. Returns `None` unless its checksum is the
+    /// right one for a piece with this `digest`.
     pub(super) fn decode(record: &[u8], digest: &PieceDigest, length: usize) -> Option<Self> {
         let (states, rest) = record.as_chunks();
         let (&end, starts) = states.split_last()?;
@@ -121,9 +122,9 @@ impl UnsavedMidstateRecords {
     /// and returns the result.
     pub(super) fn write_into(&self, mut slots: Vec<u8>) -> Vec<u8> {
         for (piece, record) in &self.by_piece {
-            let at = piece.0 as usize * RECORD_BYTES;
-            slots.resize(slots.len().max(at + RECORD_BYTES), 0);
-            slots[at..at + RECORD_BYTES].copy_from_slice(record);
+            let offset = piece.0 as usize * RECORD_BYTES;
+            slots.resize(slots.len().max(offset + RECORD_BYTES), 0);
+            slots[offset..offset + RECORD_BYTES].copy_from_slice(record);
         }
         slots
     }

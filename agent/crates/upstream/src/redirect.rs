@@ -1,13 +1,13 @@
-//! Requests blobs, following the registry's redirects.
+//! Requests blobs and files, following the upstream's redirects.
 //!
 //! An upstream's *storage* is the other server to which it redirects downloads, such as S3 or a
 //! CDN. A request's *destination* is the URL to which its redirects must lead (see
 //! `UpstreamRequest::destination`). A *cached target* is the URL to which the upstream has recently
 //! redirected the same request, usually a signed URL of its storage (see `redirect_cache`).
 //!
-//! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` has those
-//! for the agent's own requests for content, and `ReadWithoutFailover` has those for most forwarded
-//! reads.
+//! A request's `Purpose` decides the timeouts of its connection. `ContentOrAccessCheck` is the
+//! purpose of the agent's own requests for content, and `ReadWithoutFailover` that of most
+//! forwarded reads.
 
 use std::ops::Range;
 
@@ -30,13 +30,13 @@ use super::{fetch, headers, target};
 pub struct FollowedResponse {
     /// The response. Its body has not been read.
     pub response: Response<Incoming>,
-    /// Whether it came from the requested server, without a redirect to any other. That server need
-    /// not be a registry.
+    /// Whether it came from the requested server, without a redirect to any other.
     pub by_requested_server: bool,
     /// The URL that it came from.
     pub url: Uri,
     /// The last URL on the requested server, before any redirect left it.
     pub last_url_on_requested_server: Uri,
+    /// `url` with the settings for connecting to its server.
     pub(crate) target: UpstreamTarget,
 }
 
@@ -48,8 +48,8 @@ impl FollowedResponse {
         redirect_to_registry(&self.url, self.by_requested_server)
     }
 
-    /// Returns whether the response is successful and has the version and the destination that
-    /// `request` requires, if any.
+    /// Returns whether the response is successful and has the file's version and the destination
+    /// that `request` requires, if any.
     #[must_use]
     pub fn is_success_for_required_version(&self, request: &UpstreamRequest) -> bool {
         let version = request.version.as_ref();
@@ -80,26 +80,26 @@ type FollowResult = Result<FollowedResponse, UpstreamError>;
 
 impl Upstream {
     /// Requests a range like [`Self::request_blob`], and retries once if the redirect target
-    /// refuses. A signed URL may have expired, and the registry then issues a fresh one.
+    /// refuses. A signed URL may have expired, and the upstream then issues a fresh one.
     pub async fn get_range(&self, request: &UpstreamRequest, range: &Range<u64>) -> FollowResult {
         self.get_ranges(request, std::slice::from_ref(range)).await
     }
 
     /// Like [`Self::get_range`], for several ranges in one request.
     async fn get_ranges(&self, request: &UpstreamRequest, ranges: &[Range<u64>]) -> FollowResult {
-        let followed = self.get_ranges_from_registry(request, ranges).await?;
+        let followed = self.get_ranges_from_upstream(request, ranges).await?;
         if followed.by_requested_server
             || error_class_of(&followed.response) != Some(ErrorClass::Refused)
         {
             return Ok(followed);
         }
-        self.get_ranges_from_registry(request, ranges).await
+        self.get_ranges_from_upstream(request, ranges).await
     }
 
-    /// Requests ranges from the client's cached redirect target, if there is one. The upstream is
-    /// not asked then, so a success does not show that the client still has access. If there is no
-    /// such target, or the target fails, the upstream is asked. The request must not have signed
-    /// headers (`UpstreamRequest::verbatim`).
+    /// Requests ranges from the request's cached target, if there is one. The upstream is not asked
+    /// then, so a success does not show that the client still has access. If there is no such
+    /// target, or the target fails, the upstream is asked. The request must not have headers that a
+    /// signature covers (`UpstreamRequest::verbatim`).
     pub async fn get_ranges_from_cached_target(
         &self,
         request: &UpstreamRequest,
@@ -108,12 +108,12 @@ impl Upstream {
         // A large file is fetched in parts, which start together. Only the first request asks the
         // upstream, and the others wait and use its cached target.
         if request.part.is_some()
-            && let Some(first) = self
+            && let Some(result) = self
                 .redirects
                 .run_if_first(request, Box::pin(self.get_ranges(request, ranges)))
                 .await
         {
-            return first;
+            return result;
         }
         let Some((target, _)) = self.redirects.get(request) else {
             return self.get_ranges(request, ranges).await;
@@ -135,29 +135,29 @@ impl Upstream {
         }
     }
 
-    /// Requests ranges from the registry and caches the redirect target.
-    async fn get_ranges_from_registry(
+    /// Requests ranges from the upstream and caches the redirect target.
+    async fn get_ranges_from_upstream(
         &self,
         request: &UpstreamRequest,
         ranges: &[Range<u64>],
     ) -> FollowResult {
         let mut headers = headers::for_blob(&request.headers);
-        let mut start = self.first_hop(&request.sent_url(), &request.auth)?;
+        let mut first_hop = self.first_hop(&request.sent_url(), &request.auth)?;
         // An upstream may sign its redirect for only the range that it was asked for. So if it is
         // known to redirect, the `Range` header is sent only to its storage. The signed URL is then
         // valid for all ranges, and can be cached.
         if request.redirects_to_storage {
-            set_range(&mut start.storage_headers, ranges);
+            set_range(&mut first_hop.storage_headers, ranges);
         } else {
             set_range(&mut headers, ranges);
         }
-        let has_digest = may_redirect_to_plain_http(request);
+        let allows_plain_http = may_redirect_to_plain_http(request);
         let followed = self
             .follow_redirects(
                 Purpose::ContentOrAccessCheck,
-                has_digest,
+                allows_plain_http,
                 &Method::GET,
-                start,
+                first_hop,
                 headers,
             )
             .await?;
@@ -165,11 +165,12 @@ impl Upstream {
             && followed.by_requested_server
             && followed.response.status().is_success()
         {
-            // The upstream has not redirected after all, and is sending the whole file.
+            // The upstream has not redirected after all. It has got no `Range` header, and so is
+            // sending the whole file.
             drop(followed);
             let mut request = request.clone();
             request.redirects_to_storage = false;
-            return Box::pin(self.get_ranges_from_registry(&request, ranges)).await;
+            return Box::pin(self.get_ranges_from_upstream(&request, ranges)).await;
         }
         if followed.by_requested_server || !followed.response.status().is_success() {
             return Ok(followed);
@@ -188,19 +189,19 @@ impl Upstream {
         Ok(followed)
     }
 
-    /// Requests ranges from the request's destination, after the upstream has redirected to `other`
-    /// instead. A server that rotates among mirrors does so, and nothing shows that two mirrors
-    /// have the same file. Returns `None` if the destination is on the requested server, would lose
-    /// TLS, or does not serve the required version.
+    /// Requests ranges from the request's destination, after the upstream has redirected to
+    /// `other_url` instead. A server that rotates among download sites does so, and nothing shows
+    /// that two sites have the same file. Returns `None` if the destination is on the requested
+    /// server, would lose TLS, or does not serve the required version.
     async fn get_ranges_from_destination(
         &self,
         request: &UpstreamRequest,
-        other: &Uri,
+        other_url: &Uri,
         ranges: &[Range<u64>],
     ) -> Option<FollowedResponse> {
         let url = format!(
             "{}://{}",
-            other.scheme_str()?,
+            other_url.scheme_str()?,
             request.destination.as_ref()?
         );
         let url: Uri = url.parse().ok()?;
@@ -209,7 +210,8 @@ impl Upstream {
         }
         let requested = self.target(&request.url).ok()?;
         let mut target = self.target(&url).ok()?;
-        // The scheme is that of `other`, which alone may be configured for plain HTTP.
+        // A destination has no scheme, so `url` has that of `other_url`. That may be plain HTTP,
+        // which the configuration may allow for the host of `other_url` but not for this one.
         if loses_tls(&requested, &target) {
             return None;
         }
@@ -229,13 +231,13 @@ impl Upstream {
     ) -> FollowResult {
         let mut headers = headers::for_cross_origin(&headers::for_blob(&request.headers));
         set_range(&mut headers, ranges);
-        let start = Hop::to_other_host(target);
-        let has_digest = may_redirect_to_plain_http(request);
+        let first_hop = Hop::to_other_host(target);
+        let allows_plain_http = may_redirect_to_plain_http(request);
         self.follow_redirects(
             Purpose::ContentOrAccessCheck,
-            has_digest,
+            allows_plain_http,
             &Method::GET,
-            start,
+            first_hop,
             headers,
         )
         .await
@@ -243,10 +245,11 @@ impl Upstream {
 
     /// Requests a blob with the client's headers and `extra_headers`, following redirects.
     ///
-    /// Like other clients, this follows a redirect to plain HTTP, but only if a digest protects the
-    /// bytes, the request is a file's access check, or the host is configured for plain HTTP.
-    /// [`crate::dial::filter`] checks the address of every hop. The client's headers go only to the
-    /// registry's own server, and are not restored if a redirect leads back there.
+    /// This follows a redirect from HTTPS to plain HTTP, as other HTTP clients do, but only if a
+    /// digest protects the bytes, the request is a file's access check, or the host is configured
+    /// for plain HTTP. [`crate::dial::filter`] checks the address of every hop. The client's
+    /// headers go only to the requested server, and are not restored if a redirect leads back
+    /// there.
     ///
     /// # Errors
     /// If there is no response, or a redirect cannot be followed. An error status is returned as a
@@ -262,49 +265,54 @@ impl Upstream {
         self.redirects.forget(request);
         let mut headers = headers::for_blob(&request.headers);
         headers.extend(extra_headers.unwrap_or_default());
-        let start = self.first_hop(&request.sent_url(), &request.auth)?;
-        let has_digest = may_redirect_to_plain_http(request);
+        let first_hop = self.first_hop(&request.sent_url(), &request.auth)?;
+        let allows_plain_http = may_redirect_to_plain_http(request);
         self.follow_redirects(
             Purpose::ContentOrAccessCheck,
-            has_digest,
+            allows_plain_http,
             method,
-            start,
+            first_hop,
             headers,
         )
         .await
     }
 
     /// Requests any file with exactly these headers. Redirects are handled as in
-    /// [`Self::request_blob`] for a file without a digest.
+    /// [`Self::request_blob`], but may lead from HTTPS to plain HTTP only at a host that is
+    /// configured for it.
     pub async fn request_url(
         &self,
         method: &Method,
         url: &Uri,
         headers: HeaderMap,
     ) -> FollowResult {
-        let start = self.first_hop(url, &Auth::default())?;
-        self.follow_redirects(Purpose::ReadWithoutFailover, false, method, start, headers)
+        let first_hop = self.first_hop(url, &Auth::default())?;
+        let purpose = Purpose::ReadWithoutFailover;
+        let allows_plain_http = false;
+        self.follow_redirects(purpose, allows_plain_http, method, first_hop, headers)
             .await
     }
 
-    /// Follows a redirect that was the response to `request`. `redirect` holds the headers of that
-    /// response. Further redirects are handled as in [`Self::request_url`].
+    /// Follows a redirect that was the response to `request`. Further redirects are handled as in
+    /// [`Self::request_url`].
     pub async fn follow_redirect(
         &self,
         method: &Method,
         request: &UpstreamRequest,
-        redirect: &HeaderMap,
+        redirect_headers: &HeaderMap,
     ) -> FollowResult {
         let mut headers = request.headers.clone();
         headers::strip_hop_by_hop(&mut headers);
         let hop = self.first_hop(&request.sent_url(), &request.auth)?;
-        let hop = self.next_hop(hop, redirect, false, &mut headers)?;
+        let allows_plain_http = false;
+        let hop = self.next_hop(hop, redirect_headers, allows_plain_http, &mut headers)?;
         let purpose = Purpose::of_forwarded_read(&request.url);
-        self.follow_redirects(purpose, false, method, hop, headers)
+        self.follow_redirects(purpose, allows_plain_http, method, hop, headers)
             .await
     }
 
-    /// Makes the next fetch for this client ask the upstream where the file is.
+    /// Forgets the request's cached target, so that the next fetch asks the upstream where the file
+    /// is.
     pub fn forget_redirect(&self, request: &UpstreamRequest) {
         self.redirects.forget(request);
     }
@@ -317,15 +325,18 @@ impl Upstream {
         })
     }
 
-    /// Returns the target of a redirect, and removes the headers that must not reach it.
+    /// Returns the hop to which `hop` has been redirected, and removes from `headers` those that
+    /// must not be sent there.
     fn next_hop(
         &self,
         hop: Hop,
-        redirect: &HeaderMap,
-        has_digest: bool,
+        redirect_headers: &HeaderMap,
+        allows_plain_http: bool,
         headers: &mut HeaderMap,
     ) -> Result<Hop, UpstreamError> {
-        let location = redirect.get(LOCATION).and_then(|value| value.to_str().ok());
+        let location = redirect_headers
+            .get(LOCATION)
+            .and_then(|value| value.to_str().ok());
         let location = location.ok_or(UpstreamError::InvalidResponse(
             "its redirect has no location",
         ))?;
@@ -334,7 +345,7 @@ impl Upstream {
             .map_err(|_| {
                 UpstreamError::InvalidResponse("it redirected to an invalid or non-HTTP URL")
             })?;
-        if !has_digest && loses_tls(&hop.target, &target) {
+        if !allows_plain_http && loses_tls(&hop.target, &target) {
             return Err(UpstreamError::InsecureRedirect);
         }
         if hop.by_requested_server && target.server == hop.target.server {
@@ -348,17 +359,18 @@ impl Upstream {
             RegistryPath::parse(target.uri.path()).is_some_and(|path| path.is_manifest())
         };
         Ok(Hop {
-            has_left_api: hop.has_left_api || is_manifest(&hop.target) && !is_manifest(&target),
+            has_left_manifest_api: hop.has_left_manifest_api
+                || is_manifest(&hop.target) && !is_manifest(&target),
             ..Hop::to_other_host(target)
         })
     }
 
-    /// Follows redirects, and returns the final response and its target. `has_digest` means that
-    /// the bytes will be verified, whatever their route.
+    /// Follows redirects, and returns the final response and its target. With `allows_plain_http`,
+    /// a redirect may lead from HTTPS to any host's plain HTTP.
     async fn follow_redirects(
         &self,
         purpose: Purpose,
-        has_digest: bool,
+        allows_plain_http: bool,
         method: &Method,
         mut hop: Hop,
         mut headers: HeaderMap,
@@ -374,14 +386,14 @@ impl Upstream {
                 Ok(response) => (response.status(), error_class_of(response)),
                 Err(error) => (error.status(), Some(error.error_class())),
             };
-            if hop.has_left_api && error_class.is_some_and(ErrorClass::is_outage) {
+            if hop.has_left_manifest_api && error_class.is_some_and(ErrorClass::is_outage) {
                 return Err(UpstreamError::InvalidResponse(
                     "it redirected to a host that is down",
                 ));
             }
-            // If a redirect has led to another registry, its rate limit applies only to the agent's
-            // anonymous token. The client gets the redirect, because it may have credentials for
-            // that registry.
+            // If a redirect has led to another registry, a rate limit there applies only to the
+            // agent's anonymous requests. The client gets the redirect, because it may have
+            // credentials for that registry.
             if let Some(retry_after) = error_class.and_then(ErrorClass::pause)
                 && let Some(redirect) =
                     redirect_to_registry(&hop.target.uri, hop.by_requested_server)
@@ -394,12 +406,12 @@ impl Upstream {
             }
             let mut response = sent?;
             if is_redirect(response.status()) {
-                hop = self.next_hop(hop, response.headers(), has_digest, &mut headers)?;
+                hop = self.next_hop(hop, response.headers(), allows_plain_http, &mut headers)?;
                 continue;
             }
             if !hop.by_requested_server {
-                // The client would attribute these headers to the host that it has asked, and would
-                // send that host the cookies or answer its challenge.
+                // The client would attribute these headers to the requested server, and would send
+                // the cookies, or its answer to the challenge, to that server.
                 response.headers_mut().remove(SET_COOKIE);
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
@@ -420,9 +432,10 @@ struct Hop {
     target: UpstreamTarget,
     /// Whether every hop so far has been on the requested server.
     by_requested_server: bool,
-    /// Whether a manifest has been redirected to a URL that is no manifest's. That URL may be a
-    /// sign-in page, so a failure there does not count as an outage of the registry.
-    has_left_api: bool,
+    /// Whether a request for a manifest has been redirected to a URL whose path is not that of a
+    /// manifest. That URL may be a sign-in page, so a failure there does not count as an outage of
+    /// the registry.
+    has_left_manifest_api: bool,
     /// Headers that are added once the chain leaves the requested server.
     storage_headers: HeaderMap,
     auth: Auth,
@@ -435,7 +448,7 @@ impl Hop {
         Self {
             target,
             by_requested_server: false,
-            has_left_api: false,
+            has_left_manifest_api: false,
             storage_headers: HeaderMap::new(),
             auth: Auth::without_credentials(),
         }
@@ -445,11 +458,11 @@ impl Hop {
 /// Returns whether `url` has the host, the path and all parameters of `destination`, which has no
 /// scheme. `url` may have further parameters, such as a signature.
 fn is_at(url: &Uri, destination: &str) -> bool {
-    let (place, query) = destination.split_once('?').unwrap_or((destination, ""));
+    let (host_and_path, query) = destination.split_once('?').unwrap_or((destination, ""));
     let host = url.authority().map_or("", |authority| authority.as_str());
     let pairs = url.query().unwrap_or_default().split('&');
     let mut required = query.split('&').filter(|pair| !pair.is_empty());
-    place.strip_prefix(host) == Some(url.path())
+    host_and_path.strip_prefix(host) == Some(url.path())
         && required.all(|pair| pairs.clone().any(|present| present == pair))
 }
 
@@ -474,14 +487,15 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
     }
 }
 
-/// Returns whether a step leads from HTTPS to plain HTTP, at a host that is not configured for it.
+/// Returns whether a redirect leads from HTTPS to plain HTTP, at a host that is not configured for
+/// it.
 fn loses_tls(from: &UpstreamTarget, to: &UpstreamTarget) -> bool {
     from.server.is_https() && !to.server.is_https() && !to.is_configured_for_http
 }
 
 /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
-/// version. Such a request is for content that its digest verifies, or it is a file's access check,
-/// which has yet to learn the version.
+/// particular version of a file. Such a request is for content that is verified by its digest, or
+/// it is a file's access check, which has yet to learn the version.
 fn may_redirect_to_plain_http(request: &UpstreamRequest) -> bool {
     request.version.is_none()
 }

@@ -1,8 +1,7 @@
 //! Starts, continues and ends runs, which are the range requests to the upstream.
 //!
-//! A *hedge* is a second run for the rest of a slow one. A pull is *scattered* if its readers want
-//! many short ranges, which then share one lease and one run. The node collects the measurements in
-//! `upstream.sample`, and `upstream.advice` has what it has learnt from those of all its pulls.
+//! A pull records its measurements of the upstream in `upstream.sample`, from where the node
+//! collects them. `upstream.advice` has what the node has learnt from the samples of all its pulls.
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +15,12 @@ use crate::task::action::{Action, RunId};
 use crate::upload::UnsharedPieces;
 use crate::{run_length, scatter, times};
 
-/// How long a node waits before it asks for another lease, after one without a piece that it wants.
-/// An immediate request would get the same lease again.
+/// How long a node waits before it asks for another lease, after it has got a lease in which it
+/// wants no piece. An immediate request would get the same lease again.
 const USELESS_LEASE_RETRY: Duration = times::GONE;
 
-/// The same for a node that reads only some ranges, which gets such leases often while its reader
-/// waits.
+/// Replaces `USELESS_LEASE_RETRY` for a pull that wants only some ranges of its blob. Such a pull
+/// often gets useless leases while its reader waits.
 const PARTIAL_READ_RETRY: Duration = times::PULSE;
 
 impl Downloader {
@@ -32,25 +31,29 @@ impl Downloader {
         lease: Lease,
         now: Instant,
     ) -> Instant {
-        let granted = Some((home, lease.id));
+        let home_and_lease = Some((home, lease.id));
         if self.upstream.ignores_ranges() {
-            // The upstream serves no ranges, so this lease is useless. It shows that no member is
-            // fetching the whole blob any more, so this node asks to do that.
+            // The upstream serves no ranges, so this lease is useless. That the home has granted it
+            // shows that no member is fetching the whole blob any more, so this node asks for a
+            // lease of the whole blob.
             self.request_whole_blob_lease();
             return now;
         }
         if self.is_scattered
             && let Some(span) = self.clamp_range(lease.pieces)
         {
-            // Within its span, the lease covers the ranges that the last call has listed.
+            // `span` reaches from the lease's first piece to its last. Within it, the lease covers
+            // the ranges that this node has listed in its last PullPiece call.
             let pieces =
                 scatter::leased(span, &self.link.pull_piece_calls.scattered_runs).collect();
-            let actions = self.upstream.start_scattered(granted, span, pieces, now);
+            let actions = self
+                .upstream
+                .start_scattered(home_and_lease, span, pieces, now);
             self.actions.extend(actions);
             return now;
         }
         let Some(pieces) = self.first_wanted_range(lease.pieces) else {
-            self.upstream.release_lease(granted);
+            self.upstream.release_lease(home_and_lease);
             let delay = if self.is_partial_read() {
                 PARTIAL_READ_RETRY
             } else {
@@ -58,13 +61,13 @@ impl Downloader {
             };
             return now + delay;
         };
-        let actions = self.upstream.start(granted, pieces, now);
+        let actions = self.upstream.start(home_and_lease, pieces, now);
         self.actions.extend(actions);
         now
     }
 
-    /// Counts a fetched piece. A task without neighbours may request its next run immediately,
-    /// since no peer has to take its pieces first.
+    /// Counts a fetched piece. A pull without neighbours may ask the home for its next lease
+    /// (PullPiece) immediately, since no peer has to take its pieces first.
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
         self.upstream.sample.bytes += u64::from(self.geometry.piece_length(piece));
@@ -73,8 +76,8 @@ impl Downloader {
         }
     }
 
-    /// Measures the wait for a run's first piece and the rate after it, and updates the run length
-    /// that amortises such a wait (`run_length`).
+    /// Measures a run's time to first byte and its rate after the first piece. From these it
+    /// updates the desired length of runs, which amortises the time to first byte (`run_length`).
     fn measure_run(&mut self, run: RunId, now: Instant) {
         let upstream = &mut self.upstream;
         let Some(run) = upstream
@@ -85,21 +88,23 @@ impl Downloader {
             return;
         };
         let first_piece_at = *run.first_piece_at.get_or_insert(now);
-        let further = run.next_piece.saturating_sub(run.pieces.first.0 + 1);
+        let pieces_after_first = run.next_piece.saturating_sub(run.pieces.first.0 + 1);
         let elapsed = now.saturating_duration_since(first_piece_at);
-        let Some(piece_time) = elapsed.checked_div(further) else {
+        let Some(time_per_piece) = elapsed.checked_div(pieces_after_first) else {
             return;
         };
-        let wait = first_piece_at.saturating_duration_since(run.started_at + piece_time);
-        let bytes = u64::from(further) * u64::from(self.geometry.piece_size().bytes());
-        let run_bytes =
-            run_length::estimate(upstream.advice.desired_run_bytes, wait, bytes, elapsed);
+        let time_to_first_byte =
+            first_piece_at.saturating_duration_since(run.started_at + time_per_piece);
+        let bytes = u64::from(pieces_after_first) * u64::from(self.geometry.piece_size().bytes());
+        let previous_estimate = upstream.advice.desired_run_bytes;
+        let run_bytes = run_length::estimate(previous_estimate, time_to_first_byte, bytes, elapsed);
         upstream.advice.desired_run_bytes = run_bytes;
         upstream.sample.desired_run_bytes = Some(run_bytes);
     }
 
     /// Gives each run further *credit*, which is the number of pieces that may be read from its
-    /// response. Also drops the runs that have timed out or finished.
+    /// response. Also starts hedges and tail runs, and drops the runs that have timed out, have
+    /// finished or are no longer needed.
     pub(in crate::task) fn drive_runs(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
@@ -107,27 +112,30 @@ impl Downloader {
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         self.start_tail_runs(now);
-        let home_silent = self.link.is_silent_or_homeless(&self.timeouts, now);
-        let ended = self.upstream.end_unwanted(self.pieces.unwanted());
-        self.actions.extend(ended);
+        let does_home_respond = !self.link.is_silent_or_homeless(&self.timeouts, now);
+        let stop_actions = self.upstream.end_unwanted(self.pieces.unwanted());
+        self.actions.extend(stop_actions);
         for (id, run) in &mut self.upstream.runs {
-            let size = run.batch_size(&self.geometry, &self.tuning, self.pieces_per_batch_min);
+            let pieces_per_batch =
+                run.batch_size(&self.geometry, &self.tuning, self.pieces_per_batch_min);
             while run.credited_piece_count < READ_AHEAD_PIECES
                 && run.next_piece + run.credited_piece_count < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // A run without a lease, unless it is a hedge or a tail run, continues only while
-                // no home responds. While none does, the run continues even if no reader waits,
-                // since its pieces are not requested from any peer.
-                if run.lease.is_none() && !run.is_hedge_or_tail() && !home_silent {
+                // A run without a lease, unless it is a hedge or a tail run, gets credit only while
+                // no home responds. It then gets credit even if no reader waits, since this node
+                // does not request the run's pieces from any peer.
+                if run.lease.is_none() && !run.is_hedge_or_tail() && does_home_respond {
+                    // The time without credit must not count as silence of the upstream.
                     run.last_active = now;
                     break;
                 }
                 // The pieces of one `ReadBatch` are stored together. They end at a multiple of
-                // `size`, as the batches that peers send each other do (`batch`). A peer can then
-                // take them with one request.
+                // `pieces_per_batch`, as the batches that peers send each other do (`batch`). A
+                // peer can then take them with one request.
                 let first = run.next_piece + run.credited_piece_count;
-                let count = (size - first % size).min(run.pieces.end() - first);
+                let to_batch_end = pieces_per_batch - first % pieces_per_batch;
+                let count = to_batch_end.min(run.pieces.end() - first);
                 run.credited_piece_count += count;
                 self.actions
                     .push_back(Action::ReadBatch { run: *id, count });
@@ -140,20 +148,20 @@ impl Downloader {
         self.upstream.runs.retain(|id, run| {
             let finished = run.next_piece >= run.pieces.end();
             // A former home gets no reports.
-            let reported =
-                !run.has_unreported_pieces || run.lease.is_none_or(|(to, _)| Some(to) != home);
-            // A new home's lease has shortened such a run, so its response has further bytes.
+            let owes_no_report = !run.has_unreported_pieces
+                || run.lease.is_none_or(|(grantor, _)| Some(grantor) != home);
+            // The response reaches beyond the run if a new home's lease has shortened the run.
             if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::StopRun { run: *id });
             }
-            !(finished && reported)
+            !(finished && owes_no_report)
         });
     }
 
     /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have,
-    /// whether fetched or held earlier. When this node offers a peer a turn, it suggests one of
-    /// them.
+    /// whether this pull has downloaded them or they were stored before it began. When this node
+    /// offers a peer a turn, it suggests one of them.
     pub fn pieces_only_this_node_has(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
         self.upstream
             .unshared
@@ -163,17 +171,17 @@ impl Downloader {
     }
 
     /// Stops a *trial*, a run that compares the upstream's rate with that of the peers
-    /// (`upstream_trial`), if it is slower than they are. Its pieces can then come from the peers,
-    /// before a reader has to wait for them.
+    /// (`upstream_trial`), if the upstream has lost the trial by being slower. The run's pieces can
+    /// then come from the peers, before a reader has to wait for them.
     fn drop_lost_trial(&mut self, now: Instant) {
-        let Some(last) = self.take_lost_trial(now) else {
+        let Some(last_piece) = self.take_lost_trial(now) else {
             return;
         };
         if let Some((&run, _)) = self
             .upstream
             .runs
             .iter()
-            .find(|(_, run)| run.will_deliver(last))
+            .find(|(_, run)| run.will_deliver(last_piece))
         {
             self.upstream.abandon(run);
             self.actions.push_back(Action::StopRun { run });
@@ -205,13 +213,13 @@ impl Downloader {
         }
     }
 
-    /// `awaiting_upload` has the fetched pieces that no neighbour has taken yet. This removes those
-    /// that no neighbour lacks, or that have waited as long as it takes to give up on a silent
-    /// member (`times::GONE`), so that they do not keep this node from fetching more.
+    /// `awaiting_upload` has the fetched pieces that no neighbour has downloaded from this node
+    /// yet, and which can keep the node from fetching more. This function removes those that no
+    /// neighbour lacks, and those that have waited for `times::GONE`.
     fn prune_awaiting_upload(&mut self, now: Instant) {
         let neighbours = &self.neighbours;
-        self.upstream.awaiting_upload.retain(|piece, since| {
-            now.saturating_duration_since(*since) < times::GONE
+        self.upstream.awaiting_upload.retain(|piece, fetched_at| {
+            now.saturating_duration_since(*fetched_at) < times::GONE
                 && neighbours.values().any(|neighbour| neighbour.lacks(*piece))
         });
     }

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::lock::lock;
 use crate::runtime::Runtime;
 
-/// The most pairs of a runtime and a registry. Clients choose the registries, so the pair with the
-/// oldest request is evicted.
+/// The limit on recorded pairs of a runtime and a registry, which is needed because clients choose
+/// the registries. At the limit, the pair whose latest request is oldest is evicted.
 const PAIRS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The latest request of one runtime for one registry.
@@ -40,17 +40,19 @@ impl RuntimeRequest {
 /// The latest requests of all runtimes.
 #[derive(Debug)]
 pub struct RuntimeRequests {
-    times_ms: Mutex<LruCache<(Runtime, String), u64>>,
+    /// The time of each runtime's latest request for each registry.
+    latest_unix_ms: Mutex<LruCache<(Runtime, String), u64>>,
     /// The agent's mirror addresses to which CRI-O has sent credentials at its latest sign-in, by
-    /// port. CRI-O sends a mirror no pull secret, so these credentials are the node's.
-    /// `darter status` warns of them, because every pod on the node can then pull private images.
+    /// port. CRI-O does not send a pod's pull secret to a mirror, so these credentials are the
+    /// node's. `darter status` warns of them, because every pod on the node can then pull private
+    /// images.
     mirrors_with_credentials: Mutex<BTreeMap<u16, SocketAddr>>,
 }
 
 impl Default for RuntimeRequests {
     fn default() -> Self {
         Self {
-            times_ms: Mutex::new(LruCache::new(PAIRS_MAX)),
+            latest_unix_ms: Mutex::new(LruCache::new(PAIRS_MAX)),
             mirrors_with_credentials: Mutex::default(),
         }
     }
@@ -59,16 +61,17 @@ impl Default for RuntimeRequests {
 impl RuntimeRequests {
     /// Records a request that arrives now.
     pub fn record(&self, runtime: Runtime, registry: String) {
-        lock(&self.times_ms).put((runtime, registry), unix_ms(SystemTime::now()));
+        lock(&self.latest_unix_ms).put((runtime, registry), unix_ms(SystemTime::now()));
     }
 
-    /// Forgets the requests, because `darter node configure --undo` has disconnected their runtimes
-    /// from the agent.
+    /// Forgets all requests. After `darter node configure --undo`, they no longer prove that a
+    /// runtime pulls through the agent.
     pub fn forget(&self) {
-        lock(&self.times_ms).clear();
+        lock(&self.latest_unix_ms).clear();
     }
 
-    /// Records that CRI-O signs in at `mirror`, an address at which the agent mirrors a registry.
+    /// Records that CRI-O signs in at `mirror`, an address at which the agent mirrors a registry. A
+    /// sign-in without credentials is an anonymous one.
     pub fn record_sign_in(&self, mirror: SocketAddr, has_credentials: bool) {
         let mut mirrors = lock(&self.mirrors_with_credentials);
         if has_credentials {
@@ -91,7 +94,7 @@ impl RuntimeRequests {
     /// Returns the latest request of each runtime for each registry, newest first.
     #[must_use]
     pub fn latest(&self) -> Vec<RuntimeRequest> {
-        let pairs = lock(&self.times_ms);
+        let pairs = lock(&self.latest_unix_ms);
         let requests = pairs
             .iter()
             .map(|((runtime, registry), at_ms)| RuntimeRequest {

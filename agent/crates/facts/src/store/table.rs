@@ -23,17 +23,18 @@ use darter_tracker::Digest;
 
 use crate::fact::{DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Facts, Grantee, Scope, Subject};
 
-/// The memory that a fact takes besides its texts.
-const FACT_BYTES: usize = 250;
+/// The memory that a fact takes besides its strings, which `text_bytes` counts.
+const FACT_OVERHEAD_BYTES: usize = 250;
 
-/// The most text in one fact with its scope. A longer one is not recorded.
+/// The limit on the `text_bytes` of one fact. A longer fact is recorded as a withdrawal, if that
+/// fits.
 pub(super) const TEXT_BYTES_MAX: usize = 3500;
 
-/// How long a node stores a grant for an image that it does not have, and a refusal that has ended
-/// a grant.
+/// How long a node stores a grant for an image that it does not have. By default, it stores a
+/// refusal for as long.
 const ABSENT_IMAGE_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// The stored form: every scope with its facts.
+/// Every scope with its facts. The table is saved in this shape.
 pub type ScopedFacts = BTreeMap<Scope, BTreeMap<Subject, Fact>>;
 
 /// Facts by scope and subject.
@@ -42,6 +43,7 @@ pub(super) struct FactTable {
     scopes: ScopedFacts,
     /// An estimate of the memory that the facts take.
     bytes: usize,
+    /// The limits on the table's memory, and on the grants per repository.
     pub(super) sizes: Sizes,
 }
 
@@ -69,7 +71,7 @@ impl FactTable {
         self.scopes.get(scope)?.get(subject)
     }
 
-    /// Returns the facts about these subjects, which are empty where nothing is known.
+    /// Returns a fact for each of `subjects`. It is empty if nothing is known about its subject.
     pub(super) fn facts(
         &self,
         scope: &Scope,
@@ -98,8 +100,8 @@ impl FactTable {
         let mut merged = before.clone().unwrap_or_default();
         merged.clamp_times(now);
         merged.merge(fact);
-        // Eviction runs in another tokio task. Until it has run, the table may grow to twice its
-        // limit.
+        // Eviction runs in another tokio task. Until it has run, new subjects are accepted up to
+        // twice the table's limit.
         let has_room = self.bytes < 2 * self.sizes.facts_bytes_max
             && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
         let is_skipped = match &before {
@@ -122,20 +124,21 @@ impl FactTable {
         if before.is_none() && subject.grantee().is_some() && subject.granted_image().is_none() {
             self.make_room_for_grant(scope);
         }
-        self.bytes += FACT_BYTES + text_bytes(scope, &subject, &merged);
+        self.bytes += FACT_OVERHEAD_BYTES + text_bytes(scope, &subject, &merged);
         let facts = self.scopes.entry(scope.clone()).or_default();
         facts.insert(subject, merged);
         true
     }
 
     /// Removes expired grants, and with them the hashes of their credentials. Returns whether there
-    /// were any. `credentials_ttl` is the operator's limit on their age (`login_ttl`), if set.
+    /// were any. `credentials_ttl` is the operator's limit on the age of grants (`login_ttl`), if
+    /// set.
     pub(super) fn expire_grants(
         &mut self,
         credentials_ttl: Option<Duration>,
         now: WallTime,
     ) -> bool {
-        let before = self.bytes;
+        let bytes_before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
         let image_pullers: BTreeSet<Grantee> = subjects
             .filter(|subject| subject.granted_image().is_some())
@@ -148,23 +151,23 @@ impl FactTable {
                 (Some(grantee @ (Grantee::Credentials(_) | Grantee::Token(_))), _) => grantee,
                 _ => return true,
             };
-            // A refusal is kept for long, because a member that was away may bring back the grant
-            // that the refusal has ended. A password's fact at a whole server is kept as long,
-            // because it has the time of any rejection.
-            let records_an_end =
+            // A refusal is stored for a long time, because a member that was away may bring back
+            // the grant that the refusal has ended. A password's fact in a server's scope is stored
+            // for as long, because it has the time at which the server last rejected the password.
+            let may_record_refusal =
                 fact.value().is_none() || subject.server_password_grantee(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
                 // A grant for a pulled image does not expire here, but in
-                // `expire_grants_of_absent_images`. Its credentials need their other facts for as
-                // long as that grant exists.
+                // `expire_grants_of_absent_images`. The other facts about its grantee are needed
+                // for as long as that grant exists.
                 None if image_pullers.contains(&grantee) => Duration::MAX,
-                None if records_an_end => ABSENT_IMAGE_TTL,
+                None if may_record_refusal => ABSENT_IMAGE_TTL,
                 None => DEFAULT_REPOSITORY_GRANT_TTL,
             };
             now.since(fact.changed_at()) < lifetime
         });
-        self.bytes < before
+        self.bytes < bytes_before
     }
 
     /// Removes old grants for images that this node does not have. `is_on_node` says whether this
@@ -184,7 +187,7 @@ impl FactTable {
 
     /// Evicts facts until an eighth of the table is free.
     ///
-    /// Facts about content that this node does not hold go first, and those that this node's images
+    /// Facts about content that this node does not have go first, and those that this node's images
     /// need go last. Among facts of equal importance, the largest repositories lose their oldest
     /// facts first. A fact that a request is about to read (`is_in_use`) goes after all others.
     pub(super) fn evict(
@@ -193,34 +196,42 @@ impl FactTable {
         is_in_use: impl Fn(&Scope, &Subject) -> bool,
     ) {
         tracing::debug!(target: THRESHOLD_LOG_TARGET, "the table of facts is full");
-        let digest = |(subject, fact): (&Subject, &Fact)| {
-            let named = fact.last_value.as_ref().and_then(FactValue::digest);
-            named
+        let content_digest = |(subject, fact): (&Subject, &Fact)| {
+            let in_value = fact.last_value.as_ref().and_then(FactValue::digest);
+            in_value
                 .or_else(|| subject.granted_image())
                 .or_else(|| subject.possessed_blob())
         };
         let mut ranked = Vec::new();
         for (scope, facts) in &self.scopes {
-            let is_server = scope.repository.is_empty();
-            let has_content = facts
+            let is_server_scope = scope.repository.is_empty();
+            let has_content_on_node = facts
                 .iter()
-                .filter_map(digest)
+                .filter_map(content_digest)
                 .any(|digest| is_on_node(&digest));
-            let has_images = facts
+            let has_manifests = facts
                 .keys()
                 .any(|subject| matches!(subject, Subject::Manifest(_)));
-            let size = Reverse(facts.len().checked_ilog2());
+            // A scope's size is its number of facts, rounded down to a power of two.
+            let largest_first = Reverse(facts.len().checked_ilog2());
             for (subject, fact) in facts {
-                let digest = digest((subject, fact));
+                let digest = content_digest((subject, fact));
                 let is_needed = match digest {
                     Some(digest) => is_on_node(&digest),
-                    None => is_server || (fact.last_value.is_some() && has_content),
+                    None => is_server_scope || (fact.last_value.is_some() && has_content_on_node),
                 };
-                let is_for_image = is_needed && (has_images || is_server);
-                // Facts without content, such as grants and the repository's name, are few. They go
-                // later, because the facts about content are of no use without them.
-                let is_general = digest.is_none() && fact.response().is_none();
-                let rank = (is_needed, is_for_image, size, is_general, fact.changed_at());
+                let is_for_image = is_needed && (has_manifests || is_server_scope);
+                // Facts without content, such as grants and the repository's name, are few. They
+                // are evicted after the facts about content, which are of no use without them.
+                let is_contentless = digest.is_none() && fact.response().is_none();
+                // The fact with the lowest rank is evicted first.
+                let rank = (
+                    is_needed,
+                    is_for_image,
+                    largest_first,
+                    is_contentless,
+                    fact.changed_at(),
+                );
                 ranked.push((
                     (is_in_use(scope, subject), rank),
                     scope.clone(),
@@ -234,8 +245,9 @@ impl FactTable {
                 return;
             }
             let changed_at = |subject: &Subject| self.get(&scope, subject).map(Fact::changed_at);
-            // A tag has two facts (see `crate::tag`). If the other one is older, it is evicted too,
-            // because it would otherwise be in force again.
+            // A tag has two facts: one for clients that accept an index, and one for the other
+            // clients (see `crate::tag`). If the tag's other fact is older than the evicted one, it
+            // is evicted too, because it would otherwise be in force again.
             if let Some(other_tag) = subject.same_tag_for_other_clients()
                 && changed_at(&other_tag) < changed_at(&subject)
             {
@@ -246,16 +258,17 @@ impl FactTable {
     }
 
     /// Ends the grants of a rejected password in every repository of `server` from which it has
-    /// pulled an image. A password has a different [`Grantee`] in each repository, and only the
-    /// value of a grant for an image tells which of them belong to it.
+    /// pulled an image. A password has a different [`Grantee`] in each repository, and `password`
+    /// is the one in the server's scope. Only the value of a grant for an image links a
+    /// repository's grantee to `password`.
     fn end_grants_of_password(
         &mut self,
         server: &Scope,
         password: Grantee,
-        at: WallTime,
+        rejected_at: WallTime,
         now: WallTime,
     ) {
-        let owner = password.as_image_grant_value();
+        let image_grant_value = password.as_image_grant_value();
         let repositories = self.scopes.range(server..);
         let ended: Vec<(Scope, Grantee)> = repositories
             .take_while(|(scope, _)| scope.server == server.server)
@@ -264,17 +277,18 @@ impl FactTable {
                 let mut grants = facts
                     .iter()
                     .take_while(|(subject, _)| subject.grantee().is_some());
-                let (grant, _) = grants.find(|(_, fact)| fact.last_value == owner)?;
+                let (grant, _) = grants.find(|(_, fact)| fact.last_value == image_grant_value)?;
                 Some((scope.clone(), grant.grantee()?))
             })
             .collect();
         for (scope, grantee) in ended {
-            self.merge(&scope, Subject::Access(grantee), Fact::withdrawn(at), now);
+            let refusal = Fact::withdrawn(rejected_at);
+            self.merge(&scope, Subject::Access(grantee), refusal, now);
         }
     }
 
-    /// Removes the grantee's grants for files, manifests and images that are not newer than a
-    /// refusal.
+    /// Removes those of the grantee's narrow grants that were last confirmed at or before
+    /// `withdrawn_at`, the time of a refusal.
     fn end_narrow_grants(&mut self, scope: &Scope, grantee: Grantee, withdrawn_at: WallTime) {
         let first = Subject::NarrowAccess(grantee, String::new());
         let grants = self.scopes.get(scope).map(|facts| facts.range(first..));
@@ -289,13 +303,13 @@ impl FactTable {
         }
     }
 
-    /// Evicts one grant or refusal if a repository has reached its limit. Grants for images do not
-    /// count. The oldest goes from the first of these groups that has any:
+    /// Evicts one grant or refusal if a repository has reached its limit on them. Grants for images
+    /// neither count nor are chosen. The oldest goes from the first of these groups that has any:
     ///
     /// 1. refusals of clients that never had a grant;
     /// 2. grants to tokens, and grants for a single file or for manifests only;
-    /// 3. grants to other credentials. These prove little, because a gated model shows its model
-    ///    card to any credentials;
+    /// 3. grants to credentials that are not in group 4. These prove little, because a hub shows
+    ///    the model card of a gated model to any credentials;
     /// 4. grants to credentials that have pulled an image, or have a grant for a class of files;
     /// 5. the grants and refusals of anonymous clients for the whole repository.
     fn make_room_for_grant(&mut self, scope: &Scope) {
@@ -308,40 +322,42 @@ impl FactTable {
             return;
         }
         tracing::debug!(target: THRESHOLD_LOG_TARGET, "the limit on grants is reached");
-        // The path of a single file starts with a slash, and so does `MANIFESTS`. The name of a
-        // class of a hub's files (see `Subject::NarrowAccess`) does not, nor does an image's
-        // digest.
-        let is_class = |subject: &&Subject| match subject {
-            Subject::NarrowAccess(_, class) => !class.starts_with('/'),
+        // The path of a single file starts with a slash, and so does `MANIFESTS_ONLY_CLASS`. The
+        // name of a class of a hub's files does not, nor does an image's digest.
+        let is_for_class_or_image = |subject: &&Subject| match subject {
+            Subject::NarrowAccess(_, text) => !text.starts_with('/'),
             _ => false,
         };
-        let classes = grants.map(|(subject, _)| subject).filter(is_class);
-        let class_holders: BTreeSet<Grantee> = classes.filter_map(Subject::grantee).collect();
+        let class_or_image_grantees: BTreeSet<Grantee> = grants
+            .map(|(subject, _)| subject)
+            .filter(is_for_class_or_image)
+            .filter_map(Subject::grantee)
+            .collect();
         let eviction_order = |(subject, fact): &(&Subject, &Fact)| {
-            let rank = match (subject, &fact.last_value) {
-                (Subject::Access(Grantee::NoCredentials | Grantee::AnonymousToken), _) => 4,
-                (_, None) => 0,
-                (Subject::Access(Grantee::Token(_)), _) => 1,
-                (Subject::NarrowAccess(_, class), _) if class.starts_with('/') => 1,
+            let group = match (subject, &fact.last_value) {
+                (Subject::Access(Grantee::NoCredentials | Grantee::AnonymousToken), _) => 5,
+                (_, None) => 1,
+                (Subject::Access(Grantee::Token(_)), _) => 2,
+                (Subject::NarrowAccess(_, text), _) if text.starts_with('/') => 2,
                 _ if subject
                     .grantee()
-                    .is_some_and(|grantee| class_holders.contains(&grantee)) =>
+                    .is_some_and(|grantee| class_or_image_grantees.contains(&grantee)) =>
                 {
-                    3
+                    4
                 }
-                _ => 2,
+                _ => 3,
             };
-            (rank, fact.changed_at())
+            (group, fact.changed_at())
         };
-        if let Some(least) = counted
+        if let Some(evicted) = counted
             .min_by_key(eviction_order)
             .map(|(subject, _)| subject.clone())
         {
-            if let Subject::Access(grantee) = least {
-                // A refusal at the latest possible time ends all of the grantee's narrower grants.
+            if let Subject::Access(grantee) = evicted {
+                // A refusal at the latest possible time ends all of the grantee's narrow grants.
                 self.end_narrow_grants(scope, grantee, WallTime::default().plus(Duration::MAX));
             }
-            self.remove(scope, &least);
+            self.remove(scope, &evicted);
         }
     }
 
@@ -350,7 +366,7 @@ impl FactTable {
             return;
         };
         if let Some(fact) = facts.remove(subject) {
-            self.bytes -= FACT_BYTES + text_bytes(scope, subject, &fact);
+            self.bytes -= FACT_OVERHEAD_BYTES + text_bytes(scope, subject, &fact);
         }
         if facts.is_empty() {
             self.scopes.remove(scope);
@@ -365,7 +381,7 @@ impl FactTable {
             let sizes = facts
                 .iter()
                 .map(|(subject, fact)| text_bytes(scope, subject, fact));
-            self.bytes += sizes.sum::<usize>() + facts.len() * FACT_BYTES;
+            self.bytes += sizes.sum::<usize>() + facts.len() * FACT_OVERHEAD_BYTES;
             !facts.is_empty()
         });
     }
@@ -373,7 +389,7 @@ impl FactTable {
 
 /// Returns the size of the texts in a fact, its subject and its scope.
 pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize {
-    let subject = match subject {
+    let subject_bytes = match subject {
         Subject::NarrowAccess(_, text)
         | Subject::Tag(text)
         | Subject::TagForNoIndexClients(text)
@@ -383,7 +399,7 @@ pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize
         | Subject::RealmOrBaselineOrManifestGet(text) => text.len(),
         _ => 0,
     };
-    let value = match &fact.last_value {
+    let value_bytes = match &fact.last_value {
         Some(FactValue::Text(text)) => text.len(),
         Some(FactValue::Response(response)) => {
             let header = |(name, value): &(String, String)| {
@@ -393,7 +409,7 @@ pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize
         }
         _ => 0,
     };
-    scope.server.len() + scope.repository.len() + subject + value
+    scope.server.len() + scope.repository.len() + subject_bytes + value_bytes
 }
 
 #[cfg(test)]
@@ -409,43 +425,44 @@ mod tests {
         WallTime::default().plus(Duration::from_secs(seconds))
     }
 
-    fn scope(name: &str) -> Scope {
+    fn scope(repository: &str) -> Scope {
         Scope {
             server: "https://r:443".into(),
-            repository: name.into(),
+            repository: repository.into(),
         }
     }
 
-    fn bytes(number: usize) -> [u8; 32] {
+    fn hash(number: usize) -> [u8; 32] {
         blake3::hash(&number.to_le_bytes()).into()
     }
 
+    /// Returns the subject of a repository's grant to the credentials with this number.
     fn access(number: usize) -> Subject {
-        Subject::Access(Grantee::Credentials(bytes(number)))
+        Subject::Access(Grantee::Credentials(hash(number)))
     }
 
-    fn put(table: &mut FactTable, name: &str, subject: Subject, fact: Fact) {
+    fn put(table: &mut FactTable, repository: &str, subject: Subject, fact: Fact) {
         let now = fact.changed_at();
-        table.merge(&scope(name), subject, fact, now);
+        table.merge(&scope(repository), subject, fact, now);
     }
 
-    fn yes(seconds: u64) -> Fact {
+    fn granted_at(seconds: u64) -> Fact {
         Fact::confirmed(FactValue::Yes, at(seconds))
     }
 
     #[test]
     fn wrong_passwords_and_tokens_displace_no_grant_to_credentials() {
         let mut table = FactTable::default();
-        put(&mut table, "a", access(0), yes(1));
+        put(&mut table, "a", access(0), granted_at(1));
         for number in 1..2 * GRANTS_MAX {
             put(&mut table, "a", access(number), Fact::withdrawn(at(2)));
             put(
                 &mut table,
                 "a",
-                Subject::Access(Grantee::Token(bytes(number))),
-                yes(2),
+                Subject::Access(Grantee::Token(hash(number))),
+                granted_at(2),
             );
-            put(&mut table, "b", access(number), yes(2));
+            put(&mut table, "b", access(number), granted_at(2));
         }
         assert!(table.get(&scope("a"), &access(0)).is_some());
         assert!(
@@ -459,16 +476,17 @@ mod tests {
     #[test]
     fn grants_for_a_model_card_displace_no_grant_for_all_files() {
         let mut table = FactTable::default();
-        let files = |number, class: &str| {
-            Subject::NarrowAccess(Grantee::Credentials(bytes(number)), class.into())
+        let narrow_access = |number, text: &str| {
+            Subject::NarrowAccess(Grantee::Credentials(hash(number)), text.into())
         };
-        let full_access = [access(0), files(0, "files")];
+        let full_access = [access(0), narrow_access(0, "files")];
         for subject in full_access.clone() {
-            put(&mut table, "a", subject, yes(1));
+            put(&mut table, "a", subject, granted_at(1));
         }
         for number in 1..GRANTS_MAX + 10 {
-            put(&mut table, "a", access(number), yes(2));
-            put(&mut table, "a", files(number, "/README.md"), yes(2));
+            put(&mut table, "a", access(number), granted_at(2));
+            let model_card = narrow_access(number, "/README.md");
+            put(&mut table, "a", model_card, granted_at(2));
         }
         assert!(
             full_access
@@ -478,28 +496,31 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_facts_displaces_none_whose_content_is_held() {
+    fn a_flood_of_facts_displaces_none_whose_content_is_on_the_node() {
         let mut table = FactTable::default();
         let blob = |number| {
-            let digest = Digest::Sha256(bytes(number));
+            let digest = Digest::Sha256(hash(number));
             (Subject::Blob(digest), FactValue::Blob(digest, 1))
         };
-        let held = [
+        let needed = [
             blob(0),
             (Subject::Access(Grantee::NoCredentials), FactValue::Yes),
         ];
-        for (subject, value) in held.clone() {
+        for (subject, value) in needed.clone() {
             put(&mut table, "a", subject, Fact::confirmed(value, at(1)));
         }
-        let long = "x".repeat(3000);
+        let long_repository = "x".repeat(3000);
         for (subject, value) in (1..30_000).map(blob) {
-            put(&mut table, &long, subject, Fact::confirmed(value, at(2)));
+            let fact = Fact::confirmed(value, at(2));
+            put(&mut table, &long_repository, subject, fact);
         }
+        // The last fact that was accepted may exceed twice the limit by its own size.
         assert!(table.is_full() && table.bytes < 2 * BYTES_MAX + 4000);
-        table.evict(|digest| *digest == Digest::Sha256(bytes(0)), |_, _| false);
+        table.evict(|digest| *digest == Digest::Sha256(hash(0)), |_, _| false);
         assert!(!table.is_full());
         assert!(
-            held.iter()
+            needed
+                .iter()
                 .all(|(subject, _)| table.get(&scope("a"), subject).is_some())
         );
     }
@@ -512,7 +533,7 @@ mod tests {
             Subject::Access(Grantee::NoCredentials),
             Subject::TrustedRepositoryName,
         ] {
-            put(&mut table, "a", subject, yes(1));
+            put(&mut table, "a", subject, granted_at(1));
         }
         assert!(!table.expire_grants(None, at(0).plus(DAY)));
         assert!(table.expire_grants(None, at(1).plus(DAY)));
@@ -520,25 +541,26 @@ mod tests {
     }
 
     /// Records that the credentials with this number have pulled the image with the same number.
-    fn pull(table: &mut FactTable, name: &str, number: usize) -> Subject {
-        let grantee = Grantee::Credentials(bytes(number));
-        let grant = Subject::image_access(grantee, Digest::Sha256(bytes(number)));
-        put(table, name, access(number), yes(1));
-        let owner = Fact::confirmed(grantee.as_image_grant_value().unwrap(), at(1));
-        put(table, name, grant.clone(), owner);
+    /// Returns the subject of the grant for that image.
+    fn pull(table: &mut FactTable, repository: &str, number: usize) -> Subject {
+        let grantee = Grantee::Credentials(hash(number));
+        let grant = Subject::image_access(grantee, Digest::Sha256(hash(number)));
+        put(table, repository, access(number), granted_at(1));
+        let fact = Fact::confirmed(grantee.as_image_grant_value().unwrap(), at(1));
+        put(table, repository, grant.clone(), fact);
         grant
     }
 
     #[test]
     fn a_grant_lasts_as_long_as_its_image_unless_the_operator_bounds_it() {
         let mut table = FactTable::default();
-        let held = pull(&mut table, "a", 0);
+        let image_on_node_grant = pull(&mut table, "a", 0);
         pull(&mut table, "b", 1);
         let later = at(1).plus(365 * DAY);
-        table.expire_grants_of_absent_images(|digest| *digest == Digest::Sha256(bytes(0)), later);
+        table.expire_grants_of_absent_images(|digest| *digest == Digest::Sha256(hash(0)), later);
         table.expire_grants(None, later);
         let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
-        assert_eq!(left, [&access(0), &held]);
+        assert_eq!(left, [&access(0), &image_on_node_grant]);
         table.expire_grants(Some(7 * DAY), later);
         assert!(table.scopes().is_empty());
     }
@@ -547,29 +569,32 @@ mod tests {
     fn a_rejected_password_ends_its_grants_in_all_repositories() {
         let mut table = FactTable::default();
         let rejected = ["a", "b"].map(|name| (scope(name), pull(&mut table, name, 0)));
-        let other = pull(&mut table, "a", 1);
-        put(&mut table, "", access(0), Fact::withdrawn(at(2)));
+        let other_passwords_grant = pull(&mut table, "a", 1);
+        let whole_server = "";
+        put(&mut table, whole_server, access(0), Fact::withdrawn(at(2)));
         for (scope, grant) in rejected {
             assert_eq!(table.get(&scope, &grant), None);
             assert_eq!(table.get(&scope, &access(0)).unwrap().value(), None);
         }
-        assert!(table.get(&scope("a"), &other).is_some());
+        assert!(table.get(&scope("a"), &other_passwords_grant).is_some());
     }
 
     #[test]
-    fn held_content_of_one_repository_displaces_no_image_of_another() {
-        let digest = Digest::Sha256(bytes(0));
-        let held = |seconds| Fact::confirmed(FactValue::Blob(digest, 1), at(seconds));
-        for (flood, first) in [
+    fn a_flood_of_needed_facts_in_one_repository_displaces_no_image_of_another() {
+        let digest = Digest::Sha256(hash(0));
+        let blob_at = |seconds| Fact::confirmed(FactValue::Blob(digest, 1), at(seconds));
+        // `first_subject` decides whether the flooded repository has images.
+        for (flood_subject, first_subject) in [
             (Subject::File as fn(_) -> _, Subject::Witness),
             (Subject::Tag, Subject::Manifest(digest)),
         ] {
             let mut table = FactTable::default();
             pull(&mut table, "a", 0);
-            put(&mut table, "a", Subject::Manifest(digest), held(1));
-            put(&mut table, "b", first, held(2));
+            put(&mut table, "a", Subject::Manifest(digest), blob_at(1));
+            put(&mut table, "b", first_subject, blob_at(2));
             for number in 0..12_000 {
-                put(&mut table, "b", flood(format!("{number:3000}")), held(2));
+                let subject = flood_subject(format!("{number:3000}"));
+                put(&mut table, "b", subject, blob_at(2));
             }
             assert!(table.is_full());
             table.evict(|_| true, |_, _| false);
@@ -580,7 +605,8 @@ mod tests {
 
     #[test]
     fn evicting_a_tag_revives_no_older_digest() {
-        let digest = |number| Digest::Sha256(bytes(number));
+        let digest = |number| Digest::Sha256(hash(number));
+        // The number is also the time of the fact, in seconds.
         let resolves_to =
             |number| Fact::confirmed(FactValue::Blob(digest(number), 1), at(number as u64));
         for older in [
@@ -605,7 +631,7 @@ mod tests {
     fn a_fact_that_is_about_to_be_read_is_evicted_last() {
         let mut table = FactTable::default();
         for number in 0..10 {
-            put(&mut table, "a", access(number), yes(1 + number as u64));
+            put(&mut table, "a", access(number), granted_at(1 + number as u64));
         }
         table.sizes.facts_bytes_max = table.bytes / 2;
         table.evict(|_| false, |_, subject| *subject == access(0));
@@ -616,10 +642,10 @@ mod tests {
     #[test]
     fn a_refusal_ends_the_grants_for_files() {
         let mut table = FactTable::default();
-        let grantee = Grantee::Credentials(bytes(0));
+        let grantee = Grantee::Credentials(hash(0));
         let files = |grantee| Subject::NarrowAccess(grantee, "files".into());
-        put(&mut table, "a", files(grantee), yes(1));
-        put(&mut table, "a", files(Grantee::NoCredentials), yes(1));
+        put(&mut table, "a", files(grantee), granted_at(1));
+        put(&mut table, "a", files(Grantee::NoCredentials), granted_at(1));
         put(&mut table, "a", access(0), Fact::withdrawn(at(2)));
         assert!(table.get(&scope("a"), &files(grantee)).is_none());
         assert!(

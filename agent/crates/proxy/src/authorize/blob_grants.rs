@@ -2,10 +2,13 @@
 //! also covers the blobs that the manifest lists.
 //!
 //! A token with the scope `pull` covers both manifests and blobs, and so does anonymous access to a
-//! public repository. A registry judges any other credentials for each request: ECR serves
-//! manifests to credentials that may only push. A client with such other credentials must first be
-//! served one byte of a blob. Until then the grants for its manifests are *deferred*: they cover no
-//! blob, neither now nor in an outage.
+//! public repository. With any other credentials, such as a password, a registry authorizes each
+//! request separately. ECR, for example, serves manifests to credentials that may only push. A
+//! client with such other credentials must first be served one byte of a blob. Until then the
+//! grants for its manifests are *deferred*: they cover no blob, neither now nor in an outage.
+//!
+//! An *identity* (`OutageIdentity`) stands for the clients with the same credentials, whichever
+//! token they currently have.
 
 use darter_common::table::LruTable;
 use darter_tracker::Digest;
@@ -15,12 +18,12 @@ use super::access_cache::GRANT_TTL;
 use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 
-/// The number of identities that are remembered. The least recently used is forgotten, and must
-/// prove its access to blobs again.
+/// The limit on remembered pairs of a repository and an identity. The least recently used pair is
+/// forgotten, and its identity must prove its access to blobs again.
 const IDENTITIES_MAX: usize = 4096;
 
-/// The number of deferred manifests per identity. The oldest is dropped, and its grant is recorded
-/// only when it is requested again.
+/// The limit on deferred manifests per repository and identity. The oldest is dropped, and its
+/// grant is recorded only when the manifest is requested again.
 const MANIFESTS_MAX: usize = 32;
 
 /// Each identity's access to the blobs of a repository.
@@ -30,10 +33,11 @@ pub(crate) struct BlobGrants(LruTable<(Repository, OutageIdentity), BlobAccess, 
 #[derive(Default)]
 struct BlobAccess {
     /// When the identity was last served a byte of a blob. That proves its access for `GRANT_TTL`.
-    /// A token outlives a revocation, so a read with one counts from when the token was requested.
+    /// A token outlives a revocation, so for a read with a token, this is the time at which the
+    /// token was requested.
     read_at: Option<Instant>,
-    /// Its deferred manifests, newest first, each with the time of its request.
-    manifests: Vec<(Digest, Instant)>,
+    /// The identity's deferred manifests, newest first, each with the time of its request.
+    deferred: Vec<(Digest, Instant)>,
 }
 
 impl BlobGrants {
@@ -43,6 +47,7 @@ impl BlobGrants {
         repository: &Repository,
         client: &Principal,
     ) -> bool {
+        // Without a manifest, the call has nothing to defer, and only returns its decision.
         !self.defer_if_blobs_unproved(repository, client, None, Instant::now())
     }
 
@@ -56,42 +61,44 @@ impl BlobGrants {
         manifest: Option<Digest>,
         at: Instant,
     ) -> bool {
-        let has_token = match client.proof {
+        // With `Delegated`, the agent signs in for the client, and `signed_in_at` is set if it has
+        // got a token.
+        let has_token_through_agent = match client.proof {
             IdentityProof::Delegated { signed_in_at } => signed_in_at.is_some(),
             proof => matches!(proof, IdentityProof::TokenFetchedThroughAgent { .. }),
         };
         // An identity that gets no lasting grants is anonymous, or is a token that the agent cannot
         // trace to any credentials. Neither has to prove its access to blobs.
-        if has_token || !client.identity.gets_lasting_grants() {
+        if has_token_through_agent || !client.identity.gets_lasting_grants() {
             return false;
         }
         let mut identities = self.0.lock();
         let key = (repository.clone(), client.identity);
-        let BlobAccess { read_at, manifests } =
+        let BlobAccess { read_at, deferred } =
             identities.get_or_insert_mut(key, BlobAccess::default);
         if read_at.is_some_and(|read_at| at < read_at + GRANT_TTL) {
             return false;
         }
         if let Some(digest) = manifest {
-            manifests.insert(0, (digest, at));
+            deferred.insert(0, (digest, at));
         }
-        manifests.truncate(MANIFESTS_MAX);
+        deferred.truncate(MANIFESTS_MAX);
         true
     }
 
-    /// Returns whether the client is anonymous, and the repository has recently served its identity
-    /// a byte of a blob.
+    /// Returns whether `identity` is anonymous, and the repository has served it a byte of a blob
+    /// within `GRANT_TTL`.
     pub(super) fn is_anonymous_with_recent_read(
         &self,
         repository: &Repository,
-        client: OutageIdentity,
+        identity: OutageIdentity,
     ) -> bool {
         let read_at = self
             .0
             .lock()
-            .get(&(repository.clone(), client))
+            .get(&(repository.clone(), identity))
             .and_then(|access| access.read_at);
-        client.is_anonymous() && read_at.is_some_and(|at| at.elapsed() < GRANT_TTL)
+        identity.is_anonymous() && read_at.is_some_and(|at| at.elapsed() < GRANT_TTL)
     }
 
     /// Forgets an identity that the registry has refused.
@@ -99,18 +106,19 @@ impl BlobGrants {
         self.0.lock().pop(&(repository.clone(), identity));
     }
 
-    /// Records that a request sent `at` was served a byte of a blob. Returns the client's deferred
-    /// manifests, whose grants the caller must now record.
+    /// Records that the client's request from the time `sent_at` was served a byte of a blob.
+    /// Returns the client's deferred manifests, each with the time of its request. The caller must
+    /// now record their grants.
     pub(crate) fn record_read_and_take_deferred(
         &self,
         repository: &Repository,
         client: &Principal,
-        at: Instant,
+        sent_at: Instant,
     ) -> Vec<(Digest, Instant)> {
         let mut identities = self.0.lock();
         let key = (repository.clone(), client.identity);
         let access = identities.get_or_insert_mut(key, BlobAccess::default);
-        access.read_at = access.read_at.max(Some(client.access_proved_at(at)));
-        std::mem::take(&mut access.manifests)
+        access.read_at = access.read_at.max(Some(client.access_proved_at(sent_at)));
+        std::mem::take(&mut access.deferred)
     }
 }

@@ -12,7 +12,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::client::TransferProgress;
 
-/// The redraw interval: smooth enough, at negligible cost.
+/// Redrawing this often looks smooth, and costs next to nothing.
 const DRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Without a terminal, a line is printed at each multiple of this percentage.
@@ -53,7 +53,7 @@ pub(crate) async fn draw_during<T>(work: impl Future<Output = T>, draw: impl Fn(
     loop {
         tokio::select! {
             biased;
-            done = &mut work => return done,
+            output = &mut work => return output,
             _ = ticks.tick() => draw(),
         }
     }
@@ -82,16 +82,16 @@ enum DemoDisplay {
 }
 
 impl DemoProgress {
-    /// Creates a display for named `pulls`.
+    /// Creates a display for `pulls`, each with the name under which it is shown.
     pub(crate) fn new(
-        style: DisplayMode,
+        mode: DisplayMode,
         pulls: impl IntoIterator<Item = (String, Arc<TransferProgress>)>,
     ) -> Self {
         let rows: Vec<Row> = pulls
             .into_iter()
             .map(|(name, transfer)| Row { name, transfer })
             .collect();
-        let display = match style {
+        let display = match mode {
             DisplayMode::Bars => DemoDisplay::Bars(bars(&rows)),
             DisplayMode::Lines => DemoDisplay::Lines(RefCell::new(vec![0; rows.len()])),
             DisplayMode::Silent => DemoDisplay::Silent,
@@ -101,13 +101,13 @@ impl DemoProgress {
 
     /// Runs `work` while showing progress, and draws once more at the end.
     pub(crate) async fn draw_during<T>(&self, work: impl Future<Output = T>) -> T {
-        let done = draw_during(work, || self.draw()).await;
+        let output = draw_during(work, || self.draw()).await;
         self.draw();
         if let DemoDisplay::Bars(bars) = &self.display {
-            // Leave the bars on screen.
+            // `abandon` finishes a bar at its current position, and leaves it on screen.
             bars.iter().for_each(ProgressBar::abandon);
         }
-        done
+        output
     }
 
     fn draw(&self) {
@@ -118,8 +118,8 @@ impl DemoProgress {
                     bar.set_position(row.transfer.done_bytes());
                 }
             }
-            DemoDisplay::Lines(last) => {
-                for line in self.lines(&mut last.borrow_mut()) {
+            DemoDisplay::Lines(printed_percents) => {
+                for line in self.due_lines(&mut printed_percents.borrow_mut()) {
                     // A closed stderr must not stop the pulls.
                     let _ = writeln!(std::io::stderr(), "{line}");
                 }
@@ -128,14 +128,15 @@ impl DemoProgress {
         }
     }
 
-    /// Returns the lines that are due, and updates `last`, each pull's last printed percentage.
-    fn lines(&self, last: &mut [u64]) -> Vec<String> {
+    /// Returns the lines that are due, and records their percentages in `printed_percents`, which
+    /// has one element per pull.
+    fn due_lines(&self, printed_percents: &mut [u64]) -> Vec<String> {
         let mut lines = Vec::new();
-        for (row, last_percent) in self.rows.iter().zip(last) {
+        for (row, printed_percent) in self.rows.iter().zip(printed_percents) {
             let exact = percent(row.transfer.done_bytes(), row.transfer.expected_bytes());
             let rounded = exact - exact % LINE_STEP_PERCENT;
-            if rounded > *last_percent {
-                *last_percent = rounded;
+            if rounded > *printed_percent {
+                *printed_percent = rounded;
                 lines.push(format!("{}: {rounded} %", row.name));
             }
         }
@@ -144,12 +145,12 @@ impl DemoProgress {
 }
 
 fn bars(rows: &[Row]) -> Vec<ProgressBar> {
-    let all = MultiProgress::new();
+    let all_bars = MultiProgress::new();
     // The template is a constant, so the fallback is only a safeguard.
     let style =
         ProgressStyle::with_template(TEMPLATE).unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = |row: &Row| {
-        all.add(
+        all_bars.add(
             ProgressBar::new(0)
                 .with_style(style.clone())
                 .with_prefix(row.name.clone()),
@@ -184,20 +185,21 @@ mod tests {
             DisplayMode::Lines,
             names.into_iter().zip(transfers.iter().cloned()),
         );
-        let mut last = vec![0; 2];
-        assert!(progress.lines(&mut last).is_empty());
+        let mut printed = vec![0; 2];
+        assert!(progress.due_lines(&mut printed).is_empty());
         transfers[0].set_expected(1000);
         transfers[0].add(240);
-        assert!(progress.lines(&mut last).is_empty());
+        assert!(progress.due_lines(&mut printed).is_empty());
         transfers[0].add(300);
         transfers[1].set_expected(10);
         transfers[1].add(10);
-        assert_eq!(progress.lines(&mut last), ["one: 50 %", "two: 100 %"]);
-        assert!(progress.lines(&mut last).is_empty());
-        for style in [DisplayMode::Bars, DisplayMode::Lines, DisplayMode::Silent] {
+        let lines = progress.due_lines(&mut printed);
+        assert_eq!(lines, ["one: 50 %", "two: 100 %"]);
+        assert!(progress.due_lines(&mut printed).is_empty());
+        for mode in [DisplayMode::Bars, DisplayMode::Lines, DisplayMode::Silent] {
             let named = [("one".to_owned(), Arc::clone(&transfers[0]))];
             assert_eq!(
-                DemoProgress::new(style, named)
+                DemoProgress::new(mode, named)
                     .draw_during(async { 7 })
                     .await,
                 7

@@ -3,7 +3,8 @@
 //! A blob with a single reader becomes transient: each piece is freed once it has been read. If the
 //! blob has several readers, or neighbours that may depend on this node, it is *truncated* instead:
 //! the cache stores no further pieces, and its readers continue in *parts*, which are large slices
-//! of the blob with tasks of their own. A part that has been read makes room in memory for the
+//! of the blob with tasks of their own. The parts pass through the store's *write buffer*, the
+//! memory in which pieces wait for the disk. A part that has been read makes room there for the
 //! next, and the cluster still fetches each part only once.
 
 use darter_common::clock::{self, WallTime};
@@ -34,31 +35,38 @@ impl PullIo {
             .range_support_probe
             .iter()
             .any(|probe| !probe.is_finished());
-        if is_probing || pull_handle.is_slice_of_file || self.clients.is_empty_without_refusal() {
+        let is_part_or_segment = pull_handle.is_slice_of_file;
+        // A pull without clients, such as a prefetch, goes on storing, unless it has lost a client
+        // to the upstream's refusal.
+        if is_probing || is_part_or_segment || self.clients.is_empty_without_refusal() {
             return;
         }
         let length = pull_handle.blob.geometry().length();
         let sizes = pulls.sizes();
-        let name = self.snapshot(node, None).name;
-        // A reader in parts needs room in the store's write buffer for its current part and the
-        // next.
-        let has_room =
+        let pull_error = None;
+        let name = self.snapshot(node, pull_error).name;
+        // A reader that continues in parts needs room in the write buffer for its current part and
+        // the next. The size is `None` if the disk keeps up.
+        let two_parts_fit =
             pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
-        // A pull probes its upstream only once.
-        let may_split = has_room
+        // A pull tries to truncate its blob only once, so an earlier probe rules it out.
+        let may_continue_in_parts = two_parts_fit
             && sizes.is_longer_than_two_parts(length)
             && self.range_support_probe.is_none();
         // Each part needs requests of its own, so the clients' credentials must not expire.
-        let upstream_request = self.clients.long_lived_request(WallTime::now().into());
-        let upstream_request = upstream_request.filter(|_| may_split).cloned();
-        // If a neighbour has finished and offers all missing pieces, the others do not need this
-        // node.
+        let long_lived_request = self.clients.long_lived_request(WallTime::now().into());
+        let request_for_parts = long_lived_request
+            .filter(|_| may_continue_in_parts)
+            .cloned();
+        // If a neighbour has finished downloading and offers all pieces that this node lacks, the
+        // other neighbours do not need this node.
         let has_holder = node
             .pull_of(&task)
             .is_some_and(|pull| pull.holder_count() > 0);
-        let shares_with_neighbours =
-            self.status.has_had_neighbours && !has_holder && upstream_request.is_some();
-        let may_be_transient = lock(&pull_handle.readers).len() == 1 && !shares_with_neighbours;
+        // Unlike a transient blob, parts can still be shared with the neighbours.
+        let should_share_parts =
+            self.status.has_had_neighbours && !has_holder && request_for_parts.is_some();
+        let may_be_transient = lock(&pull_handle.readers).len() == 1 && !should_share_parts;
         if may_be_transient
             && node.make_transient(task, || pull_handle.blob.make_transient(), clock::now())
         {
@@ -66,7 +74,7 @@ impl PullIo {
             self.sessions = Sessions::default();
             self.span
                 .in_scope(|| record_stream_only(pulls, task, &name));
-        } else if let Some(upstream_request) = upstream_request {
+        } else if let Some(request_for_parts) = request_for_parts {
             // The parts are other tasks than the blob, so members that have the whole blob do not
             // serve them. Some member must fetch each part from the upstream. The blob is therefore
             // truncated only if the upstream is up and serves ranges.
@@ -75,14 +83,15 @@ impl PullIo {
                 let probe = pulls
                     .context
                     .upstream
-                    .fetch_urgent(&upstream_request, 0..1, length);
-                let is_served = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
-                if is_served && shares_with_neighbours {
-                    // Everything after the first missing piece will be fetched again, so the
-                    // neighbours get a moment to fill the gaps.
+                    .fetch_urgent(&request_for_parts, 0..1, length);
+                let serves_ranges = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
+                if serves_ranges && should_share_parts {
+                    // After a truncation, everything beyond the first missing piece is fetched
+                    // again, so the neighbours get a moment to send this node the pieces that are
+                    // missing between its stored ones.
                     pull_handle.blob.delay_upstream_writes_briefly().await;
                 }
-                if is_served && pull_handle.blob.truncate() {
+                if serves_ranges && pull_handle.blob.truncate() {
                     record_stream_only(&pulls, task, &name);
                 }
                 // The job ends without an event for the pull.
