@@ -1,16 +1,17 @@
-//! Tracks which members hold or are pulling each task, based on gossip events.
+//! Tracks which members have or are pulling each task, based on gossip events.
 //!
 //! An event's *author* is the member that published it. Progress is counted in *quarters* of a
-//! task's pieces. Each author has two *registers* per task, each of which stores one value: its
-//! progress (Start, Progress, Remove) and the piece layout (Length). In both, the event with the
-//! highest (epoch, sequence) wins. The *epoch* identifies one start of an agent, and the *sequence*
-//! counts its events since that start. A restarted agent has a new ID, and so is a new author.
-//! Reordered or repeated events therefore yield the same state, as long as no limit is reached. A
-//! member that is down is hidden rather than removed, because it may have been declared dead by
-//! mistake.
+//! task's pieces. Each author has two *registers* per task, each of which stores one value: the
+//! author's progress (from the events `Start`, `Progress` and `Remove`) and the task's geometry
+//! (from the event `Length`). In each register, the event with the highest (epoch, sequence) wins,
+//! where the *sequence* counts an agent's events since its start. Reordered or repeated events
+//! therefore yield the same state, as long as none of the limits below is reached. A restarted
+//! agent has a new ID, and so is a new author. A member that is down is hidden rather than removed,
+//! because it may have been declared dead by mistake.
 //!
-//! Signatures are verified before an event gets here. Neighbours exchange piece availability
-//! directly, and the store tracks this node's own blobs.
+//! Signatures are verified before an event gets here. This module knows neither which individual
+//! pieces a member has, which neighbours tell each other directly, nor this node's own blobs, which
+//! the store tracks.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +20,12 @@ use darter_tracker::{Bitmap, EventBody, Geometry, GossipEvent, NodeId, TaskId};
 use crate::lru::LruMap;
 
 /// Limit on tracked tasks, enough for the layers of a few thousand images. A task's home chooses a
-/// few members to announce it. With only those authors, the task takes under 1 KiB. At the limit,
-/// the least recently announced task is evicted, and members that want it ask its home.
+/// few members to announce it. With only those authors, the task's records take under 1 KiB. At the
+/// limit, the least recently announced task is evicted, and members that want it ask its home.
 pub const TASKS_MAX: usize = 16_384;
 /// Limit on authors per task. The home chooses 3 members to announce a task, and replaces those
 /// that leave. At the limit, the least recently updated author is evicted, starting with those that
-/// neither hold nor pull the task.
+/// neither have nor pull the task.
 pub const AUTHORS_PER_TASK_MAX: usize = 32;
 /// Limit on down members whose records are kept in case they return. The oldest are evicted first.
 pub const DOWN_MAX: usize = 1024;
@@ -32,10 +33,13 @@ pub const DOWN_MAX: usize = 1024;
 /// The number of quarters in a complete task.
 pub const QUARTERS_ALL: u8 = 4;
 
-/// Returns the number of quarters held. Only a complete task counts as four.
+/// Returns how many quarters of a task `stored_pieces` covers, rounded down. Only a complete task
+/// counts as four.
 #[must_use]
-pub fn quarters(have: &Bitmap) -> u8 {
-    (u64::from(have.count()) * u64::from(QUARTERS_ALL) / u64::from(have.pieces())) as u8
+pub fn quarters(stored_pieces: &Bitmap) -> u8 {
+    let stored_count = u64::from(stored_pieces.count());
+    let total_count = u64::from(stored_pieces.pieces());
+    (stored_count * u64::from(QUARTERS_ALL) / total_count) as u8
 }
 
 /// The (epoch, sequence) of the event stored in a register.
@@ -44,15 +48,16 @@ type EventVersion = (u64, u64);
 /// One author's registers for one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct AuthorRecord {
-    /// Quarters held. The inner `None` is a tombstone that stops a late Start from undoing a
-    /// Remove. The outer `None` means that no such event has arrived.
-    holding: Option<(EventVersion, Option<u8>)>,
-    length: Option<(EventVersion, Geometry)>,
+    /// The number of quarters that the author has. The inner `None` is a tombstone that stops a
+    /// late `Start` from undoing a `Remove`. The outer `None` means that no event for this register
+    /// has arrived.
+    progress: Option<(EventVersion, Option<u8>)>,
+    geometry: Option<(EventVersion, Geometry)>,
 }
 
 impl AuthorRecord {
     fn quarters(&self) -> Option<u8> {
-        self.holding.and_then(|(_, quarters)| quarters)
+        self.progress.and_then(|(_, quarters)| quarters)
     }
 }
 
@@ -76,34 +81,34 @@ impl Holdings {
     /// Applies an event and returns whether the state changed.
     ///
     /// [`EventBody::Recover`] only asks holders to announce again, and changes nothing here. A
-    /// Progress outside 1 to 4 quarters is ignored.
+    /// `Progress` outside 1 to 4 quarters is ignored.
     pub fn apply(&mut self, event: &GossipEvent) -> bool {
         let version = (event.epoch, event.sequence);
         let (task, update) = match event.body {
-            EventBody::Start { task } => (task, RecordUpdate::Holding(Some(0))),
+            EventBody::Start { task } => (task, RecordUpdate::Progress(Some(0))),
             EventBody::Progress { task, quarters } if (1..=QUARTERS_ALL).contains(&quarters) => {
-                (task, RecordUpdate::Holding(Some(quarters)))
+                (task, RecordUpdate::Progress(Some(quarters)))
             }
-            EventBody::Remove { task } => (task, RecordUpdate::Holding(None)),
-            EventBody::Length { task, geometry } => (task, RecordUpdate::Length(geometry)),
+            EventBody::Remove { task } => (task, RecordUpdate::Progress(None)),
+            EventBody::Length { task, geometry } => (task, RecordUpdate::Geometry(geometry)),
             EventBody::Progress { .. } | EventBody::Recover { .. } => return false,
         };
-        let authors = self.authors(task);
+        let authors = self.get_or_insert_authors(task);
         let mut record = authors.peek(&event.author).copied().unwrap_or_default();
-        let newer = match update {
-            RecordUpdate::Holding(quarters) => replace(&mut record.holding, version, quarters),
-            RecordUpdate::Length(geometry) => replace(&mut record.length, version, geometry),
+        let is_newer = match update {
+            RecordUpdate::Progress(quarters) => write_if_newer(&mut record.progress, version, quarters),
+            RecordUpdate::Geometry(geometry) => write_if_newer(&mut record.geometry, version, geometry),
         };
-        if newer {
+        if is_newer {
             if authors.peek(&event.author).is_none() && authors.len() >= AUTHORS_PER_TASK_MAX {
                 evict_author(authors);
             }
             authors.insert(event.author, record);
         }
-        newer
+        is_newer
     }
 
-    /// Returns the members that hold or are pulling `task`, ordered by [`NodeId`], with their
+    /// Returns the live members that have or are pulling `task`, ordered by [`NodeId`], with their
     /// progress in quarters (0 to 4).
     #[must_use]
     pub fn announced_quarters_by_member(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
@@ -119,17 +124,17 @@ impl Holdings {
         self.tasks.peek(task)?.peek(&node)?.quarters()
     }
 
-    /// Returns the piece layout of `task` that has the most votes, including those of members that
-    /// are down. Two honest members thus outvote a liar. Ties go to the shorter length, then to the
-    /// smaller piece size, so all members agree.
+    /// Returns the geometry that the most authors have announced for `task`. Each announcement is a
+    /// vote, including those of members that are down. Two honest members thus outvote a liar. Ties
+    /// go to the shorter length, then to the smaller piece size, so all members agree.
     #[must_use]
     pub fn geometry(&self, task: &TaskId) -> Option<Geometry> {
         let mut votes: BTreeMap<(u64, u32), (usize, Geometry)> = BTreeMap::new();
         for (_, record) in self.tasks.peek(task)?.iter() {
-            // The length of a removed task gets no vote. Its author may have announced a length
-            // that was never verified.
-            let has_removed = matches!(record.holding, Some((_, None)));
-            if let Some((_, geometry)) = record.length
+            // An author that has removed the task gets no vote, because it may have announced a
+            // length that was never verified.
+            let has_removed = matches!(record.progress, Some((_, None)));
+            if let Some((_, geometry)) = record.geometry
                 && !has_removed
             {
                 let layout = (geometry.length(), geometry.piece_size().bytes());
@@ -144,7 +149,8 @@ impl Holdings {
             .map(|(_, geometry)| geometry)
     }
 
-    /// Returns every task that a live member holds or is pulling, in order.
+    /// Returns every task that a live member has or is pulling, ordered by ID. Each task comes with
+    /// those members and their progress in quarters.
     pub fn tasks(&self) -> impl Iterator<Item = (TaskId, Vec<(NodeId, u8)>)> + '_ {
         let tasks = self
             .tasks
@@ -156,7 +162,7 @@ impl Holdings {
     /// Hides a member's holdings until it returns.
     pub fn member_down(&mut self, node: NodeId) {
         if let Some((evicted, ())) = self.down.insert(node, ()) {
-            self.forget(evicted);
+            self.forget_member(evicted);
         }
     }
 
@@ -165,37 +171,39 @@ impl Holdings {
         self.down.remove(&node);
     }
 
-    fn forget(&mut self, node: NodeId) {
+    fn forget_member(&mut self, node: NodeId) {
         let tasks: Vec<TaskId> = self.tasks.iter().map(|(task, _)| *task).collect();
         for task in tasks {
-            // This marks the task as recently used although it is not. That happens at each
-            // departure once `DOWN_MAX` members have left, and only affects which task is evicted.
-            let emptied = self.tasks.get_mut(&task).is_some_and(|authors| {
+            // As a side effect, `get_mut` marks every task as recently used. Once `DOWN_MAX`
+            // members are down, that happens whenever a further member goes down. It only affects
+            // which task is evicted next.
+            let has_no_authors = self.tasks.get_mut(&task).is_some_and(|authors| {
                 authors.remove(&node);
                 authors.len() == 0
             });
-            if emptied {
+            if has_no_authors {
                 self.tasks.remove(&task);
             }
         }
     }
 
-    fn authors(&mut self, task: TaskId) -> &mut LruMap<NodeId, AuthorRecord> {
+    fn get_or_insert_authors(&mut self, task: TaskId) -> &mut LruMap<NodeId, AuthorRecord> {
         self.tasks
             .get_or_insert_with(task, || LruMap::new(AUTHORS_PER_TASK_MAX))
     }
 }
 
 enum RecordUpdate {
-    Holding(Option<u8>),
-    Length(Geometry),
+    /// The number of quarters, or `None` if the author has removed the task.
+    Progress(Option<u8>),
+    Geometry(Geometry),
 }
 
-/// Writes a register if `version` is newer than its content.
-fn replace<T>(register: &mut Option<(EventVersion, T)>, version: EventVersion, value: T) -> bool {
+/// Returns whether it has written the register.
+fn write_if_newer<T>(register: &mut Option<(EventVersion, T)>, version: EventVersion, value: T) -> bool {
     if register
         .as_ref()
-        .is_some_and(|(known, _)| *known >= version)
+        .is_some_and(|(stored_version, _)| *stored_version >= version)
     {
         return false;
     }
@@ -203,14 +211,14 @@ fn replace<T>(register: &mut Option<(EventVersion, T)>, version: EventVersion, v
     true
 }
 
-/// Evicts the least recently updated author, preferring one that holds nothing.
+/// Evicts the least recently updated author, preferring one that neither has nor pulls the task.
 fn evict_author(authors: &mut LruMap<NodeId, AuthorRecord>) {
-    let first = authors.oldest_first().next().map(|(node, _)| *node);
-    let idle = authors
+    let oldest = authors.oldest_first().next().map(|(node, _)| *node);
+    let oldest_without_task = authors
         .oldest_first()
         .find(|(_, record)| record.quarters().is_none())
         .map(|(node, _)| *node);
-    if let Some(node) = idle.or(first) {
+    if let Some(node) = oldest_without_task.or(oldest) {
         authors.remove(&node);
     }
 }

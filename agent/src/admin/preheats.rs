@@ -1,6 +1,6 @@
-//! `/preheats`, the API for preheats of Dragonfly v1, another peer-to-peer distributor. A *preheat*
-//! downloads content to chosen nodes before any client asks for it. The Harbor registry and scripts
-//! use this API. Requests for the API of Dragonfly 2 are passed on to `jobs`.
+//! `/preheats`, darter's implementation of the preheat API of Dragonfly v1, another peer-to-peer
+//! distributor. The Harbor registry and scripts use this API. Requests for the API of Dragonfly 2
+//! are passed on to the module `jobs`.
 
 use std::sync::Arc;
 
@@ -15,17 +15,17 @@ use super::jobs;
 use super::response::AdminResponse;
 use crate::preheat::{self, PreheatReply, PreheatStartOutcome, Preheats};
 
-/// The path of Harbor's health check.
-const PING: &str = "/_ping";
+/// The path that Harbor requests to see whether the server is up.
+const PING_PATH: &str = "/_ping";
 
-const PATH: &str = "/preheats";
+const PREHEATS_PATH: &str = "/preheats";
 
 /// The request size limit, enough for a URL and headers with a token.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
 /// Returns whether this module handles a path.
 pub(super) fn handles(path: &str) -> bool {
-    path == PING || path == PATH || path.starts_with("/preheats/") || jobs::handles(path)
+    path == PING_PATH || path == PREHEATS_PATH || path.starts_with("/preheats/") || jobs::handles(path)
 }
 
 /// Handles an authorized request.
@@ -34,7 +34,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
     if jobs::handles(&path) {
         return jobs::handle(request, preheats).await;
     }
-    if path == PING {
+    if path == PING_PATH {
         return reply(StatusCode::OK, &"OK");
     }
     let id = path.strip_prefix("/preheats/").filter(|id| !id.is_empty());
@@ -49,7 +49,8 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
             None => not_found(id),
         },
         (Method::DELETE, Some(id)) if preheats.cancel_and_forget(id) => {
-            reply(StatusCode::OK, &true)
+            let is_deleted = true;
+            reply(StatusCode::OK, &is_deleted)
         }
         (Method::DELETE, Some(id)) => not_found(id),
         _ => error_response(
@@ -94,7 +95,7 @@ pub(super) async fn read_json<T: DeserializeOwned>(
 async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let preheat_request: preheat::PreheatRequest = match read_json(request).await {
         Ok(preheat_request) => preheat_request,
-        Err(refused) => return refused,
+        Err(response) => return response,
     };
     match preheats.start(preheat_request) {
         Ok(PreheatStartOutcome::Started(id)) => {
@@ -104,16 +105,16 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
             };
             reply(StatusCode::CREATED, &started)
         }
-        // The same preheat has finished recently. The status and the message are Dragonfly v1's,
-        // and Harbor takes the status for a success.
+        // The status and the message are Dragonfly v1's, and Harbor treats that status as a
+        // success.
         Ok(PreheatStartOutcome::RecentlySucceeded(id)) => {
             let status = StatusCode::ALREADY_REPORTED;
-            let done = PreheatReply {
+            let already_succeeded = PreheatReply {
                 code: Some(status.as_u16()),
                 message: Some(format!("preheat task already exists, id:{id}")),
                 id: Some(id),
             };
-            reply(status, &done)
+            reply(status, &already_succeeded)
         }
         Err(refusal) => error_response(refusal.status(), &refusal.to_string()),
     }
@@ -134,7 +135,7 @@ pub(super) fn error_response(status: StatusCode, message: &str) -> AdminResponse
 }
 
 pub(super) fn reply(status: StatusCode, body: &impl Serialize) -> AdminResponse {
-    // These types have no map whose keys JSON could refuse.
+    // Serialising fails for a map whose keys are not strings, and no response has such a map.
     let body = serde_json::to_string(body).unwrap_or_default();
     super::response::reply(status, "application/json", body)
 }

@@ -2,8 +2,9 @@
 //!
 //! An *entry* is an image, a model or a file that chosen nodes must always have, and a *revision*
 //! is one version of its content. An *attempt* checks the upstream for the entry's newest revision,
-//! and fetches it. A *wait* is a run of `darter hold --wait`. Only its queries have an
-//! `upstream_check_age_max`, which is how long ago the entry's last attempt may have begun.
+//! and fetches it. A *query* (`HoldQuery`) asks a node for the state of one entry. A *wait* is one
+//! invocation of `darter hold --wait`. Only the queries of a wait have an `upstream_check_age_max`,
+//! which is how long ago the entry's last attempt may have begun.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -29,26 +30,26 @@ use crate::preheat::client::PreheatProgress;
 /// message to another member.
 const REASON_CHARS_MAX: usize = 400;
 
-/// The shortest delay after an upstream has refused an entry. Repeated wrong passwords can lock an
-/// account.
+/// The shortest delay before the next attempt, after an upstream has refused an entry. Repeated
+/// wrong passwords can lock an account.
 pub(super) const REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(30);
 
-/// The shortest delay between the attempts with which a wait looks for the end of a rate limit.
-const RATE_LIMITED_RETRY_MIN: Duration = Duration::from_secs(5);
+/// The shortest delay between the attempts that a wait triggers to find out whether a rate limit
+/// has ended.
+const RATE_LIMITED_RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 
-/// One version of the section `hold`.
+/// One version of the configuration's section `hold`.
 #[derive(Clone)]
 pub struct HoldList {
     /// The entries.
     pub entries: Arc<[HoldEntry]>,
-    /// The hash of the configuration file, if the agent follows its changes.
+    /// The hash of the configuration file, if the agent reloads that file when it changes.
     pub file_hash: Option<blake3::Hash>,
 }
 
 /// The entries of this node's configuration, and their states.
 pub struct HoldStatus {
-    /// This node's name.
-    name: String,
+    node_name: String,
     /// The newest list, which may not be applied yet.
     pub(super) wanted: watch::Sender<HoldList>,
     /// The applied list, which the states belong to.
@@ -70,31 +71,32 @@ pub(super) struct EntryState {
     pub(super) commit_or_digest: Option<String>,
     /// The reason of the last failure, until an attempt succeeds.
     pub(super) problem: Option<String>,
-    /// How the entry could take less space.
+    /// A message for the operator on how the entry could take less disk space.
     pub(super) space_saving_advice: Option<String>,
     /// The end of the last rate limit, before which an attempt would fail.
     pub(super) rate_limited_until: Option<Instant>,
-    /// The attempt that is running.
+    /// The progress of the attempt that is running, if there is one.
     pub(super) progress: Option<Arc<PreheatProgress>>,
     /// When the last finished attempt began.
     pub(super) last_attempt_at: Option<Instant>,
     /// Whether the upstream has refused the last attempt.
     pub(super) is_refused: bool,
     /// Whether the revision on this node may be outdated. That is so if the last attempt failed
-    /// after the upstream had named another revision, or for any reason but an outage. Once set, it
-    /// stays set until an attempt succeeds.
+    /// after the upstream had named another revision, or if it failed for any reason but an outage
+    /// or a rate limit. Once set, it stays set until an attempt succeeds.
     pub(super) may_be_outdated: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
-    /// Whether the hub's rate limit has kept the last attempt from learning a branch's commit.
+    /// Whether the model hub's rate limit has kept the last attempt from learning the newest commit
+    /// of the model's branch.
     pub(super) is_check_rate_limited: bool,
     /// A notification starts the next attempt early.
     pub(super) wake: Arc<Notify>,
 }
 
 impl EntryState {
-    /// Returns the bytes that the running attempt has downloaded, and the total to download.
-    fn bytes(&self) -> (u64, u64) {
+    /// Both numbers are those of the running attempt, or 0 if none is running.
+    fn received_and_total_bytes(&self) -> (u64, u64) {
         self.progress.as_ref().map_or((0, 0), |progress| {
             (
                 progress.received_bytes.load(Ordering::Relaxed),
@@ -107,21 +109,25 @@ impl EntryState {
     /// starts a new one, unless one is running or a refusal or a rate limit delays it.
     fn report(&self, query: &HoldQuery) -> HoldState {
         let truncated = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
-        let (done, bytes) = self.bytes();
+        let (received_bytes, total_bytes) = self.received_and_total_bytes();
+        let working = HoldState::Working {
+            done: received_bytes,
+            bytes: total_bytes,
+        };
         let problem = self.problem.as_ref().map(truncated);
-        let age = self.last_attempt_at.map(|at| at.elapsed());
-        // A rate limit ends within minutes, unlike an outage. So a wait does not accept the last
-        // known revision.
-        let awaits_rate_limit =
+        let attempt_age = self.last_attempt_at.map(|at| at.elapsed());
+        // A rate limit ends within minutes, unlike an outage. So during a rate limit, a wait does
+        // not settle for the last known revision.
+        let awaits_end_of_rate_limit =
             query.upstream_check_age_max.is_some() && self.is_check_rate_limited;
-        let needs_attempt = awaits_rate_limit
+        let needs_attempt = awaits_end_of_rate_limit
             || query
                 .upstream_check_age_max
-                .is_some_and(|max| age.is_none_or(|age| age > max));
-        let delay = if self.is_refused {
+                .is_some_and(|max| attempt_age.is_none_or(|age| age > max));
+        let retry_delay = if self.is_refused {
             REFUSAL_RETRY_DELAY_MIN
-        } else if awaits_rate_limit {
-            RATE_LIMITED_RETRY_MIN
+        } else if awaits_end_of_rate_limit {
+            RATE_LIMITED_RETRY_DELAY_MIN
         } else {
             Duration::ZERO
         };
@@ -129,21 +135,21 @@ impl EntryState {
             .rate_limited_until
             .is_some_and(|until| Instant::now() < until);
         let may_start = self.progress.is_none() && !is_rate_limited;
-        if needs_attempt && may_start && age.is_some_and(|age| age >= delay) {
+        if needs_attempt && may_start && attempt_age.is_some_and(|age| age >= retry_delay) {
             self.wake.notify_one();
         }
-        if awaits_rate_limit && self.is_ready && !self.may_be_outdated && done == 0 {
+        if awaits_end_of_rate_limit && self.is_ready && !self.may_be_outdated && received_bytes == 0 {
             return HoldState::Failed(
                 "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
             );
         }
-        // A node that has a revision reports `Working`, and not `Ready`, until a recent attempt has
-        // confirmed that revision.
+        // To a wait, a node that has a revision reports `Working`, and not `Ready`, until a recent
+        // attempt has confirmed that revision.
         let awaits_attempt =
             needs_attempt && self.is_ready && !self.may_be_outdated && !is_rate_limited;
-        let is_downloading = done > 0 && done < bytes;
+        let is_downloading = received_bytes > 0 && received_bytes < total_bytes;
         if awaits_attempt || is_downloading {
-            return HoldState::Working { done, bytes };
+            return working;
         }
         match problem {
             Some(problem) if self.is_ready && self.may_be_outdated => {
@@ -162,19 +168,19 @@ impl EntryState {
                 let problem = problem.or_else(|| self.space_saving_advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
             }
-            Some(problem) if done == 0 => HoldState::Failed(problem),
-            _ => HoldState::Working { done, bytes },
+            Some(problem) if received_bytes == 0 => HoldState::Failed(problem),
+            _ => working,
         }
     }
 }
 
 impl HoldStatus {
-    /// Creates the status, in which no entry has begun. `pod_node` is the Kubernetes node of the
-    /// agent's pod.
+    /// Creates the status, in which no entry has a state yet. `pod_node` is the Kubernetes node of
+    /// the agent's pod.
     #[must_use]
     pub fn new(config: &Config, list: HoldList, pod_node: Option<String>) -> Self {
         Self {
-            name: config.node.name.clone(),
+            node_name: config.node.name.clone(),
             wanted: watch::Sender::new(list.clone()),
             applied: Mutex::new(list),
             rejection: Mutex::default(),
@@ -184,13 +190,15 @@ impl HoldStatus {
         }
     }
 
-    /// Makes the node hold another list. The entries that stay the same are not interrupted.
+    /// Replaces the list of entries that the node must have. The entries that stay the same are not
+    /// interrupted.
     pub fn set_wanted_list(&self, list: HoldList) {
         *lock(&self.rejection) = None;
         self.wanted.send_replace(list);
     }
 
-    /// Logs an invalid list, and shows it as a problem of this node until a valid list comes.
+    /// Logs why a new list is invalid, and reports that as a problem of this node until a valid
+    /// list comes.
     pub fn reject_list(&self, problems: &Problems) {
         let problems = problems.to_string().replace('\n', "; ");
         let message = format!(
@@ -201,8 +209,8 @@ impl HoldStatus {
         *lock(&self.rejection) = Some(message);
     }
 
-    /// Returns whether the applied list is that of the configuration file with this hash, which is
-    /// in hexadecimal.
+    /// Returns whether the applied list comes from the configuration file whose hash is
+    /// `file_hash`, in hexadecimal.
     #[must_use]
     pub fn has_applied_config(&self, file_hash: &str) -> bool {
         let applied = lock(&self.applied).file_hash;
@@ -214,13 +222,14 @@ impl HoldStatus {
         lock(&self.applied).entries.clone()
     }
 
-    /// Marks `list` as applied. The caller must have cleared the states of the entries that it
-    /// changes.
+    /// Marks `list` as applied. The caller must have cleared the states of the entries that the
+    /// list changes.
     pub(super) fn set_applied(&self, list: HoldList) {
         *lock(&self.applied) = list;
     }
 
-    /// Replaces the state of an entry. It has none while it does not select this node.
+    /// Replaces the state of an entry. An entry has no state while its label selector does not
+    /// match this node.
     pub(super) fn set_entry_state(&self, name: &str, state: Option<EntryState>) {
         let mut states = lock(&self.states);
         states.remove(name);
@@ -237,7 +246,7 @@ impl HoldStatus {
             states.push(self.state(query).await);
         }
         HoldReport {
-            name: self.name.clone(),
+            name: self.node_name.clone(),
             states,
         }
     }
@@ -259,13 +268,14 @@ impl HoldStatus {
             (Ok(false), _) => HoldState::Unselected,
             (_, Some(reported)) => reported,
             (Err(error), None) => HoldState::Failed(error.chars().take(REASON_CHARS_MAX).collect()),
-            // The entry is in this node's list, but has not begun yet.
+            // The entry is in this node's list, but work on it has not begun yet.
             (Ok(true), None) if entry.is_some() => HoldState::Working { done: 0, bytes: 0 },
             (Ok(true), None) => HoldState::EntryNotConfigured,
         }
     }
 
-    /// Returns the problems of this node's entries, if there are any.
+    /// Returns one message with the problems of this node's entries and the rejection of a list, if
+    /// there are any.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let states = lock(&self.states);
@@ -285,33 +295,34 @@ impl HoldStatus {
         (!text.is_empty()).then_some(text)
     }
 
-    /// Returns the disk space that this node's folders took when old revisions were last checked
-    /// for deletion.
+    /// Returns the disk space that this node's held folders took when old revisions were last
+    /// checked for deletion.
     pub(crate) fn space(&self) -> FolderSpace {
         lock(&self.space).clone()
     }
 
-    /// Sets the disk space that this node's folders take, and returns the earlier value.
+    /// Sets the disk space that this node's held folders take, and returns the earlier value.
     pub(super) fn replace_space(&self, space: FolderSpace) -> FolderSpace {
         std::mem::replace(&mut lock(&self.space), space)
     }
 
-    /// Sets the gauges of the entries and their folders.
+    /// Sets the gauges of the entries and their held folders.
     pub fn update_gauges(&self, metrics: &Metrics) {
-        let gauge = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let to_gauge_value = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let space = self.space();
-        metrics.hold_folder_bytes.set(gauge(space.bytes));
-        metrics.hold_old_revision_bytes.set(gauge(space.old_bytes));
+        metrics.hold_folder_bytes.set(to_gauge_value(space.bytes));
+        metrics.hold_old_revision_bytes.set(to_gauge_value(space.old_bytes));
         let states = lock(&self.states);
         metrics.set_hold_gauges(states.iter().map(|(name, state)| {
-            let (done, bytes) = state.bytes();
+            let (received_bytes, total_bytes) = state.received_and_total_bytes();
+            let missing_bytes = total_bytes.saturating_sub(received_bytes);
             let is_ready = state.is_ready && !state.may_be_outdated;
-            (name.as_str(), is_ready, bytes.saturating_sub(done))
+            (name.as_str(), is_ready, missing_bytes)
         }));
     }
 }
 
-/// Identifies the content that an entry holds. The entry's name and a model's revision do not
+/// Identifies the content that an entry names. The entry's name and a model's revision do not
 /// count, so the ID survives a rename or an update.
 pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
     let content = match entry.parsed_source() {
@@ -321,13 +332,14 @@ pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
     blake3::derive_key("darter: the subject of an entry", content.as_bytes())
 }
 
-/// Identifies an entry by its name and by what it makes a node hold.
+/// Identifies an entry by its name and by what a node must have for it.
 pub(super) fn entry_id(entry: &HoldEntry) -> [u8; 32] {
     let mut id = blake3::Hasher::new_derive_key("darter: an entry of hold");
     add_field(&mut id, entry.name.as_bytes());
     add_field(&mut id, entry.source.as_bytes());
     id.update(&[entry.wants_held_folder.into(), entry.unpack.into()]);
-    // An entry without patterns keeps the ID that earlier releases give it.
+    // An entry without patterns for including or excluding files has the ID that earlier releases
+    // give it.
     if !entry.patterns.is_empty() {
         id.update(
             serde_json::json!(entry.patterns.to_include_and_exclude())

@@ -3,7 +3,22 @@
 //!
 //! Label values come from fixed sets or from the configuration, so clients cannot increase the
 //! number of series.
+//!
 //! `docs/operations.md` explains each metric, and a test checks that none is missing.
+//!
+//! `labels` has the types of the labels. Each other submodule has the metrics or records of one
+//! subject:
+//!
+//! | module | subject |
+//! |---|---|
+//! | `challenges`, `mirror_challenges` | registries' demands for credentials |
+//! | `files` | the requests of `darter get` and `dfget` |
+//! | `missed` | misses |
+//! | `outages` | upstreams that are down, and stale responses |
+//! | `runtime_bypass` | the layers that the runtime got without this agent |
+//! | `runtime_requests` | the requests that runtimes have sent to this agent |
+//! | `tcp_unreachable` | the peers that cannot be reached over TCP |
+//! | `tunnels` | blind tunnels |
 
 mod challenges;
 mod files;
@@ -45,8 +60,8 @@ use crate::clock;
 use crate::lock::lock;
 
 /// All of the agent's counters and gauges. A clone of a field is cheap and updates the same series.
-/// The help texts in [`Metrics::default`] describe the fields. Those without one are records that
-/// are not exported.
+/// The help texts in [`Metrics::default`] describe the fields. A field without a help text there
+/// either registers metrics of its own, or is a record that is not exported.
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
@@ -58,8 +73,8 @@ pub struct Metrics {
     pub cross_zone_received_bytes: Counter,
     pub peer_wrong_bytes: Counter,
     pub peer_sent_bytes: Counter,
-    received_over: Family<TransportLabel, Counter>,
-    sent_over: Family<TransportLabel, Counter>,
+    peer_received_bytes_by_transport: Family<TransportLabel, Counter>,
+    peer_sent_bytes_by_transport: Family<TransportLabel, Counter>,
     pub upload_slots: Gauge,
     pub node_events: Counter,
     pub node_busy_seconds: Counter<f64>,
@@ -87,13 +102,12 @@ pub struct Metrics {
     pub cached_tag_lookups: Counter,
     pub files: FileMetrics,
     pub active_tasks: Gauge,
-    pieces: Family<SourceLabel, Counter>,
+    stored_pieces: Family<SourceLabel, Counter>,
     pub evictions: Counter,
     pub poisoned: Counter,
     pub members: Gauge,
     pub members_lost: Counter,
     pub members_over_tcp: Gauge,
-    /// The bootstrap addresses, which discovery calls seeds. It does not count seed agents.
     pub seeds: Gauge,
     pub isolations: Counter,
     pub gossip_dropped: Family<DropLabel, Counter>,
@@ -109,6 +123,7 @@ pub struct Metrics {
     pub isolated: Gauge,
     pub known_tasks: Gauge,
     pub holders: Gauge,
+    /// The Prometheus registry, from which the exported metrics are encoded.
     exposition: Registry,
 }
 
@@ -158,12 +173,12 @@ impl Default for Metrics {
                 "peer_sent",
                 "Piece bytes sent to peers",
             ),
-            received_over: register_bytes(
+            peer_received_bytes_by_transport: register_bytes(
                 metric_registry,
                 "peer_received_over",
                 "Verified piece bytes received from peers, by transport",
             ),
-            sent_over: register_bytes(
+            peer_sent_bytes_by_transport: register_bytes(
                 metric_registry,
                 "peer_sent_over",
                 "Piece bytes sent to peers, by transport",
@@ -273,7 +288,7 @@ impl Default for Metrics {
                 "unread",
                 "Bytes of prefetched layers that the client never requested",
             ),
-            // These lookups needed no request to the registry.
+            // These lookups needed no request to the image's registry.
             cached_tag_lookups: register(
                 metric_registry,
                 "tags_known",
@@ -281,7 +296,7 @@ impl Default for Metrics {
             ),
             files: FileMetrics::new(metric_registry),
             active_tasks: register(metric_registry, "active_tasks", "Pulls in progress"),
-            pieces: register(metric_registry, "pieces", "Pieces stored, by source"),
+            stored_pieces: register(metric_registry, "pieces", "Pieces stored, by source"),
             evictions: register(metric_registry, "evictions", "Blobs evicted from the cache"),
             poisoned: register(
                 metric_registry,
@@ -303,6 +318,8 @@ impl Default for Metrics {
                 "members_lost",
                 "Members that were declared dead, left, or were replaced by a new process",
             ),
+            // The metric's name is discovery's word for bootstrap addresses. It does not count seed
+            // agents.
             seeds: register(
                 metric_registry,
                 "seeds",
@@ -324,7 +341,7 @@ impl Default for Metrics {
                 "gossip_events_dropped",
                 "Announcements of this node's blobs that were left out of gossip",
             ),
-            // The admin server sets all remaining gauges at each scrape, so they are outdated in
+            // The admin server sets the gauges from here on at each scrape, so they are outdated in
             // between.
             cache_usable: register(
                 metric_registry,
@@ -337,7 +354,7 @@ impl Default for Metrics {
                 "cache_limit",
                 "Bytes that the cache may hold",
             ),
-            // This is 0 if the file system does not report it.
+            // This is 0 if the file system does not report its free space.
             cache_free_bytes: register_bytes(
                 metric_registry,
                 "cache_free",
@@ -383,12 +400,12 @@ impl Default for Metrics {
         for transport in [TransportKind::Quic, TransportKind::Tcp] {
             drop(
                 metrics
-                    .received_over
+                    .peer_received_bytes_by_transport
                     .get_or_create(&TransportLabel { transport }),
             );
             drop(
                 metrics
-                    .sent_over
+                    .peer_sent_bytes_by_transport
                     .get_or_create(&TransportLabel { transport }),
             );
         }
@@ -432,7 +449,7 @@ impl Metrics {
     /// Counts a verified piece from a peer.
     pub fn record_piece_received(&self, transport: TransportKind, bytes: u64) {
         self.peer_received_bytes.inc_by(bytes);
-        self.received_over
+        self.peer_received_bytes_by_transport
             .get_or_create(&TransportLabel { transport })
             .inc_by(bytes);
     }
@@ -440,7 +457,7 @@ impl Metrics {
     /// Counts a piece that was sent to a peer.
     pub fn record_piece_sent(&self, transport: TransportKind, bytes: u64) {
         self.peer_sent_bytes.inc_by(bytes);
-        self.sent_over
+        self.peer_sent_bytes_by_transport
             .get_or_create(&TransportLabel { transport })
             .inc_by(bytes);
     }
@@ -452,8 +469,8 @@ impl Metrics {
         self.tunnels.begin(host, &self.forwarded_bytes)
     }
 
-    /// Returns the bytes that bypassed the swarm: images, files, all tunnelled traffic, and the
-    /// layers that the runtime got without this agent.
+    /// Returns the bytes that bypassed the swarm: those of forwarded images and files, all traffic
+    /// in blind tunnels, and the layers that the runtime got without this agent.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
         let tunnelled: u64 = self.tunnels.bytes_by_host().values().sum();
@@ -463,7 +480,7 @@ impl Metrics {
 
     /// Counts one stored piece.
     pub fn record_piece_stored(&self, source: PieceOrigin) {
-        self.pieces.get_or_create(&SourceLabel { source }).inc();
+        self.stored_pieces.get_or_create(&SourceLabel { source }).inc();
     }
 
     /// Counts one dropped datagram.
@@ -490,9 +507,9 @@ impl Metrics {
 
     /// Sets the Unix time at which a certificate expires. `setting` is its configuration key, such
     /// as `hijack.cert`.
-    pub fn set_certificate_expiry(&self, setting: &str, end: i64) {
+    pub fn set_certificate_expiry(&self, setting: &str, expires_at: i64) {
         let label = [("setting", setting.to_owned())];
-        self.certificate_expiry.get_or_create(&label).set(end);
+        self.certificate_expiry.get_or_create(&label).set(expires_at);
     }
 
     /// Replaces the gauges of the entries of `hold`, the configured list of images, models and
@@ -511,7 +528,7 @@ impl Metrics {
         }
     }
 
-    /// Returns the registry of all metrics, for export.
+    /// Returns the Prometheus registry of all metrics, for export.
     #[must_use]
     pub fn exposition(&self) -> &Registry {
         &self.exposition
@@ -531,7 +548,7 @@ mod tests {
         "/../../../docs/operations.md"
     ));
 
-    /// The monitoring files for operators.
+    /// The dashboard and the alerts below may only use metrics that the agent exports.
     const DASHBOARD: &str = include_str!(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../../deploy/monitoring/dashboard.json"
@@ -542,21 +559,23 @@ mod tests {
     ));
 
     #[test]
-    fn every_metric_is_explained_and_nothing_else() {
+    fn the_page_explains_exactly_the_exported_metrics() {
         let metrics = Metrics::default();
         // Families without a series are not exported.
         metrics.record_piece_stored(PieceOrigin::Disk);
-        metrics.set_health_check_failing("cache", false);
+        let is_failing = false;
+        metrics.set_health_check_failing("cache", is_failing);
         metrics.set_certificate_expiry("hijack.cert", 0);
-        metrics.set_hold_gauges([("model", true, 0)]);
+        let (is_ready, missing_bytes) = (true, 0);
+        metrics.set_hold_gauges([("model", is_ready, missing_bytes)]);
         metrics.record_fallback_to_quic(FallbackToQuicReason::Full);
         metrics.record_datagram_dropped(DatagramDropReason::Full);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
-        let kinds = text
+        let names_and_kinds = text
             .lines()
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-        let exported: BTreeSet<String> = kinds
+        let exported: BTreeSet<String> = names_and_kinds
             .map(|(name, kind)| match kind {
                 "counter" => format!("{name}_total"),
                 "info" => format!("{name}_info"),
@@ -570,42 +589,41 @@ mod tests {
         assert_eq!(exported, explained);
         for text in [DASHBOARD, ALERTS] {
             let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-            let watched: BTreeSet<String> = words
+            let used: BTreeSet<String> = words
                 .filter(|word| word.starts_with("darter_"))
                 .map(|word| word.trim_end_matches("_count").to_owned())
                 .collect();
             assert!(
-                !watched.is_empty() && watched.is_subset(&exported),
+                !used.is_empty() && used.is_subset(&exported),
                 "{:?}",
-                watched.difference(&exported)
+                used.difference(&exported)
             );
         }
     }
 
-    /// Most of these series appear only with their first event. A comparison with the metrics that
-    /// earlier releases have exported would therefore miss a changed name.
+    /// Most of these series appear only with their first event. A comparison with a scrape of an
+    /// earlier release would therefore miss a changed name.
     #[test]
     fn rare_series_keep_their_released_names() {
-        use {DatagramDropReason as D, FallbackToQuicReason as T};
         let metrics = Metrics::default();
         metrics.record_piece_stored(PieceOrigin::Disk);
         for reason in [
-            T::Closed,
-            T::Silent,
-            T::Full,
-            T::Refused,
-            T::Broken,
-            T::Remembered,
-            T::Slow,
+            FallbackToQuicReason::Closed,
+            FallbackToQuicReason::Silent,
+            FallbackToQuicReason::Full,
+            FallbackToQuicReason::Refused,
+            FallbackToQuicReason::Broken,
+            FallbackToQuicReason::Remembered,
+            FallbackToQuicReason::Slow,
         ] {
             metrics.record_fallback_to_quic(reason);
         }
         for reason in [
-            D::Malformed,
-            D::OtherCluster,
-            D::Forged,
-            D::Replayed,
-            D::Full,
+            DatagramDropReason::Malformed,
+            DatagramDropReason::OtherCluster,
+            DatagramDropReason::Forged,
+            DatagramDropReason::Replayed,
+            DatagramDropReason::Full,
         ] {
             metrics.record_datagram_dropped(reason);
         }

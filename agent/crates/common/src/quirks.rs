@@ -3,8 +3,9 @@
 //! Any client can send any `User-Agent`. So a quirk may tune speed or select a variant of a
 //! protocol, but never grants access.
 //!
-//! A link to a tag or a commit shows the behaviour in that version. Unless a comment gives a range
-//! of versions, the quirk is assumed for all of them.
+//! The links in this file lead to a program's source code at one version, which shows the
+//! behaviour. Unless a comment gives a range of versions, the quirk is assumed for all versions of
+//! the program.
 
 use http::HeaderMap;
 use http::header::USER_AGENT;
@@ -18,8 +19,8 @@ pub enum Quirk {
     /// A range request of this client cannot silently produce a file that mixes two versions.
     /// Either the client verifies what it downloads, or it seeks in a file and stores nothing.
     NeverMixesFileVersions,
-    /// The client resumes with a closed range (`bytes=A-B`). From other clients, such a range reads
-    /// only a part of a file, such as a table of contents.
+    /// The client resumes with a closed range (`bytes=A-B`). From other clients, such a range is
+    /// meant to read only some bytes of a file, such as its table of contents.
     ResumesWithClosedRange,
     /// The client follows a redirect by default, and resumes an interrupted download at the
     /// redirect's target.
@@ -27,15 +28,15 @@ pub enum Quirk {
     /// The user may run the client again to resume a download. It then requests the original URL,
     /// whose content may have changed.
     ResumesInLaterProcess,
-    /// The client sends `no-cache` with ordinary downloads, so the directive is no sign of a
-    /// damaged copy. It verifies checksums of its own.
+    /// The client sends `no-cache` with ordinary downloads, so the directive does not suggest that
+    /// the cached file is damaged. The client verifies checksums of its own.
     AlwaysSendsNoCache,
     /// The client is a runtime, which stores the layers that it pulls.
     StoresLayers,
     /// The client does not request layers in the order of their manifest.
     ShufflesLayers,
-    /// The client begins a pull with a HEAD for the manifest. That HEAD accepts more media types
-    /// than the HEAD that the client sends before a push, so the two can be told apart.
+    /// The client begins the pull of an image with a HEAD for the manifest. That HEAD accepts more
+    /// media types than the HEAD that the client sends before a push, so the two can be told apart.
     ResolvesByHead,
     /// The client never changes a registry based on what it has read there, so an outdated digest
     /// for a tag destroys nothing.
@@ -48,19 +49,20 @@ pub enum Quirk {
     /// The client uses a mirror only for Docker Hub, so a request without `?ns=` is for Docker Hub.
     ImpliesDockerHub,
     /// The client treats its mirror as a replacement for Docker Hub. So even a request that names
-    /// Docker Hub in `?ns=` goes to an explicitly configured `registry_mirror.remote`, unless
-    /// Docker Hub has a `via`.
+    /// Docker Hub in `?ns=` goes to the registry in the setting `registry_mirror.remote`, if the
+    /// operator has set it. A pull-through cache for Docker Hub takes precedence.
     TreatsMirrorAsDockerHub,
     /// The client needs a `Location` header for each blob, and sends no credentials to that URL.
     NeedsLocationForBlobs,
     /// The client must fetch its tokens at the registry's realm, the URL of the token service that
-    /// the registry's challenge names. It cannot use the token service that the agent offers in the
-    /// realm's place.
+    /// the registry's challenge names. It cannot use the token service that the agent provides in
+    /// the realm's place.
     NeedsRegistryRealm,
     /// The client has `NeedsRegistryRealm` when it uses the agent as its HTTP proxy, but not when
     /// it uses the agent as its mirror.
     NeedsRegistryRealmByProxy,
-    /// The client does not trust the CAs in `certs.d` when it fetches tokens.
+    /// The client does not trust the CAs in `certs.d`, its directory of TLS settings for
+    /// registries, when it fetches tokens.
     IgnoresCertsDForTokens,
     /// The client speaks S3, whether or not it signs its requests.
     SpeaksS3,
@@ -69,8 +71,8 @@ pub enum Quirk {
     NeedsHeartbeats,
     /// The client gives up on a request after 3 s.
     ShortTimeout,
-    /// After an aborted response, the client downloads a short object again from its start. If it
-    /// writes to a stream, it appends the whole retry to the bytes that it has written already.
+    /// After an aborted response, the client downloads a small S3 object again from its start. If
+    /// it writes to a stream, it appends the whole retry to the bytes that it has written already.
     AppendsOnRetry,
     /// The client is the library huggingface_hub.
     HuggingFaceHub,
@@ -81,7 +83,7 @@ pub enum Quirk {
 /// The prefix of each program's `User-Agent`, and its quirks. The first row that matches applies.
 #[rustfmt::skip]
 const PROGRAMS: [(&str, &[Quirk]); 26] = [
-    // containerd 1.7 resolves a tag with a HEAD. Builds differ in the `v` before the version.
+    // containerd 1.7 resolves a tag with a HEAD. Only some builds put a `v` before the version.
     // <https://github.com/containerd/containerd/blob/v1.7.27/remotes/docker/resolver.go>
     ("containerd/1.", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads]),
     ("containerd/v1.", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads]),
@@ -94,12 +96,14 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
         NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads,
         ImpliesDockerHub, TreatsMirrorAsDockerHub,
     ]),
-    // BuildKit 0.20 pulls with containerd's resolver, to which it passes its own mirrors.
+    // BuildKit 0.20 pulls with containerd's resolver, and gives that resolver the mirrors of
+    // BuildKit's own configuration.
     // <https://github.com/moby/buildkit/blob/v0.20.0/util/resolver/resolver.go>
     ("buildkit/", &[NeverMixesFileVersions, ResolvesByHead, OnlyReads, TreatsMirrorAsDockerHub]),
-    // The next five are the library containers/image and the programs that pull with it: CRI-O,
-    // Podman, Buildah and skopeo. Version 5.34 removes the credentials from a request to a mirror.
-    // Its `deleteImage`, which skopeo calls, deletes the digest that a tag resolves to.
+    // The next five rows are the library containers/image and the programs that pull with it:
+    // CRI-O, Podman, Buildah and skopeo. Version 5.34 of the library removes the credentials from a
+    // request to a mirror. Its `deleteImage`, which skopeo calls, deletes the digest that a tag
+    // resolves to.
     // <https://github.com/containers/image/blob/v5.34.0/docker/docker_image_src.go>
     ("containers/", &[NeverMixesFileVersions, OnlyReads, SendsNoCredentialsToMirrors]),
     ("cri-o/", &[NeverMixesFileVersions, StoresLayers, OnlyReads, SendsNoCredentialsToMirrors]),
@@ -113,10 +117,11 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // ORAS 1.2 resolves a reference, and deletes the manifest that it has found.
     // <https://github.com/oras-project/oras/blob/v1.2.2/cmd/oras/root/manifest/delete.go>
     ("oras/", &[MayDeleteOrRetag]),
-    // regclient 0.8 can delete a tag by replacing its manifest and deleting that.
+    // regclient 0.8 can delete a tag by pointing it to a dummy manifest, and deleting that
+    // manifest.
     // <https://github.com/regclient/regclient/blob/v0.8.2/scheme/reg/tag.go>
     ("regclient/", &[MayDeleteOrRetag]),
-    // Ollama 0.6 reads a blob's `Location`, and downloads the blob's chunks from there.
+    // Ollama 0.6 reads a blob's `Location`, and downloads the blob in ranges from that URL.
     // <https://github.com/ollama/ollama/blob/v0.6.0/server/download.go>
     ("ollama/", &[NeverMixesFileVersions, OnlyReads, NeedsLocationForBlobs]),
     // Since 4.8, curl resumes with `--continue-at`, at the length of its output file.
@@ -124,7 +129,7 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     ("curl/", &[ResumesInLaterProcess]),
     // GNU Wget 1.21 resumes with `--continue`; see wget(1).
     ("Wget/", &[ResumesInLaterProcess, ResumesAtRedirectTarget]),
-    // aria2 downloads a file in segments, and can name the last byte of each.
+    // aria2 downloads a file in several ranges, and can name the last byte of each.
     // <https://github.com/aria2/aria2/blob/032c7c28083e/src/HttpRequest.cc>
     ("aria2/", &[ResumesInLaterProcess, ResumesAtRedirectTarget, ResumesWithClosedRange]),
     // FFmpeg's libavformat requests ranges to seek in the file that it plays.
@@ -166,9 +171,9 @@ const REGISTRY_REALM_CLIENTS: [&str; 6] = [
     // regclient 0.8 expects one realm for all repositories of a registry.
     // <https://github.com/regclient/regclient/blob/v0.8.2/internal/auth/auth.go>
     "regclient/",
-    // The last three may refuse a realm on loopback, such as the agent's. `Go-http-client/` is
-    // Go's default `User-Agent`, which go-containerregistry sends when it requests the challenge.
-    // `model-runner` is Docker Model Runner.
+    // The remaining three clients may refuse a realm on loopback, such as the agent's.
+    // `Go-http-client/` is Go's default `User-Agent`, which go-containerregistry sends when it
+    // requests the challenge. `model-runner` is Docker Model Runner.
     "go-containerregistry",
     "Go-http-client/",
     "model-runner",
@@ -203,44 +208,46 @@ impl Quirks {
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let user_agent = headers.get(USER_AGENT).map(|value| value.as_bytes());
         let user_agent = String::from_utf8_lossy(user_agent.unwrap_or_default());
-        // dockerd appends the name of its own client, whose quirks do not apply.
+        // dockerd appends the `User-Agent` of the program that has called its API, such as the
+        // `docker` command. That program's quirks do not apply.
         // <https://github.com/moby/moby/blob/v28.5.2/dockerversion/useragent.go>
-        let name = user_agent
+        let user_agent = user_agent
             .split(" UpstreamClient(")
             .next()
             .unwrap_or_default();
 
         let mut quirks = Self::default();
-        if let Some((_, listed)) = PROGRAMS.iter().find(|(prefix, _)| name.starts_with(prefix)) {
-            for quirk in *listed {
+        if let Some((_, program_quirks)) = PROGRAMS.iter().find(|(prefix, _)| user_agent.starts_with(prefix)) {
+            for quirk in *program_quirks {
                 quirks.insert(*quirk);
             }
         }
-        if S3_CLIENTS.iter().any(|prefix| name.starts_with(prefix)) {
+        if S3_CLIENTS.iter().any(|prefix| user_agent.starts_with(prefix)) {
             quirks.insert(SpeaksS3);
         }
         if REGISTRY_REALM_CLIENTS
             .iter()
-            .any(|client| name.contains(client))
+            .any(|client| user_agent.contains(client))
         {
             quirks.insert(NeedsRegistryRealm);
         }
         // Old versions of BuildKit send the default `User-Agent` of containerd's library, which has
         // this suffix.
         // <https://github.com/containerd/containerd/blob/v1.7.27/version/version.go>
-        if name.ends_with("+unknown") {
+        if user_agent.ends_with("+unknown") {
             quirks.insert(NeedsRegistryRealmByProxy);
         }
         // Before 29.5, Docker Engine with the containerd image store fetches tokens without a
         // registry's TLS settings.
         // <https://github.com/moby/moby/pull/52600>
-        let has_containerd_store = name.contains("containerd-client/");
-        if has_containerd_store && version_after(name, "docker/") < Some((29, 5)) {
+        let has_containerd_store = user_agent.contains("containerd-client/");
+        if has_containerd_store && version_after(user_agent, "docker/") < Some((29, 5)) {
             quirks.insert(IgnoresCertsDForTokens);
         }
-        if let Some(version) = version_after(name, "hf_hub/") {
+        if let Some(version) = version_after(user_agent, "hf_hub/") {
             quirks.insert(HuggingFaceHub);
-            // Since 0.21, `hf_hub_download` drops the token only at a redirect to another host.
+            // Since 0.21, `hf_hub_download` drops the token only at a redirect to another host. The
+            // range excludes 0.0, which stands for a version that cannot be parsed.
             // <https://github.com/huggingface/huggingface_hub/tree/v0.20.3/src/huggingface_hub>
             if ((0, 1)..(0, 21)).contains(&version) {
                 quirks.insert(DropsTokenOnRedirect);
@@ -260,10 +267,10 @@ impl Quirks {
     }
 }
 
-/// Returns the major and minor version that follow `program` in `name`. A number that cannot be
+/// Returns the major and minor version that follow `program` in `user_agent`. A number that cannot be
 /// parsed counts as 0.
-fn version_after(name: &str, program: &str) -> Option<(u32, u32)> {
-    let (_, version) = name.split_once(program)?;
+fn version_after(user_agent: &str, program: &str) -> Option<(u32, u32)> {
+    let (_, version) = user_agent.split_once(program)?;
     let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
     Some((numbers.next()?, numbers.next().unwrap_or(0)))
 }
@@ -275,7 +282,8 @@ mod tests {
 
     #[test]
     fn a_quirk_follows_from_the_program_and_its_version() {
-        for (name, quirk, has) in [
+        // `name` is the client's `User-Agent`.
+        for (name, quirk, has_quirk) in [
             ("containerd/v2.2.1", ShufflesLayers, true),
             ("containerd/2.2.1+unknown", ShufflesLayers, true),
             ("containerd/1.6.20~ds1", ShufflesLayers, false),
@@ -317,7 +325,7 @@ mod tests {
             let headers = HeaderMap::from_iter([(USER_AGENT, name.parse().unwrap())]);
             assert_eq!(
                 Quirks::from_headers(&headers).has(quirk),
-                has,
+                has_quirk,
                 "{name} {quirk:?}"
             );
         }
@@ -325,11 +333,11 @@ mod tests {
 
     #[test]
     fn no_row_is_hidden_by_an_earlier_one() {
-        for (at, (name, _)) in PROGRAMS.iter().enumerate() {
+        for (row, (name, _)) in PROGRAMS.iter().enumerate() {
             assert!(
-                !PROGRAMS[..at]
+                !PROGRAMS[..row]
                     .iter()
-                    .any(|(prefix, _)| name.starts_with(prefix)),
+                    .any(|(earlier_prefix, _)| name.starts_with(earlier_prefix)),
                 "{name}"
             );
         }

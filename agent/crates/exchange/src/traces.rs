@@ -4,6 +4,8 @@
 //! The ids of the trace and its root span are derived from the task and the pulling node. An
 //! uploading member can therefore compute them and attach its span to the pull. If a node pulls a
 //! task twice without a restart, both pulls share one trace.
+//!
+//! `otlp` sends the spans to the collector, in the OpenTelemetry protocol.
 
 mod otlp;
 #[cfg(test)]
@@ -18,10 +20,10 @@ use tokio::sync::mpsc;
 
 pub use otlp::{TraceExporter, TraceResource};
 
-/// Separates these ids from every other use of the hash.
-const CONTEXT: &str = "darter: a trace";
+/// The BLAKE3 context that separates the ids of traces from every other use of that hash function.
+const HASH_CONTEXT: &str = "darter: a trace";
 
-/// Spans queued for the collector. Further spans are dropped.
+/// The limit on the spans that are queued for the collector. Further spans are dropped.
 const SPAN_QUEUE_MAX: usize = 8192;
 
 /// The sink for spans. It discards them if there is no collector.
@@ -48,7 +50,7 @@ struct TraceIds {
 
 impl TraceIds {
     fn new(task: &TaskId, puller: NodeId) -> Self {
-        let mut hash = blake3::Hasher::new_derive_key(CONTEXT);
+        let mut hash = blake3::Hasher::new_derive_key(HASH_CONTEXT);
         hash.update(puller.as_bytes())
             .update(task.to_string().as_bytes());
         let mut ids = Self {
@@ -89,24 +91,24 @@ pub struct FinishedSpan {
 }
 
 impl FinishedSpan {
-    /// Describes a transfer of pieces. With a `server`, this node has downloaded them from there.
-    /// Without one, it has uploaded them.
+    /// Describes a transfer of pieces. `downloaded_from` is the address from which this node has
+    /// downloaded them, or `None` if this node has uploaded them.
     pub(crate) fn for_pieces(
         name: &'static str,
         pieces: PieceRange,
-        server: Option<String>,
+        downloaded_from: Option<String>,
         duration: Duration,
     ) -> Self {
         let mut attributes = vec![
             ("darter.piece", pieces.first.0.into()),
             ("darter.pieces", pieces.count.into()),
         ];
-        let kind = if server.is_some() {
+        let kind = if downloaded_from.is_some() {
             SpanKind::Client
         } else {
             SpanKind::Server
         };
-        attributes.extend(server.map(|address| ("server.address", address.into())));
+        attributes.extend(downloaded_from.map(|address| ("server.address", address.into())));
         Self {
             name,
             kind,
@@ -118,15 +120,16 @@ impl FinishedSpan {
 }
 
 impl Traces {
-    /// Adds a child span, or *step*, to the trace of a task that `puller` pulls. `build` is not
-    /// called if the span would be dropped.
+    /// Adds a child span to the trace of a task that `puller` pulls. `build` is not called if there
+    /// is no collector or the queue is full.
     pub fn record_child_span(
         &self,
         task: &TaskId,
         puller: NodeId,
         build: impl FnOnce() -> FinishedSpan,
     ) {
-        self.add(task, puller, || Some(rand::rng().random()), build);
+        let id_unless_root = || Some(rand::rng().random());
+        self.enqueue(task, puller, id_unless_root, build);
     }
 
     /// Ends the trace with the root span of the pull.
@@ -136,16 +139,16 @@ impl Traces {
         puller: NodeId,
         build: impl FnOnce() -> FinishedSpan,
     ) {
-        self.add(task, puller, || None, build);
+        let id_unless_root = || None;
+        self.enqueue(task, puller, id_unless_root, build);
     }
 
-    /// Queues a span, unless there is no collector or the queue is full. `id` returns `None` for
-    /// the root span.
-    fn add(
+    /// Queues a span, unless there is no collector or the queue is full.
+    fn enqueue(
         &self,
         task: &TaskId,
         puller: NodeId,
-        id: fn() -> Option<[u8; 8]>,
+        id_unless_root: fn() -> Option<[u8; 8]>,
         build: impl FnOnce() -> FinishedSpan,
     ) {
         let Some(permit) = self.0.as_ref().and_then(|spans| spans.try_reserve().ok()) else {
@@ -153,7 +156,7 @@ impl Traces {
         };
         permit.send(Span {
             ids: TraceIds::new(task, puller),
-            id_unless_root: id(),
+            id_unless_root: id_unless_root(),
             operation: build(),
             ended_at: SystemTime::now(),
         });

@@ -1,9 +1,10 @@
-//! Determines when each of containerd's names got its current *target*, the manifest or index that
-//! it points to.
+//! Determines when each image name in containerd got its current *target*, the manifest or index
+//! that it points to.
 //!
-//! containerd does not record that. An import, a pull or a new tag updates an existing record and
-//! keeps `created_at`, and any update moves `updated_at`, even a label. The agent therefore
-//! remembers each name's target, and takes `updated_at` only when the target has changed.
+//! containerd does not record that. It has one record per name, with the times `created_at` and
+//! `updated_at`. Importing, pulling or tagging an image under an existing name leaves `created_at`
+//! as it is. Any update moves `updated_at`, even a change of a label. The agent therefore remembers
+//! each name's target, and takes `updated_at` only when the target has changed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// An image name and its manifest.
+/// An image name and its target.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     pub(crate) name: ImageName,
@@ -32,18 +33,19 @@ pub(crate) struct ImageRecord {
     pub(crate) root: ImageContent,
 }
 
-/// The target of each name in containerd's last response, and since when the name has had that
-/// target.
+/// The target of each name in containerd's last list of images, and since when the name has had
+/// that target.
 pub(crate) struct NamingTimes {
     directory: PathBuf,
-    /// The key is the namespace and the name.
-    known: BTreeMap<(String, ImageName), (Digest, SystemTime)>,
+    /// The key is the containerd namespace and the name. The value is the target's digest, and the
+    /// time at which the name got that target.
+    targets: BTreeMap<(String, ImageName), (Digest, SystemTime)>,
 }
 
 impl NamingTimes {
     pub(crate) fn read(directory: PathBuf) -> Self {
-        let known = saved::read(FILE, &directory);
-        Self { directory, known }
+        let targets = saved::read(FILE, &directory);
+        Self { directory, targets }
     }
 
     /// Determines when each image in containerd's list got its name. `stored_at` returns when a
@@ -53,13 +55,13 @@ impl NamingTimes {
         images: Vec<RuntimeImage>,
         stored_at: impl Fn(ImageContent) -> F,
     ) -> Vec<ImageRecord> {
-        let mut known = BTreeMap::new();
+        let mut targets = BTreeMap::new();
         let mut records = Vec::new();
         for image in images {
             let name = image.name;
             let root = image.root;
             let key = (image.namespace, name.clone());
-            let earliest = match self.known.get(&key) {
+            let estimate = match self.targets.get(&key) {
                 Some((target, since)) if *target == root.digest => *since,
                 Some(_) => image.updated_at,
                 // The history is unknown, but a name cannot get a target before that target is
@@ -68,17 +70,17 @@ impl NamingTimes {
             };
             // A name that was removed and added again has a new `created_at`. No name can have got
             // its target after the last update of its record.
-            let named_at = earliest.max(image.created_at).min(image.updated_at);
-            known.insert(key, (root.digest, named_at));
+            let named_at = estimate.max(image.created_at).min(image.updated_at);
+            targets.insert(key, (root.digest, named_at));
             records.push(ImageRecord {
                 name,
                 named_at,
                 root,
             });
         }
-        if known != self.known {
-            self.known = known;
-            if let Err(error) = saved::write(FILE, &self.directory, &self.known).await {
+        if targets != self.targets {
+            self.targets = targets;
+            if let Err(error) = saved::write(FILE, &self.directory, &self.targets).await {
                 tracing::warn!(
                     %error,
                     "the times of containerd's tags will not survive a restart"
@@ -99,10 +101,11 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// Dates one record in an agent that has just started. `target` fills the manifest's digest,
-    /// and is also the second at which the manifest was stored. `times` has `created_at` and
-    /// `updated_at`.
-    async fn named_at(folder: &tempfile::TempDir, target: u8, times: [u64; 2]) -> SystemTime {
+    /// Returns the `named_at` that a freshly started agent assigns to one record. `target` is each
+    /// byte of the manifest's digest, and also the time at which the manifest was stored.
+    /// `record_times` has `created_at` and `updated_at`. All times are seconds since the Unix
+    /// epoch.
+    async fn named_at(directory: &tempfile::TempDir, target: u8, record_times: [u64; 2]) -> SystemTime {
         let image = RuntimeImage {
             namespace: "k8s.io".to_owned(),
             name: "registry.example/team/app:1".parse().unwrap(),
@@ -111,18 +114,18 @@ mod tests {
                 length: 1,
                 manifest_type: None,
             },
-            created_at: at(times[0]),
-            updated_at: at(times[1]),
+            created_at: at(record_times[0]),
+            updated_at: at(record_times[1]),
         };
-        let mut times = NamingTimes::read(folder.path().to_owned());
+        let mut naming_times = NamingTimes::read(directory.path().to_owned());
         let stored_at = |_| async move { Some(at(target.into())) };
-        times.assign_times(vec![image], stored_at).await[0].named_at
+        naming_times.assign_times(vec![image], stored_at).await[0].named_at
     }
 
     #[tokio::test]
     async fn only_a_new_target_or_a_new_record_moves_the_time() {
-        let folder = tempfile::tempdir().unwrap();
-        for (event, target, times, expected) in [
+        let directory = tempfile::tempdir().unwrap();
+        for (event, target, record_times, expected_named_at) in [
             ("import", 9, [10, 10], 10),
             ("label", 9, [10, 20], 10),
             ("import of another image", 29, [10, 30], 30),
@@ -132,24 +135,24 @@ mod tests {
             ("removal, tag and label", 9, [70, 71], 70),
         ] {
             assert_eq!(
-                named_at(&folder, target, times).await,
-                at(expected),
+                named_at(&directory, target, record_times).await,
+                at(expected_named_at),
                 "{event}"
             );
         }
     }
 
     #[tokio::test]
-    async fn changes_before_the_first_query_are_dated_by_the_manifest() {
-        for (event, target, times, expected) in [
+    async fn a_name_without_history_is_dated_by_the_arrival_of_its_manifest() {
+        for (event, target, record_times, expected_named_at) in [
             ("label", 9, [10, 50], 10),
             ("import of another image, and label", 29, [10, 50], 29),
             ("build with a fixed date", 29, [1, 1], 1),
         ] {
-            let folder = tempfile::tempdir().unwrap();
+            let directory = tempfile::tempdir().unwrap();
             assert_eq!(
-                named_at(&folder, target, times).await,
-                at(expected),
+                named_at(&directory, target, record_times).await,
+                at(expected_named_at),
                 "{event}"
             );
         }

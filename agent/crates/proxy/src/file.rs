@@ -1,10 +1,13 @@
-//! The adapter for files, where HTTP allows sharing them. A file is shared if one of the operator's
-//! rules (`identify::rules`) matches it, or if `darter get` requests it.
+//! The adapter for files. As far as HTTP's caching rules allow, a file is shared through the swarm
+//! if one of the operator's rules (`identify::rules`) matches it, or if `darter get` requests it.
 //!
-//! Every request is checked with the upstream, using the client's own URL and headers. A client
-//! therefore receives only files that the upstream would serve to it. A changed file is a new task,
-//! so versions never mix. `name` decides which requests share a task. Only the short ranges of one
-//! client share a check, for a few seconds.
+//! Every request needs an *access check*, in which the agent asks the upstream with the client's
+//! own URL and headers. Only the short ranges of one client share a check, for a few seconds. A
+//! client therefore receives only files that the upstream would serve to it. A changed file is a
+//! new task, so versions never mix.
+//!
+//! The module `access` makes the checks, and `name` decides which requests share a task. `earlier`
+//! computes the task under which an earlier release of darter has cached a file.
 //!
 //! A bypass has the reason `Unusual` if only the upstream can answer the request, and `Unsuited` if
 //! the response is unsuited for sharing.
@@ -33,13 +36,13 @@ use crate::client_request::ClientRequest;
 use crate::outcome::{Failure, Reply, ServedFrom};
 use crate::{open, range};
 
-/// Text up to this length comes from the upstream if that offers compression. Longer text is
-/// usually data that many nodes need.
-const TEXT_BYTES_MAX: u64 = 64 << 20;
+/// Text up to this length bypasses the swarm if the upstream would compress it. Longer text is
+/// usually data that many nodes need, and so is shared anyway.
+const BYPASSED_TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Conditional headers left to the upstream. The agent itself evaluates `If-Match` and `If-Range`,
 /// against the version that the access check has found.
-const CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
+const UPSTREAM_CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
 
 /// The adapter for a GET of a file.
 pub(crate) struct FileAdapter<'a> {
@@ -53,7 +56,7 @@ impl Adapter for FileAdapter<'_> {
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
             let services = self.services;
-            let client = client_request.headers();
+            let client_headers = client_request.headers();
             let hints = &client_request.hints;
             let bypass = async |reason| {
                 let reply = services
@@ -65,8 +68,8 @@ impl Adapter for FileAdapter<'_> {
             let redirect_key = |path: &str| {
                 blake3::hash(format!("{}{path}", client_request.contacted_server).as_bytes())
             };
-            // A path to which the agent has redirected a client is shared like the file that it
-            // came from, even if no rule matches it (`MissReason::Unruled`).
+            // A path to which the agent has redirected a client is shared like the file that the
+            // client first requested, even if no rule matches it (`MissReason::Unruled`).
             let is_redirect_target = services
                 .swarm_redirect_targets
                 .get(&redirect_key(client_request.url().path()))
@@ -76,24 +79,25 @@ impl Adapter for FileAdapter<'_> {
             {
                 return bypass(reason).await;
             }
-            if !range::requested(client).is_supported()
-                || client_request.has_any_header(&CONDITIONS)
+            if !range::requested(client_headers).is_supported()
+                || client_request.has_any_header(&UPSTREAM_CONDITIONS)
             {
                 return bypass(MissReason::Unusual).await;
             }
             if hints.digest.is_some() {
                 // If the client names the file's digest, the requests for its pieces do not compare
-                // validators (`ETag` or `Last-Modified`), because `version` is cleared below. If an
-                // earlier access check were reused, a change of the file would go unnoticed, and
-                // two versions could mix.
+                // validators (`ETag` or `Last-Modified`), because `upstream_request.version` is
+                // cleared below. If an earlier access check were reused, a change of the file would
+                // go unnoticed, and two versions could mix.
                 services
                     .authorizer
                     .file_checks
                     .forget(&client_request.upstream_request);
             }
             let checks = &services.authorizer.file_checks;
-            // A client that shares a task with clients that have other credentials must prove its
-            // access with a GET. A HEAD only describes the file.
+            // If the task's name leaves out this client's credentials, the client shares the task
+            // with clients that have other ones. It must then prove its access with a GET. A HEAD
+            // only describes the file.
             let needs_get = name::omits_credentials(&client_request.upstream_request, hints);
             let check = access::describe(services, &client_request.upstream_request, needs_get);
             let (length, mut headers) = match checks
@@ -115,14 +119,14 @@ impl Adapter for FileAdapter<'_> {
                 AccessResult::Unavailable(error) => return Err(error.into()),
             };
             // The check has added two things to the headers: the URLs to which the file's redirects
-            // have led (`destinations`), and in `Content-Location` the path to which the upstream
-            // has redirected within its own server, if that URL has no query.
+            // have led (`destinations`), and `Content-Location`. That header has the path of the
+            // redirect's target, if the target is on the same server and has no query.
             let destinations = destination::take_from_headers(&mut headers);
             // `hints.filter` names the query parameters that do not identify the file.
             let strips_signature = false;
-            let without_filtered =
+            let without_filtered_parameters =
                 |url: &String| name::strip_parameters(url, &hints.filter, strips_signature);
-            let destinations = Vec::from_iter(destinations.iter().map(without_filtered));
+            let destinations = Vec::from_iter(destinations.iter().map(without_filtered_parameters));
             if let Some(location) = redirect_path(client_request, headers.remove(CONTENT_LOCATION))
             {
                 services
@@ -130,30 +134,30 @@ impl Adapter for FileAdapter<'_> {
                     .insert(redirect_key(&location), ());
                 return Ok(Reply::redirect(location).into());
             }
-            if is_html(&headers) || !if_match_holds(client, &headers) {
+            if is_html(&headers) || !if_match_holds(client_headers, &headers) {
                 return bypass(MissReason::Unusual).await;
             }
             // `darter get`, and a client that knows the digest, want the file's exact bytes. They
             // check its digest or its version themselves.
             let client_verifies = hints.is_from_darter_get || hints.digest.is_some();
-            let is_short = length.is_some_and(|length| length <= TEXT_BYTES_MAX);
-            if !client_verifies && is_short && is_compressed_for(client, &headers) {
+            let is_short = length.is_some_and(|length| length <= BYPASSED_TEXT_BYTES_MAX);
+            if !client_verifies && is_short && is_compressed_for(client_headers, &headers) {
                 return bypass(MissReason::Unsuited).await;
             }
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.version = FileVersion::from_response(&headers);
-            let earlier = length.and_then(|length| {
+            let earlier_task = length.and_then(|length| {
                 earlier::task_in_earlier_release(&upstream_request, hints, &headers, length)
             });
-            // Without a task, the file may not be shared, and `open` reads it from the upstream.
+            // Without a task, the file cannot be shared, and `open` reads it from the upstream.
             let mut task = name::for_version(&upstream_request, hints, &headers, length);
             let digest = task.and_then(|task| task.content());
-            if let Some(last) = destinations.last().filter(|_| digest.is_none()) {
-                // Two files may have the same validator, so the redirects are part of the task's
-                // name, and later requests for the file must lead to the same URL.
+            if let Some(final_url) = destinations.last().filter(|_| digest.is_none()) {
+                // Two files may have the same validator, so the task's name covers the redirects,
+                // and later requests for the file must lead to the same URL.
                 task = task.map(|task| name::after_redirects(task, &destinations));
-                upstream_request.destination = Some(last.clone());
-            } else if let (Some(current), Some(earlier)) = (task, earlier) {
+                upstream_request.destination = Some(final_url.clone());
+            } else if let (Some(current), Some(earlier)) = (task, earlier_task) {
                 // The cache may still have the file under the name that an earlier release gave it.
                 task = Some(services.blobs.choose_task_id(current, earlier));
             }
@@ -164,7 +168,7 @@ impl Adapter for FileAdapter<'_> {
             }
             // A client that does not verify the file might resume an aborted download, and join two
             // versions of the file. `risks_version_change` selects the errors after which the guard
-            // refuses that.
+            // refuses such a resumption.
             let guard = VersionGuard {
                 any_version_name: name::for_any_version(&upstream_request),
                 risks_version_change: if client_verifies {
@@ -173,10 +177,10 @@ impl Adapter for FileAdapter<'_> {
                     |error| matches!(error, PullError::ContentReplaced { .. })
                 },
             };
-            // With `needs_get`, or with a public response, the task's name leaves out the client's
-            // credentials, so `access::describe` has already made a GET for this client. Otherwise
-            // it may only have made a HEAD, and `access::confirm_read_access` must prove the
-            // access.
+            // With `needs_get`, or with a response that has `Cache-Control: public`, the task's
+            // name leaves out the client's credentials, so `access::describe` has already made a
+            // GET for this client. Otherwise it may only have made a HEAD, and
+            // `access::confirm_read_access` must prove the access.
             let is_access_proven =
                 needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {
@@ -190,8 +194,8 @@ impl Adapter for FileAdapter<'_> {
             };
             let opened_at = Instant::now();
             let reply = open::open(services, &content).boxed().await?;
-            let is_shared = matches!(reply.served_from, ServedFrom::Swarm(_));
-            if is_shared
+            let is_from_swarm = matches!(reply.served_from, ServedFrom::Swarm(_));
+            if is_from_swarm
                 && !is_access_proven
                 && !access::confirm_read_access(services, &content, opened_at).await
             {
@@ -220,52 +224,54 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
 /// Returns whether the upstream, which has refused the agent's check, would also refuse the
 /// client's own request.
 ///
-/// Credentials may sign the method and the headers. The check changes those, so its refusal may be
-/// due to the signature alone, and upstreams differ in the status for that. After a 401, 404 or
-/// 410, a password or a token is not tried again, because some servers lock an account after a few
+/// Credentials may sign the method and the headers. The check changes those, so a refusal of the
+/// check may be due to the signature alone, and upstreams differ in the status for a wrong
+/// signature. A password or a token signs nothing, so a 401, 404 or 410 for it counts as final.
+/// Forwarding the request would try it again, and some servers lock an account after a few
 /// failures.
 fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> bool {
-    let is_unsigned = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
+    let is_password_or_token = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
     matches!(status.as_u16(), 401 | 404 | 410)
-        // A delegation is not among the headers, so `is_unsigned` cannot judge it.
+        // A delegation is not among the headers, so `is_password_or_token` cannot judge it.
         && request.auth.delegation().is_none()
-        && list_elements(&request.headers, &AUTHORIZATION).all(is_unsigned)
+        && list_elements(&request.headers, &AUTHORIZATION).all(is_password_or_token)
 }
 
-/// Returns whether the response is a web page. Its relative links need the client to follow the
-/// upstream's redirects itself. The upstream can also send it compressed, whereas the swarm shares
-/// files uncompressed.
+/// Returns whether the response is a web page, which bypasses the swarm. The page's relative links
+/// resolve correctly only if the client follows the upstream's redirects itself. The upstream can
+/// also send the page compressed, whereas the swarm shares files uncompressed.
 fn is_html(headers: &HeaderMap) -> bool {
-    list_elements(headers, &CONTENT_TYPE).any(|kind| kind.starts_with("text/html"))
+    list_elements(headers, &CONTENT_TYPE).any(|media_type| media_type.starts_with("text/html"))
 }
 
-/// Returns whether the upstream would send this client compressed text, which is a fraction of its
-/// size in the swarm.
-fn is_compressed_for(client: &HeaderMap, headers: &HeaderMap) -> bool {
-    let has = |headers: &HeaderMap, name, word| {
+/// Returns whether the upstream would send this client compressed text. That takes a fraction of
+/// the bytes that the swarm would send.
+fn is_compressed_for(client_headers: &HeaderMap, response_headers: &HeaderMap) -> bool {
+    let header_contains = |headers: &HeaderMap, name, word| {
         list_elements(headers, &name).any(|value| value.contains(word))
     };
     let is_text = ["text/", "json", "xml", "javascript", "yaml"]
         .into_iter()
-        .any(|word| has(headers, CONTENT_TYPE, word));
-    is_text && has(headers, VARY, "accept-encoding") && has(client, ACCEPT_ENCODING, "gzip")
+        .any(|word| header_contains(response_headers, CONTENT_TYPE, word));
+    is_text && header_contains(response_headers, VARY, "accept-encoding") && header_contains(client_headers, ACCEPT_ENCODING, "gzip")
 }
 
 /// Returns whether the client's `If-Match` is absent or lists the response's strong `ETag` (RFC
-/// 9110, 13.1.1). `*` is left to the upstream. The upstream reports a mismatch itself.
-pub(crate) fn if_match_holds(client: &HeaderMap, headers: &HeaderMap) -> bool {
+/// 9110, 13.1.1). The result is false for `*` too. After a false result, the caller leaves the
+/// request to the upstream, which evaluates the header itself.
+pub(crate) fn if_match_holds(client_headers: &HeaderMap, response_headers: &HeaderMap) -> bool {
     // `If-Match` compares strongly, so a weak tag (`W/"…"`) never matches.
-    let tag = headers
+    let tag = response_headers
         .get(ETAG)
         .and_then(|tag| tag.to_str().ok())
         .filter(|tag| tag.starts_with('"'));
     let lists_tag = |condition: &HeaderValue| {
         condition
             .to_str()
-            .is_ok_and(|condition| condition.split(',').any(|one| Some(one.trim()) == tag))
+            .is_ok_and(|condition| condition.split(',').any(|listed| Some(listed.trim()) == tag))
     };
-    let mut condition = client.get_all(IF_MATCH).iter().peekable();
-    condition.peek().is_none() || condition.any(lists_tag)
+    let mut conditions = client_headers.get_all(IF_MATCH).iter().peekable();
+    conditions.peek().is_none() || conditions.any(lists_tag)
 }
 
 #[cfg(test)]
@@ -275,7 +281,9 @@ mod tests {
 
     #[test]
     fn compressed_text_comes_from_the_upstream() {
-        for (accepted, kind, varies, expected) in [
+        // The first three columns are the client's `Accept-Encoding`, and the response's
+        // `Content-Type` and `Vary`.
+        for (accepted, kind, varies, is_compressed) in [
             (
                 "br, gzip",
                 "application/json",
@@ -286,14 +294,14 @@ mod tests {
             ("gzip", "application/zip", "Accept-Encoding", false),
             ("gzip", "text/plain", "Origin", false),
         ] {
-            let client = HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
+            let client_headers = HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
             let headers = HeaderMap::from_iter([
                 (CONTENT_TYPE, kind.parse().unwrap()),
                 (VARY, varies.parse().unwrap()),
             ]);
             assert_eq!(
-                is_compressed_for(&client, &headers),
-                expected,
+                is_compressed_for(&client_headers, &headers),
+                is_compressed,
                 "{accepted}; {kind}; {varies}"
             );
         }

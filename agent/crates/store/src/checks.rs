@@ -9,11 +9,13 @@ use std::time::{Duration, Instant, SystemTime};
 use darter_common::lock::lock;
 use darter_tracker::{Bitmap, PieceIndex};
 
-/// The longest time for which a piece stays verified while no reader has its blob's files open.
+/// The age at which a set of checks expires. The age is tested when the blob's files are reopened,
+/// and while the files of an offloaded blob stay open. In other cases, files that stay open keep
+/// their checks for longer.
 const CHECK_TTL: Duration = Duration::from_secs(60);
 
-/// Longer than one tick of any kernel's clock. Linux stamps a file with a coarse time that advances
-/// once per tick, unless its file system has multigrain timestamps:
+/// An upper bound for one tick of any kernel's clock. Linux stamps a file with a coarse time that
+/// advances once per tick, unless its file system has multigrain timestamps:
 /// <https://github.com/torvalds/linux/blob/06807f849b1/Documentation/filesystems/multigrain-ts.rst>
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
@@ -23,33 +25,33 @@ const OTHER_PROGRAM_WRITE_TIME: Duration = Duration::from_secs(1);
 /// An inode and its modification time, which identify one version of one file.
 type FileStamp = (u64, SystemTime);
 
-/// The pieces of one data file that were written, or verified against their record.
+/// The pieces of one blob's data file that this agent has written itself, or that have passed a
+/// check.
 #[derive(Clone, Debug)]
 pub(super) struct CheckedPieces {
     pieces: Bitmap,
     /// Only checks that began at or after this time count.
-    since: Instant,
+    valid_from: Instant,
     /// The version of the file for which the checks are valid. It is `None` if the file's metadata
     /// could not be read, which counts as a change.
     version: Option<FileStamp>,
-    /// The number of this agent's own changes of the file that are in progress.
-    own_changes: usize,
+    own_changes_in_progress: usize,
 }
 
 impl CheckedPieces {
     pub(super) fn empty(piece_count: u32, file: &File) -> Self {
         Self {
             pieces: Bitmap::new(piece_count),
-            since: Instant::now(),
-            version: stamp(file),
-            own_changes: 0,
+            valid_from: Instant::now(),
+            version: read_stamp(file),
+            own_changes_in_progress: 0,
         }
     }
 
-    /// Records that a piece has passed a check whose read started at `began`. Ignores a check that
-    /// started before the last invalidation.
-    pub(super) fn insert(&mut self, piece: PieceIndex, began: Instant) {
-        if began >= self.since {
+    /// Records that a piece has passed a check whose read started at `read_began_at`. Ignores a
+    /// check that started before `valid_from`.
+    pub(super) fn insert(&mut self, piece: PieceIndex, read_began_at: Instant) {
+        if read_began_at >= self.valid_from {
             self.pieces.insert(piece);
         }
     }
@@ -65,7 +67,7 @@ impl CheckedPieces {
         self.pieces.contains(piece)
     }
 
-    /// Like [`Self::contains`], but does not look whether the file has changed. This saves a system
+    /// Like [`Self::contains`], but does not test whether the file has changed. This saves a system
     /// call before a read. The caller must call [`Self::contains`] after the read anyway, because
     /// the file may change during it.
     pub(super) fn contains_without_stat(&self, piece: PieceIndex) -> bool {
@@ -76,19 +78,19 @@ impl CheckedPieces {
     /// invalidates them.
     pub(super) fn begin_own_change(&mut self, file: &File) {
         self.clear_if_changed(file);
-        self.own_changes += 1;
+        self.own_changes_in_progress += 1;
     }
 
-    /// Ends a change by this agent, and accepts the file's new modification time as its own.
+    /// Ends a change by this agent, and attributes the file's new modification time to that change.
     pub(super) fn end_own_change(&mut self, file: &File) {
-        self.own_changes -= 1;
-        self.version = stamp(file);
+        self.own_changes_in_progress -= 1;
+        self.version = read_stamp(file);
     }
 
     /// Invalidates all checks if [`CHECK_TTL`] has passed since they were last invalidated, or
     /// since this set was created.
     pub(super) fn expire(&mut self) {
-        if self.since.elapsed() >= CHECK_TTL {
+        if self.valid_from.elapsed() >= CHECK_TTL {
             self.clear();
         }
     }
@@ -96,22 +98,23 @@ impl CheckedPieces {
     /// Invalidates the checks if another program has changed the file.
     fn clear_if_changed(&mut self, file: &File) {
         // During this agent's own write, the modification time says nothing about other programs.
-        if self.own_changes > 0 {
+        if self.own_changes_in_progress > 0 {
             return;
         }
-        let current = stamp(file);
+        let current = read_stamp(file);
         if current.is_none() || current != self.version {
             self.clear();
             // The other program may still be writing, so checks in the near future do not count
             // either.
-            self.since += OTHER_PROGRAM_WRITE_TIME;
+            self.valid_from += OTHER_PROGRAM_WRITE_TIME;
             self.version = current;
         }
     }
 
     fn clear(&mut self) {
-        self.pieces = Bitmap::new(self.pieces.pieces());
-        self.since = Instant::now();
+        let piece_count = self.pieces.pieces();
+        self.pieces = Bitmap::new(piece_count);
+        self.valid_from = Instant::now();
     }
 }
 
@@ -125,11 +128,11 @@ impl CheckMemo {
     pub(super) fn put(&self, checked: CheckedPieces) {
         // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
         let is_stable =
-            |(_, changed): FileStamp| changed.elapsed().is_ok_and(|age| age > CLOCK_TICK);
+            |(_, modified_at): FileStamp| modified_at.elapsed().is_ok_and(|age| age > CLOCK_TICK);
         *lock(&self.0) = checked.version.is_some_and(is_stable).then_some(checked);
     }
 
-    /// Returns the checks that are still valid for this file.
+    /// Removes the saved checks, and returns those that are still valid for `file`.
     pub(super) fn take(&self, file: &File) -> Option<CheckedPieces> {
         let mut checked = lock(&self.0).take()?;
         checked.clear_if_changed(file);
@@ -138,7 +141,7 @@ impl CheckMemo {
     }
 }
 
-fn stamp(file: &File) -> Option<FileStamp> {
+fn read_stamp(file: &File) -> Option<FileStamp> {
     let metadata = file.metadata().ok()?;
     Some((metadata.ino(), metadata.modified().ok()?))
 }

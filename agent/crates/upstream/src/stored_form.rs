@@ -1,8 +1,10 @@
-//! Writes an [`Auth`] among a request's headers, for the values that outlast a process.
+//! Encodes an [`Auth`] as headers of its request, and decodes it. The values that outlast a process
+//! use this encoding.
 //!
 //! Those values are the hashes that name stored facts and files, and the requests and sealed
-//! (encrypted) credentials that pass to a successor, the new agent in a hot restart. They are
-//! shared with release 0.4.0, so this form must not change. No server ever gets it.
+//! (encrypted) credentials that pass to a successor, the new agent in a hot restart. Release 0.4.0
+//! uses the same values, so the encoding must not change. These headers are not sent to any
+//! upstream.
 //!
 //! | part of `Auth` | header |
 //! |---|---|
@@ -19,7 +21,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use crate::auth::{Auth, Delegation, Owner};
 use crate::certificate::CertificateId;
 
-const CERTIFICATE: HeaderName = HeaderName::from_static("darter-client-certificate");
+const CERTIFICATE_HEADER: HeaderName = HeaderName::from_static("darter-client-certificate");
 
 /// Every owner that has a [`prefix`].
 const OWNERS: [Owner; 4] = [
@@ -29,11 +31,13 @@ const OWNERS: [Owner; 4] = [
     Owner::CredentialProvider,
 ];
 
-/// Returns the start of the `Authorization` for an owner. A new owner belongs in [`OWNERS`] too.
+/// Returns the text that precedes the password in the `Authorization` header. A new owner belongs
+/// in [`OWNERS`] too.
 fn prefix(owner: Owner) -> &'static [u8] {
     match owner {
         Owner::Client => b"Delegated;",
-        // The token service gets this client's other credentials too, such as a gateway's API key.
+        // This owner is a client whose other credentials, such as a gateway's API key, go to the
+        // token service along with its password.
         Owner::ClientWithHeaders => b"AllDelegated;",
         // The password is the one that the operator has configured for the runtime.
         Owner::Node => b"NodeDelegated;",
@@ -50,7 +54,7 @@ pub(crate) fn embed<'a>(headers: &'a HeaderMap, auth: &Auth) -> Cow<'a, HeaderMa
     if let Some(certificate) = auth.certificate {
         insert_secret(
             headers.to_mut(),
-            CERTIFICATE,
+            CERTIFICATE_HEADER,
             certificate.to_hex().as_bytes(),
         );
     }
@@ -74,14 +78,14 @@ pub(crate) fn take_delegation(headers: &mut HeaderMap) -> Option<Delegation> {
 
 /// Removes the certificate's ID from headers that an agent has written, and returns it.
 pub(crate) fn take_certificate(headers: &mut HeaderMap) -> Option<CertificateId> {
-    CertificateId::from_hex(headers.remove(CERTIFICATE)?.as_bytes())
+    CertificateId::from_hex(headers.remove(CERTIFICATE_HEADER)?.as_bytes())
 }
 
-/// Removes the headers of a client that look like this form. With them, its request would hash like
-/// one that has a delegation or a certificate, and a successor would read the headers as that
-/// delegation or certificate.
+/// Removes those of a client's headers that look like this encoding. With them, the client's
+/// request would hash like one that has a delegation or a certificate, and a successor would read
+/// the headers as that delegation or certificate.
 pub(crate) fn remove_forged(headers: &mut HeaderMap) {
-    headers.remove(CERTIFICATE);
+    headers.remove(CERTIFICATE_HEADER);
     let mut values = headers.get_all(AUTHORIZATION).iter();
     if values.any(|value| parse_delegation(value).is_some()) {
         headers.remove(AUTHORIZATION);

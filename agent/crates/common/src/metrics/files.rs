@@ -1,4 +1,4 @@
-//! Metrics for the files that `darter get` and `dfget`, the downloader of Dragonfly v1, request.
+//! Metrics for the requests of `darter get` and of `dfget`, the downloader of Dragonfly v1.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
@@ -8,7 +8,8 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::{register, register_bytes};
 
-/// The upper bounds of the histogram's buckets. They are those of Dragonfly v1.0.6:
+/// The upper bounds of the buckets for the duration of a transfer. They are those of Dragonfly
+/// v1.0.6:
 /// <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/supernode/server/metrics.go>
 const DURATION_BUCKET_SECONDS: [f64; 6] = [10.0, 30.0, 60.0, 120.0, 300.0, 600.0];
 
@@ -17,7 +18,7 @@ const DURATION_BUCKET_SECONDS: [f64; 6] = [10.0, 30.0, 60.0, 120.0, 300.0, 600.0
 pub struct FileMetrics {
     /// Files requested.
     pub requested: Counter,
-    /// Bytes sent.
+    /// Bytes sent to clients.
     pub bytes: Counter,
     /// Duration of complete transfers.
     pub seconds: Histogram,
@@ -28,18 +29,18 @@ pub struct FileMetrics {
 /// The variants' names are the values of a metric's label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FileFailure {
-    /// The agent refused the request or could not reach the upstream, or the client disconnected
-    /// before the response began.
+    /// The request ended before its response began, for any reason but `Source`. For example, the
+    /// agent refused it or could not reach the upstream, or the client disconnected.
     Refused,
     /// The upstream answered with an error.
     Source,
-    /// The body was truncated.
+    /// The response's body ended early with an error.
     Cut,
     /// The client disconnected during the response.
     Left,
 }
 
-/// Label `reason`.
+/// The label of the counter of failed requests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct FailureLabel {
     reason: FileFailure,

@@ -1,11 +1,8 @@
 //! What this node remembers about the reads of its clients: which ranges they have read, which
 //! members have those ranges, and which files are being read in parts or segments.
 //!
-//! A *part* is a slice of a large file, and a *segment* a slice of a file of unknown length. Each
-//! is a task of its own. An *excerpt* is a second task with a blob's bytes in small pieces, through
-//! which peers share short ranges.
-//!
-//! `plan` decides later reads from these records. All of them are bounded.
+//! The module `plan` uses these records to decide how later reads are served. Each table has a size
+//! limit.
 
 use std::ops::Range;
 use std::path::Path;
@@ -35,30 +32,31 @@ const TASKS_MAX: usize = 512;
 const SCAN_READS_MIN: u32 = 3;
 
 /// How long an upstream that has ignored a range is assumed to send only the whole blob.
-const WHOLE_ONLY_TTL: Duration = times::FORGET_AFTER;
+const IGNORES_RANGES_TTL: Duration = times::FORGET_AFTER;
 
-/// How long further reads share a search, counted from its start.
+/// How long reads reuse the result of a search, counted from the search's start.
 const SEARCH_TTL: Duration = times::STALE;
 
-/// The number of files in parts whose length and received bytes are remembered. The oldest is
-/// forgotten.
+/// The number of files, among those read in parts, whose length and received bytes are remembered.
+/// The oldest is forgotten.
 const LARGE_FILES_MAX: usize = 64;
 
 /// The number of blobs for which this node remembers whether only container runtimes have read
 /// them. A runtime does not ask for a layer twice, so such a blob need not be written to the cache
-/// if enough other nodes keep it (see `redundant`). A forgotten blob stays in the cache.
-const USES_MAX: usize = 4096;
+/// if enough other nodes have it (see the module `redundant`). A blob whose entry is forgotten is
+/// cached as usual.
+const RUNTIMES_ONLY_ENTRIES_MAX: usize = 4096;
 
 /// The recent reads of this node's clients.
 pub(super) struct Reads {
     recent: LruTable<TaskId, RecentReads, TASKS_MAX>,
     cached_searches: LruTable<TaskId, Arc<CachedSearch>, TASKS_MAX>,
-    /// The files that were last read in parts, oldest first.
+    /// The files that were recently read in parts, oldest first.
     large_files: Mutex<Vec<LargeFile>>,
     /// Each [`PartInUse`] holds a clone, so the reference count is their number plus one.
     parts_in_use: Arc<()>,
     /// Whether only container runtimes have requested each blob.
-    runtimes_only: LruTable<TaskId, bool, USES_MAX>,
+    runtimes_only: LruTable<TaskId, bool, RUNTIMES_ONLY_ENTRIES_MAX>,
     split_tasks: SplitTasks,
     upstream_reads: UpstreamReads,
 }
@@ -70,13 +68,11 @@ struct RecentReads {
     scan: Range<u64>,
     /// The number of ranges in `scan`.
     scan_reads: u32,
-    /// The time until which the upstream is assumed to ignore ranges.
-    whole_only_until: Option<Instant>,
-    /// Whether a copy has been streamed without being stored, because the disk was too slow.
+    upstream_ignores_ranges_until: Option<Instant>,
     was_stream_only: bool,
-    /// The numbers of stored pieces when the audit in the field `audit` started.
-    audited: StoredPieceCounts,
-    audit: Option<Audit>,
+    /// The numbers of stored pieces when `last_audit` started.
+    stored_at_last_audit: StoredPieceCounts,
+    last_audit: Option<Audit>,
 }
 
 /// The numbers of stored pieces of a blob and of its excerpt.
@@ -89,7 +85,7 @@ pub(super) struct StoredPieceCounts {
 /// Completes when an *audit* ends, which is the check of a blob's excerpt against its digest.
 pub(super) type Audit = Shared<BoxFuture<'static, ()>>;
 
-/// One search for the members' pieces of a task, which concurrent reads share.
+/// One search for the pieces that members have of a task. Reads of that task share the search.
 pub(super) struct CachedSearch {
     started_at: Instant,
     /// The holders in gossip when the search started, each with the number of quarters of the task
@@ -105,14 +101,14 @@ struct LargeFile {
     download: Arc<Download>,
 }
 
-/// Counts a part that a client is reading or is about to read, until it is dropped.
+/// A guard that counts one part as in use: a client is reading the part or is about to read it.
 pub(super) struct PartInUse {
     _counted: Arc<()>,
 }
 
 impl Reads {
-    /// Reads the list of split tasks (see `Self::split_tasks`) that an earlier agent has saved in
-    /// `directory`.
+    /// Starts with empty records, except for the list of split tasks (see `Self::split_tasks`),
+    /// which an earlier agent may have saved in `directory`.
     pub(super) fn load(directory: &Path) -> Self {
         Self {
             recent: LruTable::default(),
@@ -140,9 +136,9 @@ impl Reads {
         access(recent.get_or_insert_mut(task, RecentReads::default))
     }
 
-    /// Records the read of a range. Returns the length in bytes of the scan (the series of
-    /// consecutive ranges) that the range continues, or 0 if there is no scan or the scan has too
-    /// few ranges.
+    /// Records the read of a range. Returns the number of bytes that the scan (the series of
+    /// consecutive ranges) has covered before this range, or 0 if fewer than `SCAN_READS_MIN` of
+    /// its ranges precede this one.
     pub(super) fn record_range_and_measure_scan(&self, task: TaskId, range: &Range<u64>) -> u64 {
         self.with_recent(task, |reads| {
             if reads.scan.end != range.start {
@@ -161,17 +157,17 @@ impl Reads {
 
     /// Returns whether the task's upstream has recently ignored a range.
     pub(super) fn upstream_ignores_ranges(&self, task: TaskId) -> bool {
-        let until = self.with_recent(task, |reads| reads.whole_only_until);
+        let until = self.with_recent(task, |reads| reads.upstream_ignores_ranges_until);
         until.is_some_and(|until| clock::now() < until)
     }
 
     pub(super) fn record_upstream_ignores_ranges(&self, task: TaskId) {
-        let until = clock::now() + WHOLE_ONLY_TTL;
-        self.with_recent(task, |reads| reads.whole_only_until = Some(until));
+        let until = clock::now() + IGNORES_RANGES_TTL;
+        self.with_recent(task, |reads| reads.upstream_ignores_ranges_until = Some(until));
     }
 
-    /// Returns whether a copy of the task has been streamed without being stored, because the disk
-    /// was too slow.
+    /// Returns whether the task has been streamed to a reader without being stored, because the
+    /// disk was too slow.
     pub(super) fn was_stream_only(&self, task: TaskId) -> bool {
         self.with_recent(task, |reads| reads.was_stream_only)
     }
@@ -189,17 +185,18 @@ impl Reads {
         start: impl FnOnce() -> Audit,
     ) -> Option<Audit> {
         self.with_recent(task, |reads| {
-            if stored.of_excerpt > 0 && reads.audited != stored {
-                reads.audited = stored;
-                reads.audit = Some(start());
+            if stored.of_excerpt > 0 && reads.stored_at_last_audit != stored {
+                reads.stored_at_last_audit = stored;
+                reads.last_audit = Some(start());
             }
-            reads.audit.clone()
+            reads.last_audit.clone()
         })
     }
 
-    /// Has a task audited again, even if it is refetched with the same numbers of pieces.
+    /// Makes `latest_audit_or_start` start a new audit, even if the task is fetched again and
+    /// reaches the same numbers of stored pieces.
     pub(super) fn require_new_audit(&self, task: TaskId) {
-        self.with_recent(task, |reads| reads.audited = StoredPieceCounts::default());
+        self.with_recent(task, |reads| reads.stored_at_last_audit = StoredPieceCounts::default());
     }
 
     /// Returns the blob that an excerpt belongs to, or `None` if that blob has not been read
@@ -208,14 +205,15 @@ impl Reads {
         if !excerpt::is_excerpt(&task) {
             return Some(task);
         }
-        // The ID of an excerpt is a hash, so the original can only be searched for.
+        // The ID of an excerpt is a hash, so its blob can only be found by trying each recent task.
         let recent = self.recent.lock();
-        let mut originals = recent.iter().map(|(original, _)| *original);
-        originals.find(|original| excerpt::excerpt_id_of(original) == task)
+        let mut blobs = recent.iter().map(|(blob, _)| *blob);
+        blobs.find(|blob| excerpt::excerpt_id_of(blob) == task)
     }
 
     /// Returns the shared search for a task's pieces. A new one replaces it after [`SEARCH_TTL`],
-    /// or when the `announced` holders have changed.
+    /// or when `announced` has changed, which has the holders in gossip with their numbers of
+    /// quarters.
     pub(super) fn cached_search(
         &self,
         task: TaskId,
@@ -277,9 +275,9 @@ impl Reads {
         Arc::strong_count(&self.parts_in_use) as u64 - 1
     }
 
-    /// Records whether a request for a blob with a digest comes from a container runtime. A request
-    /// without a client, such as one of `darter preheat`, counts as one that is not from a
-    /// container runtime.
+    /// Records whether a request comes from a container runtime. Tasks without a digest are
+    /// ignored. A request without a client, such as one of `darter preheat`, counts as one that is
+    /// not from a container runtime.
     pub(super) fn record_client_kind(&self, task: TaskId, client: Option<&ClientIdentity>) {
         if task.content().is_none() {
             return;

@@ -1,6 +1,6 @@
 //! The reasons that the cluster could not serve an image during an outage, each with its remedy.
-//! The variants' names appear in JSON, where "login" means credentials and an "unnamed" registry is
-//! an untrusted one.
+//! Such a reason is called a *gap*. In the JSON names and the messages, a "login" means
+//! credentials, a "right" is a grant, and an "unnamed" registry is an untrusted one.
 
 use std::fmt;
 
@@ -9,50 +9,52 @@ use serde::{Deserialize, Serialize};
 
 use super::Audience;
 
-/// The reason that a new node would not get an image, or that the agent cannot tell.
+/// The reason that a new node would not get an image during an outage, or that the agent cannot
+/// tell whether it would.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OfflineGap {
     /// The setting `when_registry_down` is `deny`.
     #[serde(rename = "deny")]
     DenyPolicy,
-    /// Its pulls bypass the swarm, because of the setting `direct`, or because none of the
-    /// configured rules matches it.
+    /// The image's pulls bypass the swarm, because of the setting `direct`, or because none of the
+    /// configured rules matches the image.
     #[serde(rename = "direct")]
     BypassesSwarm,
-    /// It is private, and the setting `login_ttl` is zero, so no grant of credentials is valid in
-    /// an outage.
+    /// The image is private, and the setting `login_ttl` is zero, so no grant for a client with
+    /// credentials is valid in an outage.
     #[serde(rename = "logins_off")]
     LoginTtlZero,
-    /// Only containerd has it, and its registry is not trusted, which means that the configuration
-    /// does not list it.
+    /// Only containerd has the image, and the configuration does not list its registry as trusted.
+    /// The agent asks only trusted registries to confirm containerd's images.
     #[serde(rename = "unnamed")]
     UntrustedRegistry,
-    /// A blob is on none of the members that have replied, but another member may have it.
+    /// One of the image's blobs is on none of the members that have replied to the forecast's
+    /// query, but another member may have that blob.
     #[serde(rename = "untracked")]
     BlobHoldersUnknown,
-    /// Its registry has not served its tag or a manifest to any agent.
+    /// The registry has not served the image's tag, or one of its manifests, to any agent.
     Unconfirmed,
-    /// Its registry has deleted or blocked its tag or a manifest.
+    /// The registry has deleted or blocked the image's tag, or one of its manifests.
     Withdrawn,
-    /// Its tag now points to another image.
+    /// The image's tag now points to another image.
     #[serde(rename = "moved")]
     TagMoved,
-    /// No client has a valid grant for it.
+    /// No client has a valid grant for the image.
     #[serde(rename = "no_reader")]
     NoValidGrant,
-    /// It is on a member whose release cannot send its facts.
+    /// The image is on a member whose release of darter is too old to send facts for a forecast.
     EarlierRelease,
-    /// One of its blobs or manifests is on no node.
+    /// One of the image's blobs or manifests is on no node.
     Incomplete,
-    /// It is private, and only the short-lived passwords of a cloud have pulled it. A new node
-    /// would get another password, which has no grant.
+    /// The image is private, and has been pulled only with the short-lived passwords of a cloud. A
+    /// new node would get another password, which has no grant.
     #[serde(rename = "short_lived")]
     OnlyShortLivedPasswords,
 }
 
 impl OfflineGap {
-    /// Returns who gets an image that has this gap.
+    /// Returns which clients would still get an image with this gap during an outage.
     pub(super) fn audience(self) -> Audience {
         match self {
             Self::BlobHoldersUnknown | Self::EarlierRelease => Audience::Unknown,

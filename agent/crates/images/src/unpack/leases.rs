@@ -1,11 +1,13 @@
-//! Tells from containerd's leases whether it is pulling, and which of the agent's own leases are no
-//! longer needed. These leases protect snapshots and layers from containerd's garbage collection,
-//! and have nothing to do with a home's leases.
+//! Tells from containerd's leases whether containerd is pulling an image, and which of the agent's
+//! own leases are no longer needed. These leases protect snapshots and layers from containerd's
+//! garbage collection, and have nothing to do with a home's leases.
 //!
-//! An *image lease* holds a whole image's snapshots and layers until containerd pulls that image,
-//! for `unpack.ttl` at most. *Work leases* hold those of the running *job*, which is the unpacking
-//! of one image, and the unfinished writes of each of its attempts. The agent keeps no state beyond
-//! the leases and their names, so a restart of the agent loses nothing.
+//! An *image lease* protects a whole image's snapshots and layers until containerd pulls that
+//! image, at most for the time in the setting `unpack.ttl`. A *job* is the unpacking of one image.
+//! *Work leases* protect the snapshots and layers of the running job, and the unfinished writes of
+//! each of that job's attempts. An image is identified by the chain ID of its *top snapshot*, the
+//! snapshot of its last layer. The agent keeps no state beyond the leases and their names, so a
+//! restart of the agent loses nothing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -18,14 +20,15 @@ const IMAGE_PREFIX: &str = "darter-image-";
 const WORK_PREFIX: &str = "darter-work-";
 
 /// The agent interrupts its work only for another program's lease of at least this age. A pull with
-/// nothing to unpack, or the creation of a container, holds its lease for less than this.
+/// nothing to unpack, or the creation of a container, ends its lease sooner.
 const PULL_AGE_MIN: Duration = Duration::from_millis(400);
 
-/// A lease of this age or more does not count as a pull. The lease of a killed pull stays for a
-/// day.
+/// A lease of this age or more does not count as a pull. It may be the lease of a killed pull,
+/// which containerd deletes only after a day.
 const PULL_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// The most unpacked images that wait for their pulls. Beyond that, the oldest are dropped.
+/// The limit on the unpacked images that containerd has not pulled yet. Beyond it, the oldest image
+/// leases are deleted.
 const IMAGES_MAX: usize = 128;
 
 /// The leases at one moment.
@@ -41,28 +44,27 @@ impl LeaseView {
         Self { leases, now }
     }
 
-    /// Returns the lease to delete next: first work leases, then those of images that containerd
-    /// has pulled, whose top snapshots are in `pulled`, then the oldest image lease. That last one
-    /// must have outlived `ttl`, unless the disk is full or there are more than `IMAGES_MAX` image
-    /// leases. Every work lease counts as ended, so the caller must make sure that no job is using
-    /// one.
+    /// Returns the ID of the lease to delete next: first work leases, then the leases of images
+    /// that containerd has pulled, then the oldest image lease. The oldest image lease must have
+    /// outlived `ttl`, unless the disk is full or there are more than `IMAGES_MAX` image leases.
+    /// Every work lease counts as ended, so the caller must make sure that no job is using one.
     ///
     /// With containerd 1.6, deleting a lease can make a running pull fail. So while a pull may be
     /// running, a lease is returned only if the disk is full.
     pub(super) fn next_to_delete(
         &self,
         ttl: Duration,
-        pulled: &BTreeSet<Digest>,
-        is_full: bool,
+        pulled_top_snapshots: &BTreeSet<Digest>,
+        is_disk_full: bool,
     ) -> Option<String> {
-        if !is_full && self.may_be_pulling() {
+        if !is_disk_full && self.may_be_pulling() {
             return None;
         }
-        let is_crowded = is_full || self.image_lease_ids(Duration::ZERO).len() > IMAGES_MAX;
-        let old = self.image_lease_ids(if is_crowded { Duration::ZERO } else { ttl });
-        let pulled = pulled.iter().flat_map(|top| self.of_image(*top));
-        let work = self.with_prefix(WORK_PREFIX, Duration::ZERO);
-        work.into_iter().chain(pulled).chain(old).next()
+        let ignores_ttl = is_disk_full || self.image_lease_ids(Duration::ZERO).len() > IMAGES_MAX;
+        let expired = self.image_lease_ids(if ignores_ttl { Duration::ZERO } else { ttl });
+        let of_pulled = pulled_top_snapshots.iter().flat_map(|top| self.of_image(*top));
+        let work = self.ids_with_prefix(WORK_PREFIX, Duration::ZERO);
+        work.into_iter().chain(of_pulled).chain(expired).next()
     }
 
     /// Returns whether a pull may be running, however briefly.
@@ -85,15 +87,15 @@ impl LeaseView {
 
     /// Returns the image leases of at least this age, oldest first.
     pub(super) fn image_lease_ids(&self, age_min: Duration) -> Vec<String> {
-        self.with_prefix(IMAGE_PREFIX, age_min)
+        self.ids_with_prefix(IMAGE_PREFIX, age_min)
     }
 
-    /// Returns the leases of the image with this top snapshot.
+    /// Returns the IDs of the leases of the image with this top snapshot.
     pub(super) fn of_image(&self, chain_id: Digest) -> Vec<String> {
-        self.with_prefix(&image_prefix(chain_id), Duration::ZERO)
+        self.ids_with_prefix(&image_prefix(chain_id), Duration::ZERO)
     }
 
-    fn with_prefix(&self, prefix: &str, age_min: Duration) -> Vec<String> {
+    fn ids_with_prefix(&self, prefix: &str, age_min: Duration) -> Vec<String> {
         let leases = self.leases.iter();
         let leases =
             leases.filter(|lease| lease.id.starts_with(prefix) && self.age(lease) >= age_min);
@@ -129,9 +131,9 @@ mod tests {
 
     fn view(ages_ms: &[(&str, u64)]) -> LeaseView {
         let now = SystemTime::now();
-        let lease = |&(id, age): &(&str, u64)| RuntimeLease {
+        let lease = |&(id, age_ms): &(&str, u64)| RuntimeLease {
             id: id.to_owned(),
-            created_at: now - Duration::from_millis(age),
+            created_at: now - Duration::from_millis(age_ms),
         };
         LeaseView::new(ages_ms.iter().map(lease).collect(), now)
     }
@@ -140,14 +142,15 @@ mod tests {
     fn only_a_recent_lease_of_another_program_is_a_pull() {
         let image = new_image_lease_id(Digest::Sha256([1; 32]));
         let work = new_work_lease_id();
-        for (id, age, expected) in [
+        // `expected` has the results of `may_be_pulling` and `is_runtime_pulling`.
+        for (id, age_ms, expected) in [
             ("123-abcd", 10, (true, false)),
             ("123-abcd", 1000, (true, true)),
             ("123-abcd", 3_600_000, (false, false)),
             (&image, 1000, (false, false)),
             (&work, 1000, (false, false)),
         ] {
-            let view = view(&[(id, age)]);
+            let view = view(&[(id, age_ms)]);
             assert_eq!(
                 (view.may_be_pulling(), view.is_runtime_pulling()),
                 expected,
@@ -158,31 +161,31 @@ mod tests {
 
     #[test]
     fn leases_end_in_order_and_only_a_full_disk_overrides_a_pull() {
-        let chains = [1, 2].map(|byte| Digest::Sha256([byte; 32]));
-        let [new, old] = chains.map(new_image_lease_id);
+        let chain_ids = [1, 2].map(|byte| Digest::Sha256([byte; 32]));
+        let [new, old] = chain_ids.map(new_image_lease_id);
         let work = new_work_lease_id();
+        // Each lease is its ID and its age in milliseconds.
         let new = (&*new, 1000);
         let old = (&*old, 5000);
         let work = (&*work, 10);
         let pull = ("pull", 10);
-        // The lease of a killed pull.
-        let stale = ("stale", 3_600_000);
-        for (leases, ttl, pulled, is_full, expected) in [
-            (vec![new, old, stale], 9, None, false, None),
-            (vec![new, old, stale], 2, None, false, Some(old)),
-            (vec![new, old], 9, Some(chains[0]), false, Some(new)),
+        let killed_pull = ("stale", 3_600_000);
+        for (leases, ttl_seconds, pulled_chain_id, is_disk_full, next_deleted) in [
+            (vec![new, old, killed_pull], 9, None, false, None),
+            (vec![new, old, killed_pull], 2, None, false, Some(old)),
+            (vec![new, old], 9, Some(chain_ids[0]), false, Some(new)),
             (vec![new, old, work], 2, None, false, Some(work)),
             (vec![new, old, work, pull], 2, None, false, None),
             (vec![new, old, work, pull], 9, None, true, Some(work)),
             (vec![new, old, pull], 9, None, true, Some(old)),
-            (vec![pull, stale], 0, None, true, None),
+            (vec![pull, killed_pull], 0, None, true, None),
             (vec![new; IMAGES_MAX], 9, None, false, None),
             (vec![new; IMAGES_MAX + 1], 9, None, false, Some(new)),
         ] {
-            let ttl = Duration::from_secs(ttl);
-            let pulled = BTreeSet::from_iter(pulled);
-            let next = view(&leases).next_to_delete(ttl, &pulled, is_full);
-            assert_eq!(next.as_deref(), expected.map(|(id, _)| id), "{leases:?}");
+            let ttl = Duration::from_secs(ttl_seconds);
+            let pulled = BTreeSet::from_iter(pulled_chain_id);
+            let next = view(&leases).next_to_delete(ttl, &pulled, is_disk_full);
+            assert_eq!(next.as_deref(), next_deleted.map(|(id, _)| id), "{leases:?}");
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The tokens that clients have fetched through the agent, and the identity behind each. This
 //! module keeps only the hashes of tokens, and never a token itself.
 //!
-//! An *identity* is what a client's grants are recorded under for outages. For such a token, it
-//! stands for the credentials with which the client has fetched the token. A `Principal` is a
-//! client: the hash of the credentials that it has sent, its identity, and how it proves that
-//! identity.
+//! An *identity* is the name under which a client's grants are recorded for outages. The identity
+//! behind a token stands for the credentials with which the client has fetched that token. A
+//! `Principal` is a client: the hash of the credentials that it has sent, its identity, and how it
+//! proves that identity.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use tokio::time::Instant;
 use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 
-/// The number of entries. A token usually has two: one for its repository, and one for all others.
-/// The least recently used entry is evicted, and its token then counts as one that was not fetched
-/// through the agent.
-const TOKENS_MAX: usize = 16384;
+/// The limit on the entries of `IssuedTokens`. A token usually has two entries: one for the
+/// repository that it was requested for, and one for all other repositories. The least recently
+/// used entry is evicted, and its token then counts as one that was not fetched through the agent.
+const ENTRIES_MAX: usize = 16384;
 
-/// How long a token identifies its client after it has expired. Clients refresh a token only when
-/// they are challenged, and a registry that is down sends no challenge.
+/// How long a token still identifies its client after the token's expiry. Clients refresh a token
+/// only when they are challenged, and a registry that is down sends no challenge.
 const EXPIRED_TOKEN_TTL: Duration = Duration::from_secs(3600);
 
 /// What is known about one token.
@@ -33,17 +33,19 @@ pub(crate) struct IssuedToken {
     pub(crate) expires: Instant,
 }
 
-/// A registry, the hash of the token and the client's other credentials, and a repository for which
-/// the token was requested. `None` stands for any other repository. The key has the repository
-/// because some services issue the same token for all repositories.
+/// The key has three elements: the registry, one hash over the token and the client's other
+/// credentials, and the name of a repository for which the token was requested. `None` stands for
+/// any other repository. The key has the repository because some token services issue the same
+/// token for all repositories.
 type TokenKey = (Server, CredentialHash, Option<String>);
 
 /// The tokens, and whether the registry has accepted each.
 #[derive(Default)]
-pub(crate) struct IssuedTokens(LruTable<TokenKey, (IssuedToken, bool), TOKENS_MAX>);
+pub(crate) struct IssuedTokens(LruTable<TokenKey, (IssuedToken, bool), ENTRIES_MAX>);
 
 impl IssuedTokens {
-    /// Records a token that was requested for `repositories`.
+    /// Records a token that was requested for `repositories`. `credential` is the hash in
+    /// `TokenKey`.
     pub(crate) fn insert(
         &self,
         registry: &Server,
@@ -52,8 +54,9 @@ impl IssuedTokens {
         token: IssuedToken,
     ) {
         let mut tokens = self.0.lock();
+        let was_accepted = false;
         for name in repositories.iter().cloned().map(Some).chain([None]) {
-            tokens.put((registry.clone(), credential, name), (token, false));
+            tokens.put((registry.clone(), credential, name), (token, was_accepted));
         }
     }
 
@@ -66,7 +69,8 @@ impl IssuedTokens {
         }
     }
 
-    /// Gives a client the identity behind its token, if that is known.
+    /// Returns `principal` with the identity behind its token, or unchanged if the token is
+    /// unknown.
     pub(super) fn with_identity_behind_token(
         &self,
         repository: &Repository,
@@ -74,8 +78,8 @@ impl IssuedTokens {
     ) -> Principal {
         let mut tokens = self.0.lock();
         let now = Instant::now();
-        let mut find = |name| {
-            let key = (repository.registry.clone(), principal.credential, name);
+        let mut find = |repository_name| {
+            let key = (repository.registry.clone(), principal.credential, repository_name);
             let found = tokens.get(&key).copied();
             found.filter(|(token, _)| now < token.expires + EXPIRED_TOKEN_TTL)
         };
@@ -86,8 +90,8 @@ impl IssuedTokens {
         };
         Principal {
             // In a repository for which the token was not requested, the token is an identity of
-            // its own, even if it claims to be anonymous. The expiry of 0 gives its grants the
-            // shortest lifetime (see `OutageGrants::record_grant`).
+            // its own, even if it claims to be anonymous. The 0 is a Unix time of expiry, which
+            // gives its grants the shortest lifetime (see `OutageGrants::record_grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
                 None => OutageIdentity::UntracedToken(principal.credential, 0),
@@ -95,7 +99,7 @@ impl IssuedTokens {
             proof: IdentityProof::TokenFetchedThroughAgent {
                 is_valid_for_repository: for_this_repository.is_some()
                     && now < token.expires
-                    // This is false if the token's own `exp` claim has passed.
+                    // The following call returns false if the token's own `exp` claim has passed.
                     && principal.refusal_applies_to_identity(),
                 was_accepted,
                 requested_at: token.requested_at,

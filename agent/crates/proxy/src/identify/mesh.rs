@@ -1,9 +1,9 @@
 //! Removes the headers that a service mesh adds to a request.
 //!
-//! These headers describe the pod, or its hop to the agent. An upstream must not learn them. As
-//! unknown headers they would also count as credentials, so that no two pods would share a file.
-//! Trace IDs identify nobody, so they are forwarded, and `darter_upstream` does not count them as
-//! credentials.
+//! These headers describe the pod, or its hop to the agent. An upstream must not learn them. The
+//! agent also treats any header that it does not know as a credential, so no two pods would share a
+//! file. Trace IDs identify nobody, so they are forwarded, and `darter_upstream` does not count
+//! them as credentials.
 
 use darter_upstream::retain_headers;
 use http::HeaderName;
@@ -28,11 +28,13 @@ const MESH_PREFIXES: [&str; 5] = [
 /// in, and SkyWalking's `sw8`.
 const WORKLOAD_HEADERS: [&str; 2] = ["baggage", "sw8"];
 
-/// The prefixes of further such headers: those of OpenTracing, SkyWalking and Jaeger.
+/// The prefixes of further tracing headers that identify the workload: those of OpenTracing,
+/// SkyWalking and Jaeger.
 const WORKLOAD_PREFIXES: [&str; 3] = ["ot-baggage-", "sw8-", "uberctx-"];
 
-/// Headers about the hop that accompany [`GATEWAY_HEADERS`]. They are listed one by one, because
-/// the prefix `x-forwarded-` would also match the credentials that some gateways pass on.
+/// Headers that describe the hop to the agent, and that come along with [`GATEWAY_HEADERS`]. They
+/// are listed one by one, because the prefix `x-forwarded-` would also match the credentials that
+/// some gateways pass on.
 const HOP_HEADERS: [&str; 3] = [
     "x-forwarded-port",
     "x-forwarded-scheme",
@@ -43,12 +45,12 @@ const HOP_HEADERS: [&str; 3] = [
 ///
 /// The headers of a gateway (a reverse proxy in front of the agent) are removed too if the request
 /// has a mesh's header. On the port for pods (`endpoints.listen`) they are always removed, because
-/// they might be the only headers that a mesh has added. Elsewhere they stay, because an upstream
-/// may rely on the operator's gateway.
+/// a mesh might have added them without any header of its own. Otherwise they stay, because an
+/// upstream may rely on the operator's gateway.
 pub(super) fn strip(request: &mut Parts, inbound: &Inbound) {
-    let has_mesh = inbound.endpoints_only || request.headers.keys().any(is_mesh_header);
+    let may_have_passed_mesh = inbound.endpoints_only || request.headers.keys().any(is_mesh_header);
     let is_added_by_mesh = |name: &HeaderName| {
-        is_mesh_header(name) || identifies_workload(name) || has_mesh && describes_hop(name)
+        is_mesh_header(name) || identifies_workload(name) || may_have_passed_mesh && describes_hop(name)
     };
     if !request.headers.keys().any(is_added_by_mesh) {
         return;
@@ -83,8 +85,14 @@ fn describes_hop(name: &HeaderName) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the headers that remain, in alphabetical order.
-    fn kept(url: &str, names: &str, auth: Option<&str>, is_pods_port: bool) -> String {
+    const NO_AUTHORIZATION: Option<&str> = None;
+    /// The two values of `is_pods_port`.
+    const ON_PODS_PORT: bool = true;
+    const ON_OTHER_PORT: bool = false;
+
+    /// Strips a request with the headers in `names`, which are separated by spaces. Returns the
+    /// names that remain, in alphabetical order.
+    fn remaining(url: &str, names: &str, auth: Option<&str>, is_pods_port: bool) -> String {
         let mut request = http::Request::get(url);
         for name in names.split(' ') {
             request = request.header(name, "1");
@@ -105,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_meshs_headers_go_and_possible_credentials_stay() {
-        let others = "traceparent x-consul-token x-forwarded-access-token x-forwarded-user";
+        let unrelated = "traceparent x-consul-token x-forwarded-access-token x-forwarded-user";
         for added in [
             "x-envoy-peer-metadata x-envoy-attempt-count x-forwarded-proto",
             "x-istio-attributes",
@@ -114,15 +122,15 @@ mod tests {
             "x-kuma-tags",
             "baggage sw8 sw8-correlation uberctx-pod",
         ] {
-            assert_eq!(kept("/", &format!("{added} {others}"), None, false), others);
+            assert_eq!(remaining("/", &format!("{added} {unrelated}"), NO_AUTHORIZATION, ON_OTHER_PORT), unrelated);
         }
     }
 
     #[test]
     fn a_gateways_headers_stay_except_on_the_pods_port() {
         let gateway = "x-forwarded-for x-forwarded-host x-forwarded-proto x-real-ip";
-        assert_eq!(kept("/", gateway, None, false), gateway);
-        assert_eq!(kept("/", gateway, None, true), "");
+        assert_eq!(remaining("/", gateway, NO_AUTHORIZATION, ON_OTHER_PORT), gateway);
+        assert_eq!(remaining("/", gateway, NO_AUTHORIZATION, ON_PODS_PORT), "");
     }
 
     #[test]
@@ -132,9 +140,9 @@ mod tests {
             "/a?X-Amz-SignedHeaders=baggage%3Bhost%3Bx-envoy-own",
             "/a?x-goog-signedheaders=baggage;host;x-envoy-own",
         ] {
-            assert_eq!(kept(url, names, None, true), "baggage x-envoy-own");
+            assert_eq!(remaining(url, names, NO_AUTHORIZATION, ON_PODS_PORT), "baggage x-envoy-own");
         }
         let auth = "AWS4-HMAC-SHA256 Credential=k/s,SignedHeaders=host;baggage, Signature=ab";
-        assert_eq!(kept("/a", names, Some(auth), true), "authorization baggage");
+        assert_eq!(remaining("/a", names, Some(auth), ON_PODS_PORT), "authorization baggage");
     }
 }

@@ -5,14 +5,15 @@ use std::time::Duration;
 use crate::clients::activity::Activity;
 use crate::clients::slots::ConnectionLimits;
 
-/// Maximum number of connections, including tunnels, and also of concurrent HTTP/2 requests. It
-/// bounds the memory that clients can make the agent use. Further clients wait and see a slow
-/// response.
+/// Maximum number of connections, including tunnels. The same number separately limits the
+/// concurrent HTTP/2 requests of all connections together. It bounds the memory that clients can
+/// make the agent use. Further clients wait and see a slow response.
 pub(super) const CONNECTIONS_MAX: usize = 1024;
 
-/// The proxy's connection limits. Runtimes pause one layer while they unpack others, sometimes for
-/// a minute, but never for half an hour. So a client that stops reading keeps its slot for 90 s,
-/// and for half an hour if no other client needs it.
+/// The proxy's connection limits. Each connection that is being served occupies a *slot*. A runtime
+/// may stop reading one layer while it unpacks others, for a minute or so, but not for half an
+/// hour. So a client that stops reading keeps its slot for at least 90 s, and for half an hour if
+/// no other client needs the slot.
 pub(crate) const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     slots: CONNECTIONS_MAX,
     // Many machines may share one address, so one address may use most of the slots.
@@ -25,13 +26,14 @@ pub(crate) const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
 /// Timeout for the headers of the first request, which clients send right after connecting.
 pub(super) const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Idle timeout between requests, including the next headers. It exceeds the pauses that Docker and
-/// containerd make within a pull.
+/// Idle timeout between requests, which runs until the next request's headers have arrived. It
+/// exceeds the gaps between the requests of one image pull by Docker or containerd.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Buffer size of a connection. [`CONNECTIONS_MAX`] buffers take 64 MiB if every client is slow at
 /// once.
 pub(super) const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// How long an HTTP/2 client has to close an idle connection that the agent has shut down.
+/// How long the agent waits for an HTTP/2 client to close an idle connection, after the agent has
+/// sent `GOAWAY`.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,4 +1,5 @@
-//! The directories in which containerd looks for `hosts.toml`.
+//! The directories in which containerd looks for `hosts.toml`, the file with one registry's mirrors
+//! and TLS settings.
 
 use std::path::{Path, PathBuf};
 
@@ -10,11 +11,12 @@ use crate::hosts::HostsConfig;
 use crate::problem::Problem;
 use crate::root::FsRoot;
 
-/// How containerd looks up the settings of a registry.
+/// How containerd looks up the settings of a registry, and what `darter node configure` must tell
+/// the operator about that.
 #[derive(Debug, Default)]
 pub(super) struct HostsLookup {
-    /// The directories of containerd's setting `config_path`, in order of precedence. Without any,
-    /// no `hosts.toml` is written.
+    /// The directories of containerd's setting `config_path`, in order of precedence. If the list
+    /// is empty, darter writes no `hosts.toml`.
     pub(super) folders: Vec<PathBuf>,
     /// The whole `config_path` as a single path, for the versions of containerd that do not split
     /// it at its colons; see `system::LIST_AS_PATH_SINCE`.
@@ -22,14 +24,16 @@ pub(super) struct HostsLookup {
     /// The registry credentials in containerd's configuration. containerd sends them to no mirror,
     /// so `hosts.toml` passes them to the agent in a sealed header.
     pub(super) credentials: NodeCredentials,
-    /// The steps needed before containerd reads these directories, if any.
+    /// The text that tells the operator when containerd will read these directories, or what to do
+    /// first. With `None`, the operator gets the default instructions of the module `restart`.
     pub(super) next_steps: Option<String>,
-    /// `next_steps` as a problem, if pulls are known to bypass the agent until they are done.
+    /// The problem to report if pulls are known to bypass the agent until the operator has followed
+    /// `next_steps`.
     pub(super) problem: Option<Problem>,
     /// Messages for the operator.
     pub(super) notes: Vec<String>,
     /// The names of the registries that the operator must configure by hand, separated by commas,
-    /// and the instructions for that.
+    /// and an error whose message has the instructions for that.
     pub(super) unconfigurable_registries: Option<(String, anyhow::Error)>,
 }
 
@@ -41,7 +45,7 @@ impl HostsLookup {
         }
     }
 
-    /// Returns the directories of `config_path`.
+    /// Returns a lookup with the directories of `config_path`, and nothing else.
     pub(super) fn from_settings(settings: &ContainerdSettings) -> anyhow::Result<Self> {
         let (file, paths) = settings
             .config_path()
@@ -52,10 +56,11 @@ impl HostsLookup {
         })
     }
 
-    /// Returns the settings that containerd applies to the registry `name`.
+    /// Returns the settings that containerd applies to the registry `name`. `root` is where this
+    /// process sees the host's file system.
     pub(super) fn find(&self, root: &FsRoot, name: &str) -> anyhow::Result<HostsConfig> {
-        let (folder, fallbacks) = self.folders.split_first().context("no config_path")?;
-        HostsConfig::find(root, folder, fallbacks, name)
+        let (first_folder, other_folders) = self.folders.split_first().context("no config_path")?;
+        HostsConfig::find(root, first_folder, other_folders, name)
     }
 }
 
@@ -69,11 +74,11 @@ pub(super) fn split_config_path(file: &Path, paths: &str) -> anyhow::Result<Vec<
         .collect();
     match folders
         .iter()
-        .find(|path| path.iter().any(|part| part == ".."))
+        .find(|path| path.iter().any(|component| component == ".."))
     {
-        Some(upwards) => {
+        Some(path_with_dot_dot) => {
             let file = file.display();
-            let upwards = upwards.display();
+            let upwards = path_with_dot_dot.display();
             bail!("config_path in {file} contains '..': {upwards}. Use the direct path")
         }
         None => Ok(folders),

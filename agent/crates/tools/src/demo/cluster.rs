@@ -26,7 +26,7 @@ pub use agent::{AgentProcess, AgentTraffic, command_without_user_env};
 use config::AgentConfig;
 pub use config::disable_public_defaults;
 
-/// The most agents in a cluster. Use the simulator for more.
+/// The limit on the agents in a cluster. Larger clusters need the simulator in `chaos-tests/sim`.
 pub const AGENTS_MAX: usize = 64;
 
 /// The length of the cluster secret, the minimum that an agent accepts.
@@ -71,7 +71,7 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Writes the files for `options.agents` agents in `subnet` and starts their processes.
+    /// Writes the agents' files and starts their processes. The agents get addresses in `subnet`.
     ///
     /// # Errors
     /// Fails if a file, a port or the binary is unavailable. [`LocalCluster::wait_until_ready`]
@@ -104,11 +104,11 @@ impl LocalCluster {
         let addresses = subnet.agent_addresses(options.agents, options.registry.address.port());
         let addresses = addresses.context("cannot find addresses for the agents")?;
         let secret_file = directory.path().join("secret");
-        write(&secret_file, &generate_secret()?, PRIVATE_MODE)?;
+        create_file(&secret_file, &generate_secret()?, PRIVATE_MODE)?;
         let mut ca_file = None;
         if let Some(pem) = &options.registry.authority_pem {
             let path = directory.path().join("registry-ca.crt");
-            write(&path, pem, PUBLIC_MODE)?;
+            create_file(&path, pem, PUBLIC_MODE)?;
             ca_file = Some(path);
         }
         let mut cluster = Self {
@@ -124,12 +124,12 @@ impl LocalCluster {
                 &format!("{name} hijack"),
                 &[&options.registry.address.ip().to_string()],
             )?;
-            write(
+            create_file(
                 &agent_dir.join("hijack.crt"),
                 interception_ca.certificate_pem(),
                 PUBLIC_MODE,
             )?;
-            write(
+            create_file(
                 &agent_dir.join("hijack.key"),
                 interception_ca.key_pem(),
                 PRIVATE_MODE,
@@ -145,7 +145,7 @@ impl LocalCluster {
                 overrides: &options.overrides,
             };
             let yaml = config.yaml().context("cannot render a configuration")?;
-            write(&agent_dir.join("darter.yaml"), &yaml, PUBLIC_MODE)?;
+            create_file(&agent_dir.join("darter.yaml"), &yaml, PUBLIC_MODE)?;
             let agent = AgentProcess::new(
                 name,
                 *own_addresses,
@@ -164,12 +164,13 @@ impl LocalCluster {
     /// Fails if an agent exits or is not ready within `timeout`.
     pub async fn wait_until_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + timeout;
-        let count = self.agents.len() as u64;
+        let member_count = self.agents.len() as u64;
         for agent in &mut self.agents {
             loop {
                 agent.fail_if_exited()?;
                 let result =
-                    tokio::time::timeout_at(deadline, agent.fail_unless_joined(count)).await;
+                    tokio::time::timeout_at(deadline, agent.fail_unless_joined(member_count)).await;
+                // `missing` says what the agent still lacks to be ready.
                 let Err(missing) = result.unwrap_or_else(|_| bail!("it does not answer")) else {
                     break;
                 };
@@ -197,7 +198,7 @@ impl LocalCluster {
         self.agents.get_mut(index)
     }
 
-    /// Returns the directory that holds all files.
+    /// Returns the directory with the files of all agents.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
@@ -213,7 +214,7 @@ impl LocalCluster {
     }
 }
 
-/// Generates the contents of a `secret_file`.
+/// Generates a cluster secret, in the format of the file that the setting `secret_file` names.
 fn generate_secret() -> anyhow::Result<String> {
     let mut bytes = [0; SECRET_BYTES];
     aws_lc_rs::rand::fill(&mut bytes)
@@ -221,8 +222,8 @@ fn generate_secret() -> anyhow::Result<String> {
     Ok(base64::engine::general_purpose::STANDARD.encode(bytes) + "\n")
 }
 
-/// Creates a new file with the given mode.
-fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+/// Fails if the file exists. `mode` has its Unix permissions.
+fn create_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let file = std::fs::OpenOptions::new()
         .write(true)
         .create_new(true)

@@ -1,5 +1,5 @@
-//! The user's headers. Command lines are visible to all local users, so headers can also come from
-//! files and variables.
+//! Parses the request headers that the user gives to `darter get`. Command lines are visible to all
+//! local users, so headers can also come from files and environment variables.
 
 use std::fs;
 use std::io;
@@ -11,7 +11,8 @@ use http::header::{
 /// A user-supplied header.
 pub(super) type Header = (HeaderName, HeaderValue);
 
-/// Headers that the transfer controls, because it always downloads the whole file.
+/// Headers that the user may not set, because `darter get` always downloads the whole file, and
+/// resumes by itself.
 const RESERVED: [HeaderName; 5] = [
     RANGE,
     IF_RANGE,
@@ -26,12 +27,12 @@ pub(super) fn from_argument(text: &str) -> Result<Vec<Header>, String> {
     let Some(file) = text.strip_prefix('@') else {
         return Ok(vec![parse_header(text)?]);
     };
-    let read = if file == "-" {
+    let contents = if file == "-" {
         io::read_to_string(io::stdin())
     } else {
         fs::read_to_string(file)
     };
-    parse_lines(&read.map_err(|error| format!("it cannot be read: {error}"))?)
+    parse_lines(&contents.map_err(|error| format!("it cannot be read: {error}"))?)
 }
 
 /// Reads an environment variable with one header per line.
@@ -44,7 +45,7 @@ fn parse_lines(text: &str) -> Result<Vec<Header>, String> {
         .lines()
         .enumerate()
         .filter(|(_, line)| !line.trim().is_empty());
-    // Do not quote the line, which may be a secret.
+    // The error gives only the line's number, because the line may contain a secret.
     lines
         .map(|(index, line)| {
             parse_header(line).map_err(|error| format!("line {}: {error}", index + 1))

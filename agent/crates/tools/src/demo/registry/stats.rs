@@ -1,4 +1,4 @@
-//! The registry's counters: the ranges requested and the bytes sent for each blob.
+//! The counters of the demo's registry: the ranges requested and the bytes sent for each blob.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,11 +9,11 @@ use darter_tracker::Digest;
 
 use darter_common::lock::lock;
 
-/// The most requests to record individually per blob, far more than a test makes. Further ones only
-/// count towards the totals.
-const REQUESTS_MAX: usize = 65_536;
+/// The limit on the GETs that are listed individually for one blob, far more than a test makes.
+/// Further GETs count only towards the blob's sums of GETs and bytes.
+const LISTED_GETS_MAX: usize = 65_536;
 
-/// All counters since the start.
+/// A snapshot of all counters since the registry started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegistryStats {
     /// The counters of every blob by digest, including blobs that were never requested.
@@ -22,7 +22,7 @@ pub struct RegistryStats {
     pub manifest_requests: u64,
     /// Requests answered 401.
     pub unauthorized: u64,
-    /// The peak number of concurrent blob responses.
+    /// The peak number of blob responses that were being sent at the same time.
     pub blob_gets_at_once: u64,
 }
 
@@ -65,7 +65,7 @@ pub struct BlobStats {
     pub access_checks: u64,
     /// The body bytes sent.
     pub body_bytes: u64,
-    /// The first 65,536 GETs, in response order.
+    /// The first 65,536 GETs, in the order in which their responses began.
     pub served: Vec<ServedGet>,
 }
 
@@ -76,11 +76,10 @@ impl BlobStats {
         let mut sent: Vec<Range<u64>> = self.served.iter().map(ServedGet::sent_range).collect();
         sent.sort_unstable_by_key(|range| range.start);
         let mut repeated = 0;
-        // This is the highest offset that the ranges so far have covered.
-        let mut reached = 0;
+        let mut highest_end = 0;
         for range in sent {
-            repeated += reached.min(range.end).saturating_sub(range.start);
-            reached = reached.max(range.end);
+            repeated += highest_end.min(range.end).saturating_sub(range.start);
+            highest_end = highest_end.max(range.end);
         }
         repeated
     }
@@ -113,7 +112,7 @@ impl ServedGet {
     }
 }
 
-/// Counters that are not per blob.
+/// The live counters that belong to no single blob.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
     pub(super) manifest_requests: AtomicU64,
@@ -160,7 +159,7 @@ impl Totals {
 /// The live counters of one blob, of which [`BlobStats`] is a snapshot.
 #[derive(Debug, Default)]
 pub(super) struct LiveBlobCounters {
-    heads: AtomicU64,
+    access_checks: AtomicU64,
     gets: Mutex<GetLog>,
 }
 
@@ -168,22 +167,22 @@ pub(super) struct LiveBlobCounters {
 struct GetLog {
     count: u64,
     /// The bytes sent by responses that are not in `responses`.
-    unlisted: Arc<AtomicU64>,
+    unlisted_bytes: Arc<AtomicU64>,
     /// The range of each response, and its counter of sent bytes.
     responses: Vec<(Range<u64>, Arc<AtomicU64>)>,
 }
 
 impl LiveBlobCounters {
     pub(super) fn record_access_check(&self) {
-        self.heads.fetch_add(1, Ordering::Relaxed);
+        self.access_checks.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records a response and returns its counter of sent bytes.
     pub(super) fn record_get(&self, range: Range<u64>) -> Arc<AtomicU64> {
         let mut gets = lock(&self.gets);
         gets.count += 1;
-        if gets.responses.len() >= REQUESTS_MAX {
-            return Arc::clone(&gets.unlisted);
+        if gets.responses.len() >= LISTED_GETS_MAX {
+            return Arc::clone(&gets.unlisted_bytes);
         }
         let sent = Arc::new(AtomicU64::new(0));
         gets.responses.push((range, Arc::clone(&sent)));
@@ -197,11 +196,11 @@ impl LiveBlobCounters {
             sent_bytes: sent.load(Ordering::Relaxed),
         });
         let served: Vec<ServedGet> = served.collect();
-        let listed: u64 = served.iter().map(|served| served.sent_bytes).sum();
+        let listed_bytes: u64 = served.iter().map(|served| served.sent_bytes).sum();
         BlobStats {
             gets: gets.count,
-            access_checks: self.heads.load(Ordering::Relaxed),
-            body_bytes: listed + gets.unlisted.load(Ordering::Relaxed),
+            access_checks: self.access_checks.load(Ordering::Relaxed),
+            body_bytes: listed_bytes + gets.unlisted_bytes.load(Ordering::Relaxed),
             served,
         }
     }
@@ -211,7 +210,8 @@ impl LiveBlobCounters {
 mod tests {
     use super::*;
 
-    fn blob(sent: &[Range<u64>]) -> BlobStats {
+    /// Each GET has requested the bytes up to offset 1000, but has got only its range in `sent`.
+    fn stats_after_sending(sent: &[Range<u64>]) -> BlobStats {
         let served = sent.iter().map(|sent| ServedGet {
             range: sent.start..1000,
             sent_bytes: sent.end - sent.start,
@@ -224,17 +224,17 @@ mod tests {
 
     #[test]
     fn repeats_are_what_was_sent_twice() {
-        assert_eq!(blob(&[]).repeated_bytes(), 0);
-        assert_eq!(blob(&[0..10, 10..20]).repeated_bytes(), 0);
-        assert_eq!(blob(&[10..20, 0..10, 30..30]).repeated_bytes(), 0);
-        assert_eq!(blob(&[0..10, 5..20]).repeated_bytes(), 5);
-        assert_eq!(blob(&[0..100, 10..20, 15..30]).repeated_bytes(), 25);
-        assert_eq!(blob(&[0..100, 0..100, 0..100]).repeated_bytes(), 200);
+        assert_eq!(stats_after_sending(&[]).repeated_bytes(), 0);
+        assert_eq!(stats_after_sending(&[0..10, 10..20]).repeated_bytes(), 0);
+        assert_eq!(stats_after_sending(&[10..20, 0..10, 30..30]).repeated_bytes(), 0);
+        assert_eq!(stats_after_sending(&[0..10, 5..20]).repeated_bytes(), 5);
+        assert_eq!(stats_after_sending(&[0..100, 10..20, 15..30]).repeated_bytes(), 25);
+        assert_eq!(stats_after_sending(&[0..100, 0..100, 0..100]).repeated_bytes(), 200);
     }
 
     #[test]
     fn requested_but_unsent_bytes_are_not_counted() {
-        let blob = blob(&[0..10, 5..20]);
+        let blob = stats_after_sending(&[0..10, 5..20]);
         assert_eq!(blob.times_sent(&(0..5)), 1);
         assert_eq!(blob.times_sent(&(5..6)), 2);
         assert_eq!(blob.times_sent(&(19..40)), 1);
@@ -243,15 +243,15 @@ mod tests {
 
     #[test]
     fn sums_include_the_gets_that_are_too_many_to_list() {
-        let count = LiveBlobCounters::default();
-        for _ in 0..REQUESTS_MAX + 3 {
-            count.record_get(0..2).fetch_add(2, Ordering::Relaxed);
+        let counters = LiveBlobCounters::default();
+        for _ in 0..LISTED_GETS_MAX + 3 {
+            counters.record_get(0..2).fetch_add(2, Ordering::Relaxed);
         }
-        let stats = count.read();
-        assert_eq!(stats.served.len(), REQUESTS_MAX);
+        let stats = counters.read();
+        assert_eq!(stats.served.len(), LISTED_GETS_MAX);
         assert_eq!(
             (stats.gets, stats.body_bytes),
-            (REQUESTS_MAX as u64 + 3, 2 * (REQUESTS_MAX as u64 + 3))
+            (LISTED_GETS_MAX as u64 + 3, 2 * (LISTED_GETS_MAX as u64 + 3))
         );
     }
 }
