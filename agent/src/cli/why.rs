@@ -47,7 +47,7 @@ pub struct WhyArgs {
 /// Fails if the name is malformed, or if a request to the agent fails.
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
     // Agents record a file under its URL with the secrets redacted, so the query must be redacted
-    // too. They record an image under its whole name, even if a part of that name resembles a
+    // too. They record an image under its unredacted name, even if a part of that name resembles a
     // secret.
     let what = match args.what.parse::<ImageReference>() {
         Ok(_) => args.what.clone(),
@@ -62,14 +62,18 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         });
         return Ok(print(&sanitized_json(&pulls.into())));
     }
-    let view = fetch(&args.agent, &what, &query).await?;
+    let view = fetch_view(&args.agent, &what, &query).await?;
     Ok(print(&text(&what, &query, &view, args.verbose)))
 }
 
-/// Fetches the records of all nodes. An agent of an earlier release has only its own.
-async fn fetch(agent: &AdminArgs, what: &str, query: &WhyQuery<'_>) -> anyhow::Result<WhyView> {
+/// Fetches the records of all nodes. An agent of an earlier release can only return its own node's
+/// records.
+async fn fetch_view(
+    agent: &AdminArgs,
+    what: &str,
+    query: &WhyQuery<'_>,
+) -> anyhow::Result<WhyView> {
     let what: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
-    // `get_if_supported` returns `None` if the agent lacks the route.
     if let Some(view) = agent
         .get_if_supported(&format!("/api/v1/why?what={what}"))
         .await?
@@ -78,15 +82,17 @@ async fn fetch(agent: &AdminArgs, what: &str, query: &WhyQuery<'_>) -> anyhow::R
     }
     print_error("This agent runs an earlier release, so the answer covers only its own node.");
     let pulls = parse_or_default(&agent.get("/api/v1/pulls").await?);
-    let missed = parse_or_default(&fetch_misses(agent).await);
-    let own = NodeActivity::of_earlier_release(query, pulls, missed, fetch_outages(agent).await);
+    let misses = parse_or_default(&fetch_misses(agent).await);
+    let own_node =
+        NodeActivity::of_earlier_release(query, pulls, misses, fetch_outages(agent).await);
     Ok(WhyView {
-        nodes: vec![own],
+        nodes: vec![own_node],
         ..WhyView::default()
     })
 }
 
-/// Returns the whole output: the answer, the table of pulls, and the notes.
+/// Returns the whole output: the first lines (`answer`), the table of pulls, and the notes on
+/// causes and next steps.
 fn text(what: &str, query: &WhyQuery<'_>, view: &WhyView, is_verbose: bool) -> String {
     let report = answer::WhyReport::new(what, query, view);
     let mut paragraphs = vec![

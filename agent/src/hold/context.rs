@@ -24,11 +24,11 @@ use crate::preheat::error::FetchError;
 use crate::preheat::job::PreheatJob;
 use crate::preheat::{PreheatContext, PreheatKind, PreheatRequest};
 
-/// The most locks for files that are being written. All entries together write far fewer files at a
-/// time.
+/// The most locks in the table `file_locks`. All entries together write far fewer files at a time,
+/// so the least recently used lock that the table drops is normally free.
 const FILE_LOCKS_MAX: usize = 4096;
 
-/// The reason that an entry is not held, or not up to date.
+/// The reason that an entry's content is missing from the node, or not up to date.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HoldError {
     #[error(transparent)]
@@ -71,7 +71,7 @@ impl HoldError {
 }
 
 impl RateLimited for HoldError {
-    /// Returns the time until a rate limit ends, if this is a 429 that names it.
+    /// Returns the time until a rate limit ends, if this is a 429 that states that time.
     fn reset(&self) -> Option<Duration> {
         match self {
             Self::Fetch(error) => error.reset(),
@@ -94,13 +94,14 @@ impl From<String> for HoldError {
 
 /// The state that all entries of a node share.
 pub(super) struct HoldContext {
+    /// Entries are downloaded by preheat jobs, which need this context.
     pub(super) preheats: PreheatContext,
     pub(super) status: Arc<HoldStatus>,
     pub(super) disk: Arc<FolderDisk>,
-    /// All blocking work on the disk.
-    jobs: TaskTracker,
+    /// All blocking work on the disk, so that the agent can wait for it.
+    disk_jobs: TaskTracker,
     /// The work on the disk that has begun since the last [`Self::finish_disk_work`].
-    recent_jobs: std::sync::Mutex<TaskTracker>,
+    recent_disk_jobs: std::sync::Mutex<TaskTracker>,
     credentials: EntryCredentials,
     file_locks: LruTable<String, Arc<Mutex<()>>, FILE_LOCKS_MAX>,
 }
@@ -110,14 +111,14 @@ impl HoldContext {
         preheats: PreheatContext,
         status: Arc<HoldStatus>,
         disk: FolderDisk,
-        jobs: TaskTracker,
+        disk_jobs: TaskTracker,
     ) -> Self {
         Self {
             preheats,
             status,
             disk: disk.into(),
-            jobs,
-            recent_jobs: std::sync::Mutex::default(),
+            disk_jobs,
+            recent_disk_jobs: std::sync::Mutex::default(),
             credentials: EntryCredentials::default(),
             file_locks: LruTable::default(),
         }
@@ -129,8 +130,8 @@ impl HoldContext {
         work: impl FnOnce(&FolderDisk) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let disk = self.disk.clone();
-        let in_progress = lock(&self.recent_jobs).token();
-        let job = self.jobs.spawn_blocking(move || {
+        let in_progress = lock(&self.recent_disk_jobs).token();
+        let job = self.disk_jobs.spawn_blocking(move || {
             let _in_progress = in_progress;
             work(&disk)
         });
@@ -140,13 +141,13 @@ impl HoldContext {
     /// Waits for the disk work that has begun so far. Such work continues even if its entry has
     /// been stopped.
     pub(super) async fn finish_disk_work(&self) {
-        let jobs = std::mem::take(&mut *lock(&self.recent_jobs));
+        let jobs = std::mem::take(&mut *lock(&self.recent_disk_jobs));
         jobs.close();
         jobs.wait().await;
     }
 
-    /// Waits until no other download writes the file `key`, and locks it. A key is the name under
-    /// which a file is stored once for all held folders.
+    /// Waits until no other download writes the file `key`, and locks it. Held folders share one
+    /// stored copy of each file, and `key` is the name of that copy.
     pub(super) async fn lock_file(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = self.file_locks.get_or_insert(key.to_owned(), Arc::default);
         lock.lock_owned().await
@@ -155,7 +156,7 @@ impl HoldContext {
     /// Returns the preheat that fetches an entry to this node. For an image it also returns the
     /// current digest, if the registry reports it. The credentials are read anew each time. Like
     /// the kubelet, this tries each password of a pull Secret until one works. The preheat records
-    /// in `stale_responses` whether it has got any.
+    /// in `stale_responses` whether it has got a stale response.
     pub(super) async fn build_preheat_job(
         &self,
         entry: &HoldEntry,
@@ -169,7 +170,8 @@ impl HoldContext {
             HoldSource::Model(_) => PreheatRequest::new(PreheatKind::Model, entry.source.clone()),
             HoldSource::File(_) => PreheatRequest::new(PreheatKind::File, entry.source.clone()),
         };
-        // With `None`, the repository's setting would apply in place of the entry's.
+        // If `unpack` were `None`, the setting for the image's repository would apply in place of
+        // the entry's.
         request.unpack = Some(entry.unpack);
         let resolve = async |request: &PreheatRequest| {
             let mut job = PreheatJob::new(request, &self.preheats)?;
@@ -177,13 +179,13 @@ impl HoldContext {
             let digest = job.resolve_and_lock_image_digest().await?;
             Ok::<_, HoldError>((job, digest))
         };
-        let Some(file) = &entry.login_file else {
+        let Some(login_file) = &entry.login_file else {
             return resolve(&request).await;
         };
         let mut failures = Vec::new();
         for authorization in self
             .credentials
-            .read_authorization_headers(file, source)
+            .read_authorization_headers(login_file, source)
             .await?
         {
             request

@@ -13,7 +13,9 @@ pub struct ReaderId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// An action for the caller. Each variant names the methods that take its result, if it has one.
+/// An action for the caller. If an action has a result, its variant names the downloader's methods
+/// that take the result. Register, PullPiece, ReportPiece and ReportError are the calls that a
+/// member makes to a home.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Call Register, then `handle_registered` or `handle_home_failed`.
@@ -23,15 +25,16 @@ pub enum Action {
         /// The request.
         request: RegisterRequest,
     },
-    /// Call PullPiece, then `handle_pull_piece_response` or `handle_home_failed`.
+    /// Call PullPiece, which asks the home for holders or a lease, then
+    /// `handle_pull_piece_response` or `handle_home_failed`.
     CallPullPiece {
         /// The home to call.
         home: NodeId,
         /// The request.
         request: PullPieceRequest,
     },
-    /// Call ReportPiece, then `handle_report_piece_response` with the request's lease, or
-    /// `handle_home_failed`.
+    /// Call ReportPiece, which reports a run's progress and renews its lease. Then call
+    /// `handle_report_piece_response` with the request's lease, or `handle_home_failed`.
     CallReportPiece {
         /// The home to call.
         home: NodeId,
@@ -42,10 +45,11 @@ pub enum Action {
     Blame {
         /// The home to call.
         home: NodeId,
-        /// The request. The *client* in its type's name is a member, as in Dragonfly v1.
+        /// The request. The *client* in its type's name means a member, as in the API of Dragonfly
+        /// v1, another peer-to-peer distribution system.
         request: ClientErrorRequest,
     },
-    /// Open a session, in which both sides tell each other their pieces. Then call
+    /// Open a session, in which both sides tell each other which pieces they have. Then call
     /// `handle_session_opened`, or for a failure `handle_unreachable`, `handle_unknown_task` or
     /// `handle_session_ended`.
     OpenSession {
@@ -67,10 +71,10 @@ pub enum Action {
     CancelBatch {
         /// The peer.
         peer: NodeId,
-        /// The piece.
+        /// The first piece of the batch.
         piece: PieceIndex,
     },
-    /// Announce new pieces to neighbours.
+    /// Offer new pieces to neighbours, like a HAVE in BitTorrent.
     Have {
         /// The recipients.
         peers: Vec<NodeId>,
@@ -78,31 +82,33 @@ pub enum Action {
         pieces: Vec<PieceRange>,
     },
     /// Send a range request to the upstream, but read nothing before [`Action::ReadBatch`]. Only a
-    /// run of many separate ranges (`ranges_of_scattered_run`) is read without that action. Call
-    /// `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
+    /// run of many separate ranges (`ranges_of_scattered_run`) is read without waiting for
+    /// `ReadBatch`. Call `handle_upstream_pieces` for the stored pieces, or
+    /// `handle_upstream_failed`.
     StartRun {
-        /// Identifies the response.
+        /// The new run.
         run: RunId,
         /// The pieces to request.
         pieces: PieceRange,
     },
-    /// Read the next pieces of a response, and store them together unless the response stalls.
+    /// Read the next pieces of a run's response. Store them together, unless the response stalls
+    /// between them.
     ReadBatch {
-        /// The response.
+        /// The run.
         run: RunId,
         /// The number of pieces.
         count: u32,
     },
-    /// Drop a response.
+    /// Cancel a run's request, and drop its response.
     StopRun {
-        /// The response.
+        /// The run.
         run: RunId,
     },
-    /// Count a fallback to the registry in the metrics.
+    /// Count a fallback to the upstream in the metrics.
     CountFallback(UpstreamFallbackReason),
 }
 
-/// The reason for falling back to the registry.
+/// The reason for falling back to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UpstreamFallbackReason {
     /// No home responds, and no neighbour offers the piece that a reader waits for.

@@ -1,29 +1,30 @@
 //! Adapts the number of upload slots, which is the number of concurrent uploads: enough to fill the
-//! uplink, and fewer if it is slower than the downlink.
+//! uplink, and fewer if the uplink is slower than the downlink.
 //!
 //! On a slow uplink, more concurrent uploads make each one slower. The queue at that link also
-//! delays this node's requests and acknowledgements, which hurts its downloads. In the lab, two of
-//! 16 nodes have a quarter of the upload rate (6 of 25 Mb/s) and round trips of 150 to 230 ms. With
-//! all slots they need 1.24 to 1.44 times the shortest possible time, and with a single slot 1.12
-//! to 1.13.
+//! delays this node's requests and acknowledgements, which hurts its downloads. In one test in the
+//! lab, two of 16 nodes have a quarter of the upload rate (6 of 25 Mb/s) and round trips of 150 to
+//! 230 ms. With the maximum number of slots, their downloads take 1.24 to 1.44 times the shortest
+//! possible time, and with a single slot 1.12 to 1.13 times.
 //!
 //! In a large swarm, members upload about as much as they download. A member that uploads half as
-//! much as it downloads, with all slots busy, has too many slots. With a smaller shortfall, it
-//! tries half the slots and keeps that number if the upload rate holds. The download rate alone is
-//! no guide, since a congested uplink has been seen to cut it to a third. One more slot is tried
-//! periodically (a *probe*, in this module), because with few slots the receivers may be the
-//! bottleneck.
+//! much as it downloads, with all slots busy, has too many slots. If it uploads more than that, but
+//! still clearly less than it downloads, it tries half the slots, and keeps that number unless the
+//! upload rate falls too far. The ratio of the two rates cannot decide alone, because a congested
+//! uplink can cut the download rate to a third. One more slot is tried periodically, because with
+//! few slots the receivers may be the bottleneck. In this module, a *probe* is such a test of fewer
+//! or more slots.
 
 use std::time::Duration;
 
 use crate::tuning::Tuning;
 
-/// Uploads per evaluation. The slowest is ignored, since its receiver may be the cause.
-const SAMPLES: usize = 8;
+/// The slowest upload of each evaluation is ignored, since its receiver may have slowed it down.
+const UPLOADS_PER_EVALUATION: usize = 8;
 
 /// A member tries fewer slots if its ratio of upload to download is below this. In the lab, members
 /// with symmetric links were above it except for brief moments, and slow ones were at 0.3 to 0.7.
-const RATIO_MIN: f64 = 0.7;
+const RATE_RATIO_MIN: f64 = 0.7;
 
 /// Limit on evaluations between two probes. The interval doubles after each failed probe.
 const PROBE_INTERVAL_MAX: u32 = 8;
@@ -33,18 +34,18 @@ const PROBE_INTERVAL_MAX: u32 = 8;
 pub(super) struct UploadSlots {
     min: usize,
     max: usize,
-    allowed: usize,
-    /// Uploads in progress that started before the number of slots last changed.
+    current_count: usize,
+    /// The number of uploads in progress that started before the number of slots last changed.
     uploads_to_ignore: usize,
-    /// Duration and size of the completed uploads that started after it.
+    /// The duration and the bytes of each upload that has been recorded for the next evaluation.
     samples: Vec<(Duration, u32)>,
-    /// Evaluations since the last change.
+    /// The number of evaluations since the number of slots was last set.
     evaluations: u32,
-    /// Evaluations until the next probe.
+    /// The value of `evaluations` at which the next probe starts.
     probe_interval: u32,
     /// Whether the next probe tries more slots rather than fewer.
-    probe_up: bool,
-    /// During a probe, the previous number and its upload rate in bytes per second.
+    probes_more_slots: bool,
+    /// During a probe, the previous number of slots and its upload rate in bytes per second.
     before_probe: Option<(usize, f64)>,
 }
 
@@ -58,12 +59,12 @@ impl UploadSlots {
         Self {
             min,
             max,
-            allowed: max,
+            current_count: max,
             uploads_to_ignore: 0,
             samples: Vec::new(),
             evaluations: 0,
             probe_interval: 1,
-            probe_up: false,
+            probes_more_slots: false,
             before_probe: None,
         }
     }
@@ -75,16 +76,16 @@ impl UploadSlots {
 
     /// The current number of slots.
     pub(super) fn current_count(&self) -> usize {
-        self.allowed
+        self.current_count
     }
 
-    /// Records one of `concurrent` simultaneous uploads. `download_rate` is in bytes per second, or
-    /// `None` if unknown.
+    /// Records a completed upload, which was one of `concurrent_uploads`. `download_rate` is in
+    /// bytes per second, or `None` if unknown.
     pub(super) fn record_upload(
         &mut self,
         bytes: u32,
         duration: Duration,
-        concurrent: usize,
+        concurrent_uploads: usize,
         download_rate: Option<u64>,
     ) {
         // Without a download rate there is nothing to compare with, and no download to protect.
@@ -96,16 +97,18 @@ impl UploadSlots {
             self.uploads_to_ignore -= 1;
             return;
         }
-        // A long round trip allows extra uploads beyond `current_count` (see `latency`). They slow
-        // each upload down, so the duration is scaled to what it would be without them.
-        let duration = duration.mul_f64(self.allowed as f64 / concurrent.max(self.allowed) as f64);
+        // A long round trip allows extra uploads beyond `current_count` (see the module `latency`).
+        // They slow each upload down, so the duration is scaled to what it would be without them.
+        let duration = duration.mul_f64(
+            self.current_count as f64 / concurrent_uploads.max(self.current_count) as f64,
+        );
         self.samples.push((duration, bytes));
-        if self.samples.len() == SAMPLES {
+        if self.samples.len() == UPLOADS_PER_EVALUATION {
             self.samples.sort_unstable();
             let (duration, bytes) = self
                 .samples
                 .iter()
-                .take(SAMPLES - 1)
+                .take(UPLOADS_PER_EVALUATION - 1)
                 .fold((Duration::ZERO, 0), |(time, sum), (duration, bytes)| {
                     (time + *duration, sum + u64::from(*bytes))
                 });
@@ -113,28 +116,31 @@ impl UploadSlots {
             // The upload rate with all slots busy. With idle slots the real rate is lower, which is
             // harmless.
             let upload_rate =
-                self.allowed as f64 * bytes as f64 / duration.as_secs_f64().max(f64::EPSILON);
-            let before = self.allowed;
+                self.current_count as f64 * bytes as f64 / duration.as_secs_f64().max(f64::EPSILON);
+            let previous_count = self.current_count;
             self.evaluate(upload_rate, upload_rate / download_rate.max(1) as f64);
-            if self.allowed != before {
-                self.uploads_to_ignore = concurrent.saturating_sub(1);
+            if self.current_count != previous_count {
+                self.uploads_to_ignore = concurrent_uploads.saturating_sub(1);
             }
         }
     }
 
-    /// Re-evaluates the number of slots. `upload_rate` is in bytes per second, and
-    /// `share` is its ratio to the download rate.
-    fn evaluate(&mut self, upload_rate: f64, share: f64) {
+    /// Re-evaluates the number of slots, once per `UPLOADS_PER_EVALUATION` uploads. `upload_rate`
+    /// is in bytes per second, and `rate_ratio` is its ratio to the download rate.
+    fn evaluate(&mut self, upload_rate: f64, rate_ratio: f64) {
         if let Some((previous_slots, previous_rate)) = self.before_probe.take() {
-            // If both numbers of slots saturate the link, the rate stays the same. If neither does,
-            // the rate is proportional to the number. The threshold is halfway between those rates.
+            // If both the previous and the current number of slots saturate the link, the rate
+            // stays the same. If neither does, the rate is proportional to the number. The
+            // threshold is halfway between the rates that these two cases predict.
             let threshold =
-                previous_rate * (1.0 + self.allowed as f64 / previous_slots as f64) / 2.0;
-            // Keep the direction after an improvement, and reverse it otherwise.
-            self.probe_up = (self.allowed > previous_slots) == (upload_rate >= threshold);
+                previous_rate * (1.0 + self.current_count as f64 / previous_slots as f64) / 2.0;
+            // A probe succeeds if the rate reaches the threshold. The next probe then goes in the
+            // same direction, and otherwise in the opposite one.
+            self.probes_more_slots =
+                (self.current_count > previous_slots) == (upload_rate >= threshold);
             if upload_rate < threshold {
                 self.probe_interval = (self.probe_interval * 2).min(PROBE_INTERVAL_MAX);
-                return self.set(previous_slots, share);
+                return self.set_count(previous_slots, rate_ratio);
             }
             self.probe_interval = 1;
         }
@@ -142,33 +148,35 @@ impl UploadSlots {
         if self.evaluations < self.probe_interval {
             return;
         }
-        let proportional = ((self.max as f64 * share).round() as usize).clamp(self.min, self.max);
-        // Jump to the number that is proportional to `share`, unless more slots have proved faster.
-        if proportional * 2 <= self.allowed && !self.probe_up {
-            return self.set(proportional, share);
+        let proportional_count =
+            ((self.max as f64 * rate_ratio).round() as usize).clamp(self.min, self.max);
+        // Without a probe, jump to the number that is proportional to `rate_ratio`, if this at
+        // least halves the slots and no probe has shown that more slots are faster.
+        if proportional_count * 2 <= self.current_count && !self.probes_more_slots {
+            return self.set_count(proportional_count, rate_ratio);
         }
-        let fewer = share < RATIO_MIN
-            && self.allowed > self.min
-            && (!self.probe_up || self.allowed == self.max);
-        let candidate = if fewer {
-            (self.allowed / 2).max(self.min)
+        let tries_fewer = rate_ratio < RATE_RATIO_MIN
+            && self.current_count > self.min
+            && (!self.probes_more_slots || self.current_count == self.max);
+        let candidate = if tries_fewer {
+            (self.current_count / 2).max(self.min)
         } else {
-            self.allowed + 1
+            self.current_count + 1
         };
         if candidate <= self.max {
-            self.before_probe = Some((self.allowed, upload_rate));
-            self.set(candidate, share);
+            self.before_probe = Some((self.current_count, upload_rate));
+            self.set_count(candidate, rate_ratio);
         }
     }
 
-    fn set(&mut self, allowed: usize, share: f64) {
+    fn set_count(&mut self, new_count: usize, rate_ratio: f64) {
         tracing::debug!(
-            slots = allowed,
-            before = self.allowed,
-            share,
+            slots = new_count,
+            before = self.current_count,
+            share = rate_ratio,
             "upload slots changed"
         );
-        self.allowed = allowed;
+        self.current_count = new_count;
         self.evaluations = 0;
     }
 }
@@ -177,29 +185,29 @@ impl UploadSlots {
 mod tests {
     use super::*;
 
-    const PIECE: u32 = 256 * 1024;
+    const PIECE_BYTES: u32 = 256 * 1024;
 
-    /// Uploads `pieces` over an uplink of `uplink_rate` pieces per second, to receivers that each
-    /// take `receiver_rate`, while downloading `download_rate`. Returns the number of slots after
-    /// each piece.
+    /// Uploads `piece_count` pieces over an uplink of `uplink_rate`, to receivers that each take up
+    /// to `receiver_rate`, while downloading at `download_rate`. All rates are in pieces per
+    /// second. Returns the number of slots after each piece.
     fn simulate(
         slots: &mut UploadSlots,
-        pieces: usize,
+        piece_count: usize,
         uplink_rate: f64,
         receiver_rate: f64,
         download_rate: f64,
     ) -> Vec<usize> {
-        let one = |slots: &mut UploadSlots| {
+        let upload_one_piece = |slots: &mut UploadSlots| {
             let rate = receiver_rate.min(uplink_rate / slots.current_count() as f64);
             slots.record_upload(
-                PIECE,
+                PIECE_BYTES,
                 Duration::from_secs_f64(1.0 / rate),
                 slots.current_count(),
-                Some((download_rate * f64::from(PIECE)) as u64),
+                Some((download_rate * f64::from(PIECE_BYTES)) as u64),
             );
             slots.current_count()
         };
-        (0..pieces).map(|_| one(slots)).collect()
+        (0..piece_count).map(|_| upload_one_piece(slots)).collect()
     }
 
     #[test]
@@ -216,7 +224,8 @@ mod tests {
 
     #[test]
     fn slow_uplink_uses_few_slots() {
-        // This also holds if downloads are so slow that the node uploads more than half as much.
+        // In the second row, downloads are so slow that the node uploads more than half as much as
+        // it downloads.
         for (uplink_rate, download_rate, expected_slots) in [
             (10.0, 40.0, 1),
             (10.0, 15.0, 1),
@@ -225,14 +234,13 @@ mod tests {
         ] {
             let mut slots = UploadSlots::new(&Tuning::DEFAULT);
             let numbers = simulate(&mut slots, 1000, uplink_rate, 15.0, download_rate);
-            let count = |number| {
-                numbers[50..]
-                    .iter()
-                    .filter(|other| **other == number)
-                    .count()
-            };
+            let after_settling = &numbers[50..];
+            let pieces_with_expected_slots = after_settling
+                .iter()
+                .filter(|slot_count| **slot_count == expected_slots)
+                .count();
             assert!(
-                count(expected_slots) * 10 >= (numbers.len() - 50) * 8,
+                pieces_with_expected_slots * 10 >= after_settling.len() * 8,
                 "{uplink_rate}: others are tried rarely: {numbers:?}"
             );
         }
@@ -242,12 +250,12 @@ mod tests {
     fn slow_receivers_keep_all_slots_in_use() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         let numbers = simulate(&mut slots, 1000, 100.0, 5.0, 40.0);
-        let all = numbers
+        let pieces_with_all_slots = numbers
             .iter()
-            .filter(|number| **number == Tuning::DEFAULT.uploads)
+            .filter(|slot_count| **slot_count == Tuning::DEFAULT.uploads)
             .count();
         assert!(
-            all * 10 >= numbers.len() * 8,
+            pieces_with_all_slots * 10 >= numbers.len() * 8,
             "fewer are tried rarely: {numbers:?}"
         );
     }
@@ -264,12 +272,13 @@ mod tests {
     #[test]
     fn one_slow_receiver_or_no_download_rate_keeps_all_slots() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-        let download_rate = Some(u64::from(PIECE) * 40);
-        for number in 0..200 {
-            let duration = if number % SAMPLES == 0 { 1000 } else { 100 };
+        let download_rate = Some(u64::from(PIECE_BYTES) * 40);
+        for upload in 0..200 {
+            let is_receiver_slow = upload % UPLOADS_PER_EVALUATION == 0;
+            let duration_ms = if is_receiver_slow { 1000 } else { 100 };
             slots.record_upload(
-                PIECE,
-                Duration::from_millis(duration),
+                PIECE_BYTES,
+                Duration::from_millis(duration_ms),
                 Tuning::DEFAULT.uploads,
                 download_rate,
             );
@@ -277,7 +286,13 @@ mod tests {
         }
         simulate(&mut slots, 100, 10.0, 15.0, 40.0);
         assert!(slots.current_count() < Tuning::DEFAULT.uploads);
-        slots.record_upload(PIECE, Duration::from_secs(1), 1, None);
+        let (concurrent_uploads, download_rate) = (1, None);
+        slots.record_upload(
+            PIECE_BYTES,
+            Duration::from_secs(1),
+            concurrent_uploads,
+            download_rate,
+        );
         assert_eq!(
             slots.current_count(),
             Tuning::DEFAULT.uploads,

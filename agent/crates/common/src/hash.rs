@@ -1,5 +1,5 @@
-//! Computes the digests that name content. It uses aws-lc, which has optimised assembly for them
-//! even on processors without SHA instructions.
+//! Computes the digests that name content. It uses aws-lc, which has optimised assembly for SHA-256
+//! and SHA-512 even on processors without SHA instructions.
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, SHA512};
 use darter_tracker::Digest;

@@ -57,20 +57,20 @@ impl<B> UpstreamResponse<B> {
         resolve_location(&self.url, location).ok()
     }
 
-    fn map<T>(self, body: impl FnOnce(B) -> T) -> UpstreamResponse<T> {
+    fn map<T>(self, map_body: impl FnOnce(B) -> T) -> UpstreamResponse<T> {
         UpstreamResponse {
-            response: self.response.map(body),
+            response: self.response.map(map_body),
             url: self.url,
             error: self.error,
         }
     }
 }
 
-/// A response that is no error, and a copy of its body unless that could not be buffered.
+/// A response without an error class, and a copy of its body if the whole body was buffered.
 type BufferedResponse = (Response<ResponseBody>, Option<Bytes>);
 
-/// Sends the adapters' requests to upstreams. The checks of `authorize` and the swarm's requests
-/// for pieces do not go through it.
+/// Sends the adapters' requests to upstreams. The access checks of the module `authorize` and the
+/// swarm's requests for pieces do not go through it.
 pub(crate) struct Forwarder {
     upstream: Arc<Upstream>,
     metrics: Arc<Metrics>,
@@ -86,8 +86,8 @@ impl Forwarder {
         }
     }
 
-    /// Forwards the client's request unchanged. If it is for content, `miss` is the reason that it
-    /// bypasses the swarm.
+    /// Forwards the client's request unchanged. `miss` is the reason that it bypasses the swarm, or
+    /// `None` if it asks for nothing that the swarm could serve.
     pub(crate) async fn forward(
         &self,
         client_request: &ClientRequest,
@@ -131,36 +131,36 @@ impl Forwarder {
     /// Sends a request without a body.
     ///
     /// With `follows_redirects`, the result is the final response, so that the agent sees the
-    /// content. If the agent fails at another server, the result is still the first redirect,
-    /// because the client may have credentials for that server.
+    /// content. If a redirect leads to a failure at another server, the result is the first
+    /// redirect instead, because the client may have credentials for that server.
     pub(crate) async fn send_without_body(
         &self,
         method: &Method,
         request: &UpstreamRequest,
         follows_redirects: bool,
     ) -> SendResult<Incoming> {
-        let first = self
+        let first_hop = self
             .send(method, request, UpstreamRequestBody::empty())
             .await?;
-        if !follows_redirects || !is_redirect(first.response.status()) {
-            return Ok(first);
+        if !follows_redirects || !is_redirect(first_hop.response.status()) {
+            return Ok(first_hop);
         }
-        let redirect = first.response.headers();
+        let redirect_headers = first_hop.response.headers();
         let error = match self
             .upstream
-            .follow_redirect(method, request, redirect)
+            .follow_redirect(method, request, redirect_headers)
             .await
         {
-            Ok(last) => {
-                let upstream_response = UpstreamResponse::new(last.response, last.url);
-                if last.by_requested_server || upstream_response.error.is_none() {
+            Ok(last_hop) => {
+                let upstream_response = UpstreamResponse::new(last_hop.response, last_hop.url);
+                if last_hop.by_requested_server || upstream_response.error.is_none() {
                     return Ok(upstream_response);
                 }
                 upstream_response.error
             }
             Err(error) => Some((error.error_class(), error.status())),
         };
-        Ok(UpstreamResponse { error, ..first })
+        Ok(UpstreamResponse { error, ..first_hop })
     }
 
     /// Reads a successful response into memory, if it has at most `bytes_max` and the budget of
@@ -172,14 +172,14 @@ impl Forwarder {
         bytes_max: usize,
     ) -> Result<BufferedResponse, Failure> {
         let mut buffer = BytesMut::new();
-        let mut held = None;
+        let mut filled_reservation = None;
         let length = upstream_response
             .response
             .size_hint()
             .exact()
             .map(|length| length as usize);
-        // A body of unknown length first gets a small reservation, and a large one only if it needs
-        // that.
+        // A body of unknown length is first read up to `UNRESERVED_BYTES_MAX`, which takes nothing
+        // from the budget. Only if it is longer are `bytes_max` reserved.
         for limit in [UNRESERVED_BYTES_MAX, bytes_max].map(|guess| length.unwrap_or(guess)) {
             if limit > bytes_max {
                 break;
@@ -197,18 +197,20 @@ impl Forwarder {
                 let frame = frame.map_err(UpstreamError::Interrupted)?;
                 buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
             }
-            held = Some(reservation);
+            filled_reservation = Some(reservation);
         }
-        let first = match held {
+        let buffered_start = match filled_reservation {
             Some(reservation) => reservation.attach_to(buffer.freeze()),
             None => buffer.freeze(),
         };
-        let first = stream::once(future::ready(Ok(first)));
-        let all = |rest| {
+        let buffered_start = stream::once(future::ready(Ok(buffered_start)));
+        let after_buffered_start = |rest| {
             let (chunks, _) = body::into_chunks(rest);
-            body::streamed(first.chain(chunks), None)
+            let unknown_length = None;
+            body::streamed(buffered_start.chain(chunks), unknown_length)
         };
-        Ok((self.require_success(upstream_response.map(all))?, None))
+        let streamed = upstream_response.map(after_buffered_start);
+        Ok((self.require_success(streamed)?, None))
     }
 
     /// Returns the response for the client, as a failure if it has an error class.
@@ -220,10 +222,10 @@ impl Forwarder {
         B: hyper::body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
         let forwarded_bytes = self.metrics.forwarded_bytes.clone();
-        let count = move |count| _ = forwarded_bytes.inc_by(count);
+        let count_bytes = move |bytes| _ = forwarded_bytes.inc_by(bytes);
         let response = upstream_response
             .response
-            .map(|inner| body::counted(inner, count));
+            .map(|inner| body::counted(inner, count_bytes));
         match upstream_response.error {
             None => Ok(response),
             Some((error_class, status)) => Err(Failure::ErrorResponse {
@@ -240,7 +242,8 @@ pub(crate) fn adapt_head_failure_to_method(mut failure: Failure, method: &Method
     if method != Method::HEAD
         && let Failure::ErrorResponse { response, .. } = &mut failure
     {
-        // This is the length of a body that the HEAD did not get.
+        // The response to a HEAD states the length of a body that it does not have. For any other
+        // method, that length would be wrong.
         response.headers_mut().remove(CONTENT_LENGTH);
     }
     failure

@@ -1,7 +1,7 @@
 //! Opens content that an adapter has described: from the swarm if possible, or else from its
 //! upstream.
 //!
-//! After a failure before the first byte the upstream serves the request, unless the bytes have
+//! If the swarm fails before the first byte, the upstream serves the request, unless the bytes have
 //! failed their digest check, or the client resumes a download that may have wrong bytes. A later
 //! failure from which the read cannot recover closes the connection, so a truncated response never
 //! looks like a success.
@@ -79,7 +79,8 @@ pub(crate) async fn open_with_upstream_takeover(
     takeover: Option<UpstreamTakeover>,
 ) -> Outcome {
     if let Some(task) = &content.task {
-        // The span of the pull has the same field, so one search finds the log lines of both.
+        // The tracing span of the pull has the same field, so one search finds the log lines of
+        // both the request and the pull.
         let short_id = darter_common::readable::short_task_id(task);
         tracing::Span::current().record("task", tracing::field::display(short_id));
     }
@@ -111,7 +112,7 @@ async fn from_swarm(
     content: &Content,
     takeover: Option<UpstreamTakeover>,
 ) -> Result<Reply, NotServed> {
-    // Content without a grant has the reason for which the upstream must serve it.
+    // In place of a grant, `content` may have the reason that the upstream must serve it.
     let Grant { length, headers } = content.grant.as_ref().map_err(|reason| *reason)?;
     let request_headers = &content.upstream_request.headers;
     let mut requested = range::requested(request_headers);
@@ -126,7 +127,7 @@ async fn from_swarm(
         };
     };
     if matches!(requested, RangeRequest::One(_) | RangeRequest::Several(_))
-        && !if_range_holds(request_headers, headers)
+        && !is_if_range_satisfied(request_headers, headers)
     {
         requested = RangeRequest::Whole;
     }
@@ -154,9 +155,9 @@ async fn from_swarm(
         upstream_takeover: takeover.map(Arc::new),
         ..BlobRequest::whole(task, length, content.upstream_request.clone())
     };
-    // This offset plus the number of bytes sent is taken as the position that the response has
-    // reached in the file. With several ranges, that is only an estimate.
-    let start = ranges.last().map_or(0, |range| range.start);
+    // This offset plus the number of bytes that have been sent is taken as the position that the
+    // response has reached in the file. With several ranges, that is only an estimate.
+    let last_range_start = ranges.last().map_or(0, |range| range.start);
     let body = open_ranges(services, request).await?;
     let mut response = if ranges.len() > 1 {
         multipart::response(body, headers.clone(), ranges, length)
@@ -172,23 +173,24 @@ async fn from_swarm(
         let upstream_request = content.upstream_request.clone();
         let blobs = services.blobs.clone();
         // The guard's `any_version_name` is common to all versions of the file. If
-        // `risks_version_change` accepts the error that ends this response, `found_wrong` records
-        // the response's position under that name. `check_resumption` then keeps clients from
-        // resuming the download with another version.
-        let report = move |error: &BoxError, sent_bytes| {
-            // The file may have changed, which the client's retry must find out.
+        // `risks_version_change` returns true for the error that ends this response, `found_wrong`
+        // records the response's position under that name. `check_resumption` then keeps clients
+        // from resuming the download with another version.
+        let report_error = move |error: &BoxError, sent_bytes| {
+            // The file may have changed, so the client's retry must not use the cached grant.
             authorizer.file_checks.forget(&upstream_request);
-            let evidence = Evidence::wrong_bytes_sent_up_to(start + sent_bytes);
-            let is_aborted = error.downcast_ref().is_some_and(risks_version_change);
-            is_aborted.then(|| blobs.clone().found_wrong(any_version_name, evidence))
+            let evidence = Evidence::wrong_bytes_sent_up_to(last_range_start + sent_bytes);
+            let may_mix_versions = error.downcast_ref().is_some_and(risks_version_change);
+            may_mix_versions.then(|| blobs.clone().found_wrong(any_version_name, evidence))
         };
-        response = response.map(|body| body::reporting_errors(body, report));
+        response = response.map(|body| body::reporting_errors(body, report_error));
     }
     Ok(Reply::new(response, ServedFrom::Swarm(Some(task))))
 }
 
-/// Opens the ranges of a blob or file, and waits briefly for the first bytes, or for all of a
-/// file's short ranges. A failure in that time leaves the caller free to forward the request.
+/// Opens the ranges of a blob or file, and waits briefly for the first bytes, or for all bytes if
+/// they are short ranges of a file (`RangeRequest::is_short`). A failure in that time leaves the
+/// caller free to forward the request.
 pub(crate) async fn open_ranges(
     services: &Services,
     request: BlobRequest,
@@ -203,8 +205,8 @@ pub(crate) async fn open_ranges(
         && length <= range::SHORT_RANGES_BYTES_MAX
         && range::requested(&request.upstream_request.headers).is_short();
     let mut rest = services.blobs.clone().open(request).await?;
-    let mut first = Vec::new();
-    let read_first = async {
+    let mut first_chunks = Vec::new();
+    let read_first_chunks = async {
         let mut awaited_bytes: u64 = if is_short { length } else { 1 };
         while awaited_bytes > 0 {
             let Some(chunk) = rest.try_next().await? else {
@@ -212,12 +214,12 @@ pub(crate) async fn open_ranges(
                 return Err(PullError::Unavailable { reason });
             };
             awaited_bytes = awaited_bytes.saturating_sub(chunk.len() as u64);
-            first.push(Ok(chunk));
+            first_chunks.push(Ok(chunk));
         }
         Ok(())
     };
     // After a timeout the headers are sent, and the body keeps waiting.
-    if let Ok(Err(error)) = timeout(HEADERS_DELAY_MAX, read_first).await {
+    if let Ok(Err(error)) = timeout(HEADERS_DELAY_MAX, read_first_chunks).await {
         return Err(error);
     }
     // The caller can no longer forward the request, so from now on the upstream takes over after a
@@ -225,14 +227,15 @@ pub(crate) async fn open_ranges(
     if let Some(takeover) = &takeover {
         takeover.allow_after_failure();
     }
-    let sent = services.metrics.client_bytes.clone();
-    let chunks = stream::iter(first).chain(rest).inspect_ok(move |chunk| {
+    let sent_bytes_metric = services.metrics.client_bytes.clone();
+    let chunks = stream::iter(first_chunks).chain(rest);
+    let chunks = chunks.inspect_ok(move |chunk| {
         // The metric counts only bytes from the swarm.
         if !takeover
             .as_deref()
             .is_some_and(UpstreamTakeover::has_started)
         {
-            sent.inc_by(chunk.len() as u64);
+            sent_bytes_metric.inc_by(chunk.len() as u64);
         }
     });
     Ok(body::streamed_with_abort_log(chunks, Some(length), task))
@@ -245,7 +248,7 @@ pub(crate) fn from_memory(
     request_headers: &HeaderMap,
 ) -> Outcome {
     let length = bytes.len() as u64;
-    let ranges = if length > 0 && if_range_holds(request_headers, &headers) {
+    let ranges = if length > 0 && is_if_range_satisfied(request_headers, &headers) {
         resolve_ranges(&range::requested(request_headers), length)?
     } else {
         Vec::new()
@@ -263,25 +266,28 @@ pub(crate) fn from_memory(
     Ok(Reply::new(response, ServedFrom::NotSwarmContent))
 }
 
-/// Serves a file of unknown length.
+/// Serves a file of unknown length. `any_version_name` is the ID that all versions of the file have
+/// in common.
 async fn open_file_of_unknown_length(
     services: &Services,
     content: &Content,
-    name: TaskId,
+    any_version_name: TaskId,
     headers: &HeaderMap,
 ) -> Result<Reply, NotServed> {
     let mut bytes = services
         .blobs
         .clone()
-        .open_unknown_length(name, content.upstream_request.clone());
-    // Hold the headers until the first byte, as the upstream would. Until then a fallback is
-    // possible.
-    let first = bytes.next().await.transpose();
-    let first =
-        first.map_err(|error| NotServed::Miss(MissReason::Uncached, error_chain(&error)))?;
-    let bytes = stream::iter(first.map(Ok)).chain(bytes);
-    let sent = services.metrics.client_bytes.clone();
-    let mut response = Response::new(body::from_swarm(bytes, None, name, sent));
+        .open_unknown_length(any_version_name, content.upstream_request.clone());
+    // The headers are delayed until the first byte arrives, as at the upstream. Until then the
+    // request can still fall back to the upstream.
+    let first_chunk = bytes.next().await.transpose();
+    let first_chunk =
+        first_chunk.map_err(|error| NotServed::Miss(MissReason::Uncached, error_chain(&error)))?;
+    let bytes = stream::iter(first_chunk.map(Ok)).chain(bytes);
+    let sent_bytes_metric = services.metrics.client_bytes.clone();
+    let unknown_length = None;
+    let streamed = body::from_swarm(bytes, unknown_length, any_version_name, sent_bytes_metric);
+    let mut response = Response::new(streamed);
     *response.headers_mut() = headers.clone();
     // Such a file is shared in slices (*segments*), which can only be read in order from the file's
     // start. So the response offers no ranges.
@@ -290,8 +296,9 @@ async fn open_file_of_unknown_length(
     Ok(Reply::new(response, ServedFrom::Swarm(None)))
 }
 
-/// Lets the upstream serve the content. A whole response is verified, so that corrupt data never
-/// looks like a success. A client that requests a range must verify the result itself.
+/// Lets the upstream serve the content. A response with the whole content is checked against its
+/// digest, if it has one, so that corrupt data never looks like a success. A client that requests a
+/// range must verify the result itself.
 async fn from_upstream(
     services: &Services,
     content: &Content,
@@ -308,8 +315,8 @@ async fn from_upstream(
     let (follows_redirects, is_confirmed) = match content.kind {
         // Clients that request several ranges of a blob follow no redirect. So the agent refuses
         // such a request instead of forwarding it, and they retry one range at a time. `Unusual`
-        // marks a request that only the upstream can answer, such as a conditional one, and that is
-        // still forwarded.
+        // marks a request that only the upstream can answer, such as a conditional one. An
+        // `Unusual` request is forwarded even if it has several ranges.
         ContentKind::Blob { .. }
             if reason != MissReason::Unusual
                 && matches!(
@@ -323,8 +330,8 @@ async fn from_upstream(
             // A client that reads ranges may have learned that this agent serves the blob without a
             // redirect, and may no longer follow one.
             let expects_no_redirect = is_ranged && reason == MissReason::Uncached;
-            // The client does not know of the pull-through cache, which may redirect to a sign-in
-            // page.
+            // The agent follows a pull-through cache's redirects itself, because the client does
+            // not know of that cache, and the redirect may lead to a sign-in page.
             (is_pull_through_cache || expects_no_redirect, is_confirmed)
         }
         ContentKind::File => (false, true),
@@ -379,45 +386,46 @@ async fn from_upstream(
 }
 
 /// Checks the upstream's whole response against `digest`. A mismatch makes the cluster discard the
-/// task only if `is_the_blob`, which means that the upstream has confirmed that it serves this
-/// digest. Otherwise the response may be a sign-in page, which anybody can get for any digest, and
-/// which must not harm other clients.
+/// task only if `is_confirmed` says that the upstream has confirmed that it serves this digest.
+/// Otherwise the response may be a sign-in page, which anybody can get for any digest, and which
+/// must not harm other clients.
 async fn verify_response(
     services: &Services,
     content: &Content,
     response: Response<ResponseBody>,
     digest: Digest,
-    is_the_blob: bool,
+    is_confirmed: bool,
 ) -> Result<Response<ResponseBody>, Failure> {
-    let task_to_discard = content.task.filter(|_| is_the_blob);
+    let task_to_discard = content.task.filter(|_| is_confirmed);
     let guard = content.version_guard.as_ref();
-    // A guard that counts a digest mismatch (`Poisoned`) as an abort gets a record under its name
-    // too, so that the client cannot resume this download.
+    // If the guard takes a digest mismatch (`Poisoned`) as a sign that the file's version may have
+    // changed, the wrong bytes are recorded under its `any_version_name` too. The client then
+    // cannot resume this download.
     let guard = guard.filter(|guard| (guard.risks_version_change)(&PullError::Poisoned));
-    let (head, whole) = response.into_parts();
-    let (chunks, length) = body::into_chunks(whole);
+    let (head, whole_body) = response.into_parts();
+    let (chunks, length) = body::into_chunks(whole_body);
     let mut chunks = body::verified(chunks, digest, length);
     // An early mismatch gets an error response. After a timeout, the body keeps waiting.
-    let first = match timeout(HEADERS_DELAY_MAX, chunks.next()).await {
-        Ok(Some(Err(error))) if is_wrong(&error) => {
+    let first_chunk = match timeout(HEADERS_DELAY_MAX, chunks.next()).await {
+        Ok(Some(Err(error))) if is_digest_mismatch(&error) => {
             return Err(Refusal::DigestMismatch(error).into());
         }
         Ok(Some(Err(_))) => return Err(UpstreamError::InvalidResponse("it broke off").into()),
-        first => first.ok().flatten(),
+        first_chunk => first_chunk.ok().flatten(),
     };
-    let mut whole = body::streamed(stream::iter(first).chain(chunks), length);
-    let guard_name = guard.map(|guard| guard.any_version_name);
-    for name in task_to_discard.into_iter().chain(guard_name) {
+    let mut whole_body = body::streamed(stream::iter(first_chunk).chain(chunks), length);
+    let any_version_name = guard.map(|guard| guard.any_version_name);
+    for name in task_to_discard.into_iter().chain(any_version_name) {
         let blobs = services.blobs.clone();
-        whole = body::reporting_errors(whole, move |error, sent_bytes| {
+        whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
             let evidence = Evidence::wrong_bytes_sent_up_to(sent_bytes);
-            is_wrong(error).then(|| blobs.clone().found_wrong(name, evidence))
+            is_digest_mismatch(error).then(|| blobs.clone().found_wrong(name, evidence))
         });
     }
-    Ok(Response::from_parts(head, whole))
+    Ok(Response::from_parts(head, whole_body))
 }
 
-fn is_wrong(error: &BoxError) -> bool {
+fn is_digest_mismatch(error: &BoxError) -> bool {
     error.downcast_ref() == Some(&AbortError::DigestMismatch)
 }
 
@@ -432,8 +440,8 @@ async fn check_resumption(
     // A client that sends `If-Range` checks the version itself.
     let checks_version = content.upstream_request.headers.contains_key(IF_RANGE);
     let guard = content.version_guard.as_ref().filter(|_| !checks_version);
-    let guard = guard.map(|guard| guard.any_version_name);
-    for name in guard.into_iter().chain(content.task) {
+    let any_version_name = guard.map(|guard| guard.any_version_name);
+    for name in any_version_name.into_iter().chain(content.task) {
         let checked = services
             .blobs
             .check_resumption(name, length, content.intent, range);
@@ -449,7 +457,7 @@ pub(crate) fn resolve_ranges(
 ) -> Result<Vec<Range<u64>>, Refusal> {
     let past_end = Refusal::RangePastEnd { length };
     match requested {
-        RangeRequest::One(spec) => spec.within(length).map(|part| vec![part]).ok_or(past_end),
+        RangeRequest::One(spec) => spec.within(length).map(|range| vec![range]).ok_or(past_end),
         RangeRequest::Several(specs) => range::resolve(specs, length).ok_or(past_end),
         RangeRequest::Invalid => Err(Refusal::RangeSyntax),
         RangeRequest::Whole | RangeRequest::Unsupported | RangeRequest::TooMany => Ok(Vec::new()),
@@ -458,11 +466,11 @@ pub(crate) fn resolve_ranges(
 
 /// Returns whether the client's `If-Range` is absent or matches the current version (RFC 9110,
 /// 13.1.5).
-fn if_range_holds(request_headers: &HeaderMap, response_headers: &HeaderMap) -> bool {
+fn is_if_range_satisfied(request_headers: &HeaderMap, response_headers: &HeaderMap) -> bool {
     let Some(validator) = request_headers.get(IF_RANGE) else {
         return true;
     };
-    let is_tag = validator.as_bytes().starts_with(b"\"");
-    let name = if is_tag { ETAG } else { LAST_MODIFIED };
-    response_headers.get(name) == Some(validator)
+    let is_etag = validator.as_bytes().starts_with(b"\"");
+    let header_name = if is_etag { ETAG } else { LAST_MODIFIED };
+    response_headers.get(header_name) == Some(validator)
 }

@@ -4,9 +4,9 @@
 //! <https://github.com/distribution/distribution/blob/v3.0.0/registry/storage/blobserver.go>
 //!
 //! This module follows that function where RFC 9110 leaves a choice. A malformed header gets a 416.
-//! An empty list selects the whole blob, as do ranges that add up to more than the blob. An empty
-//! suffix range on its own (`bytes=-0`) is *left to the registry*: the agent forwards the request.
-//! In a list, such a range is ignored.
+//! An empty list selects the whole blob, as do ranges that add up to more than the blob's length.
+//! An empty suffix range on its own (`bytes=-0`) is *left to the registry*: the agent forwards the
+//! request. In a list, such a range is ignored.
 
 use std::ops::Range;
 
@@ -15,14 +15,15 @@ use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, R
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 /// Maximum number of ranges per request, which is the number of runs that one lease can cover.
-/// containerd's lazy-pulling snapshotters request all the ranges for one read at once. Above the
-/// limit, the agent refuses a request for a blob, and tells them to request one range at a time.
+/// containerd's lazy-pulling snapshotters request all the ranges for one read at once. The agent
+/// refuses a request for more ranges of a blob, after which a snapshotter requests one range at a
+/// time.
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
 /// Requests for ranges of a file, up to this total length, may share one access check at the
-/// upstream. Their response starts only once all its bytes have arrived, unless that takes too long
-/// (see `open::open_ranges`). So if the file has changed since the check, the agent finds out
-/// before the response starts, and does not have to break it off.
+/// upstream. The response to such a request starts only once all its bytes have arrived, unless
+/// that takes too long (see `open::open_ranges`). So if the file has changed since the check, the
+/// agent finds out before the response starts, and does not have to break it off.
 pub(crate) const SHORT_RANGES_BYTES_MAX: u64 = 1 << 20;
 
 /// A parsed `Range` header, not yet resolved against a length.
@@ -34,11 +35,11 @@ pub(crate) enum RangeRequest {
     One(RangeSpec),
     /// Several ranges.
     Several(Vec<RangeSpec>),
-    /// More ranges than the limit.
+    /// More than `RANGES_MAX` ranges.
     TooMany,
-    /// A header that is left to the registry.
+    /// `bytes=-0`, or several `Range` headers. Such a request is left to the registry.
     Unsupported,
-    /// Not a byte range at all.
+    /// A malformed header, or one with another unit than bytes.
     Invalid,
 }
 
@@ -68,13 +69,15 @@ impl RangeRequest {
 /// One range of a Range header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RangeSpec {
-    /// From an offset to the end, or to an inclusive offset.
+    /// The offset of the first byte, and that of the last byte or `None` for the end of the
+    /// content.
     From(u64, Option<u64>),
-    /// This many bytes at the end, at least one.
+    /// This many bytes at the end. `parse` never returns a count of 0.
     Last(u64),
 }
 
-/// Parses the request's `Range` header. A request with several of them is left to the registry.
+/// Parses the request's `Range` header. A request with several such headers is left to the
+/// registry.
 pub(crate) fn requested(headers: &HeaderMap) -> RangeRequest {
     let mut values = headers.get_all(RANGE).iter();
     match (values.next(), values.next()) {
@@ -176,8 +179,8 @@ pub(crate) fn ranged_response<B>(
             headers.insert(CONTENT_RANGE, value);
         }
     }
-    let count = range.map_or(length, |range| range.end - range.start);
-    headers.insert(CONTENT_LENGTH, count.into());
+    let body_length = range.map_or(length, |range| range.end - range.start);
+    headers.insert(CONTENT_LENGTH, body_length.into());
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     headers
         .entry(CONTENT_TYPE)
@@ -194,6 +197,8 @@ mod tests {
     #[test]
     fn reads_ranges_as_the_registry_does() {
         const LENGTH: u64 = 1500;
+        // `Ok` has a single range after clamping, or `None` if it starts past the end. `Err` has
+        // any other result of `parse`.
         let within = |range: Range<u64>| Ok(Some(range));
         for (header, expected) in [
             ("bytes=500-1499", within(500..1500)),
@@ -255,17 +260,23 @@ mod tests {
             "they overlap: the whole is less"
         );
         assert_eq!(ranges("bytes=1500-,2000-"), None);
-        let all = RangeSpec::From(0, None);
-        let twice = [RangeSpec::From(0, None); 2];
+        let whole_range = RangeSpec::From(0, None);
+        let whole_range_twice = [RangeSpec::From(0, None); 2];
         assert_eq!(
-            (all.within(u64::MAX), super::resolve(&twice, u64::MAX)),
+            (
+                whole_range.within(u64::MAX),
+                super::resolve(&whole_range_twice, u64::MAX)
+            ),
             (Some(0..u64::MAX), Some(Vec::new()))
         );
-        let many = |count| format!("bytes={}", vec!["0-0"; count].join(","));
+        let header_with_ranges = |count| format!("bytes={}", vec!["0-0"; count].join(","));
         assert!(
-            matches!(parse(&many(RANGES_MAX)), RangeRequest::Several(specs) if specs.len() == RANGES_MAX)
+            matches!(parse(&header_with_ranges(RANGES_MAX)), RangeRequest::Several(specs) if specs.len() == RANGES_MAX)
         );
-        assert_eq!(parse(&many(RANGES_MAX + 1)), RangeRequest::TooMany);
+        assert_eq!(
+            parse(&header_with_ranges(RANGES_MAX + 1)),
+            RangeRequest::TooMany
+        );
     }
 
     proptest! {

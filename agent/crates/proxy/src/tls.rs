@@ -16,11 +16,13 @@ pub(super) use tokio_rustls::server::TlsStream;
 /// Timeout for a client's handshake, the same as for request headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The protocols offered inside a tunnel, in order of preference.
+/// The ALPN protocols that the agent offers inside an intercepted `CONNECT` tunnel, in order of
+/// preference.
 const TUNNEL_PROTOCOLS: &[&[u8]] = &[HTTP_2, b"http/1.1"];
 
-/// The protocols that the listener offers. HTTP/2 is excluded, because Go's client negotiates it
-/// with a TLS proxy, but still sends its CONNECT as HTTP/1.1. This was reported for Go 1.10:
+/// The ALPN protocols that the agent offers on its own port (the *listener*). HTTP/2 is excluded,
+/// because Go's client negotiates it with an HTTPS proxy, but still sends its CONNECT as HTTP/1.1.
+/// This was reported for Go 1.10:
 /// <https://github.com/golang/go/issues/26479>
 const LISTENER_PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
@@ -30,7 +32,7 @@ const HTTP_2: &[u8] = b"h2";
 pub struct CertificatePair {
     /// One or more certificates, the server's own first.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Its private key.
+    /// The private key of the first certificate.
     pub key: PrivateKeyDer<'static>,
 }
 
@@ -51,7 +53,7 @@ pub enum TlsError {
     UnusableCertificatePair(#[source] rustls::Error),
     /// The client requested a server name other than its tunnel's host.
     #[error("the client requested {0:?}, which is not its tunnel's host")]
-    OtherName(String),
+    ServerNameMismatch(String),
     /// The handshake failed; often because the client does not trust the certificate.
     #[error("the handshake failed")]
     Handshake(#[from] std::io::Error),
@@ -61,8 +63,8 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// Returns whether the client rejected the certificate. Go reports a bad certificate, and
-    /// OpenSSL an unknown CA.
+    /// Returns whether the client rejected the certificate. Go's TLS library then sends the alert
+    /// `BadCertificate`, and OpenSSL sends `UnknownCA`.
     pub(super) fn is_certificate_rejected(&self) -> bool {
         use rustls::AlertDescription::{BadCertificate, CertificateUnknown, UnknownCA};
         let Self::Handshake(error) = self else {
@@ -110,19 +112,20 @@ impl ServerIdentity {
         })
     }
 
-    /// Accepts a client's handshake. Inside a tunnel, `expected` is the tunnel's host, and any
-    /// server name from the client must match it.
+    /// Accepts a client's handshake. With a `tunnel_host`, the server name (SNI) that the client
+    /// sends, if any, must match that host.
     pub(super) async fn accept<I: Io>(
         &self,
         io: I,
-        expected: Option<&str>,
+        tunnel_host: Option<&str>,
     ) -> Result<TlsStream<I>, TlsError> {
         let handshake = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
-            if let (Some(expected), Some(name)) = (expected, hello.client_hello().server_name())
-                && !name.eq_ignore_ascii_case(expected)
+            if let (Some(tunnel_host), Some(name)) =
+                (tunnel_host, hello.client_hello().server_name())
+                && !name.eq_ignore_ascii_case(tunnel_host)
             {
-                return Err(TlsError::OtherName(name.to_owned()));
+                return Err(TlsError::ServerNameMismatch(name.to_owned()));
             }
             Ok(hello.into_stream(Arc::clone(&self.config)).await?)
         };
@@ -139,14 +142,15 @@ impl ServerIdentity {
 
 /// Returns whether the connection negotiated HTTP/2.
 pub(super) fn negotiated_http2<I>(stream: &TlsStream<I>) -> bool {
-    let (_, session) = stream.get_ref();
-    session.alpn_protocol() == Some(HTTP_2)
+    let (_, tls_connection) = stream.get_ref();
+    tls_connection.alpn_protocol() == Some(HTTP_2)
 }
 
 /// Seeds the random generator of all TLS connections, including those to members and registries.
 ///
 /// aws-lc gathers entropy from CPU jitter at its first use, which takes about 20 ms of CPU time.
-/// Without this call, the first pull would wait for that at both ends of its first handshake.
+/// Without this call, the first pull would wait that long twice, once at each end of its first TLS
+/// connection.
 pub(super) fn seed_random_generator() {
     // An error is ignored here, because the first handshake would report it.
     let _ = ::aws_lc_rs::rand::fill(&mut [0]);

@@ -1,26 +1,26 @@
 //! Chooses the implementation of SHA-256's compression function for this processor.
 //!
-//! The crate sha2 0.11 uses the SHA instructions where they exist. Without them that crate has half
-//! the speed of assembly, so such x86 processors use the module `avx2` instead. `multiversion`
-//! compiles each function once per listed target, and runs the first variant that the processor
-//! supports.
+//! The crate sha2 0.11 uses the SHA instructions where they exist. On a processor without them,
+//! sha2 has half the speed of a SHA-256 in assembly, so such x86 processors use the module `avx2`
+//! instead. `multiversion` compiles each function once per listed target, and runs the first
+//! variant that the processor supports.
 
 use multiversion::multiversion;
 use sha2::block_api::compress256;
 
 use crate::{Block, LANES, State};
 
-/// Expands to `vectors`, a call of the module `avx2`, in a function's variant for AVX2. In all
-/// other variants it expands to `library`, which does the same work with sha2.
+/// Expands to `with_avx2`, a call into the module `avx2`, in a function's variant for AVX2. In all
+/// other variants it expands to `with_sha2`, which does the same work with the crate sha2.
 ///
-/// A build that enables AVX2 globally always uses `library`. There every variant would match
-/// `x86_64+avx2`, including those that lack the other features that `vectors` needs.
-macro_rules! choose {
-    ($vectors:expr, $library:expr) => {
+/// A build that enables AVX2 globally always uses `with_sha2`. In such a build every variant would
+/// match `x86_64+avx2`, including those that lack BMI1 and BMI2, which `with_avx2` also needs.
+macro_rules! avx2_or_sha2 {
+    ($with_avx2:expr, $with_sha2:expr) => {
         #[cfg(not(target_feature = "avx2"))]
-        multiversion::target::match_target! { "x86_64+avx2" => $vectors, _ => $library, };
+        multiversion::target::match_target! { "x86_64+avx2" => $with_avx2, _ => $with_sha2, };
         #[cfg(target_feature = "avx2")]
-        $library
+        $with_sha2
     };
 }
 
@@ -43,24 +43,24 @@ pub fn is_fast_on_this_cpu() -> bool {
 /// Hashes `blocks` in order.
 #[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
-    choose!(
+    avx2_or_sha2!(
         crate::avx2::compress(state, blocks),
         compress256(state, blocks)
     );
 }
 
-/// Splits `blocks` into eight equal slices, and hashes each slice into one of `states`. Any
-/// remaining blocks are left to the caller.
+/// Splits `blocks` into `LANES` (eight) equal slices, and hashes each slice into one of `states`.
+/// If the blocks do not divide evenly, those left over at the end are not hashed.
 #[multiversion(targets("x86_64+sha", "x86_64+avx2+bmi1+bmi2"))]
 pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
-    choose!(
+    avx2_or_sha2!(
         crate::avx2::compress_lanes(states, blocks),
-        compress_each(states, blocks)
+        compress_lanes_serially(states, blocks)
     );
 }
 
 /// Does the work of `compress_lanes` one slice at a time.
-fn compress_each(states: &mut [State; LANES], blocks: &[Block]) {
+fn compress_lanes_serially(states: &mut [State; LANES], blocks: &[Block]) {
     let blocks_per_lane = blocks.len() / LANES;
     for (lane, state) in states.iter_mut().enumerate() {
         compress256(state, &blocks[lane * blocks_per_lane..][..blocks_per_lane]);
@@ -73,11 +73,11 @@ mod tests {
 
     use super::*;
 
-    /// Hashes with the module `avx2`, even on a processor for which `compress` would choose the SHA
-    /// instructions.
+    /// Hashes `blocks` in lanes, and then all of them into the first state. It uses the module
+    /// `avx2` if the processor allows that, even if `compress` would choose the SHA instructions.
     #[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
-    fn with_vectors(states: &mut [State; LANES], blocks: &[Block]) {
-        choose!(
+    fn hash_with_avx2(states: &mut [State; LANES], blocks: &[Block]) {
+        avx2_or_sha2!(
             {
                 crate::avx2::compress_lanes(states, blocks);
                 crate::avx2::compress(&mut states[0], blocks);
@@ -91,13 +91,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn vectors_agree_with_the_library(states: [State; LANES], blocks: Vec<Block>) {
-            let mut by_vectors = states;
-            let mut by_library = states;
-            with_vectors(&mut by_vectors, &blocks);
-            compress_each(&mut by_library, &blocks);
-            compress256(&mut by_library[0], &blocks);
-            prop_assert_eq!(by_vectors, by_library);
+        fn avx2_agrees_with_sha2(states: [State; LANES], blocks: Vec<Block>) {
+            let mut by_avx2 = states;
+            let mut by_sha2 = states;
+            hash_with_avx2(&mut by_avx2, &blocks);
+            compress_lanes_serially(&mut by_sha2, &blocks);
+            compress256(&mut by_sha2[0], &blocks);
+            prop_assert_eq!(by_avx2, by_sha2);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Counts the connections on which one side has rejected the other's identity, and logs each remote
-//! address at most once a minute. A peer that keeps retrying, maliciously or with an old secret,
-//! must not fill the disk.
+//! Counts the *refusals*, which are connections on which one side has rejected the other's
+//! identity, and logs each remote address at most once a minute. A peer that keeps retrying,
+//! maliciously or with an old secret, must not fill the disk.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
@@ -13,27 +13,28 @@ use tracing::warn;
 
 /// The interval between log lines about one address.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Addresses to remember. The least recently seen one is evicted, and may then be logged again.
+/// The most addresses to remember. The least recently seen one is evicted, and may then be logged
+/// again.
 const ADDRESSES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The metric for rejected peers, and the addresses that were logged recently.
 pub(super) struct RefusalLog {
     metrics: Arc<Metrics>,
-    logged: Expiring<IpAddr>,
+    recently_logged: Expiring<IpAddr>,
 }
 
 impl RefusalLog {
     pub(super) fn new(metrics: Arc<Metrics>) -> Self {
         Self {
             metrics,
-            logged: Expiring::new(ADDRESSES_MAX, LOG_INTERVAL),
+            recently_logged: Expiring::new(ADDRESSES_MAX, LOG_INTERVAL),
         }
     }
 
     /// Counts a refusal, and logs it unless this address was logged recently.
     pub(super) fn record(&self, remote: IpAddr, reason: &dyn std::fmt::Display) {
         self.metrics.peers_refused.inc();
-        if self.logged.insert_if_absent(remote) {
+        if self.recently_logged.insert_if_absent(remote) {
             warn!(
                 %remote,
                 %reason,
@@ -54,13 +55,13 @@ mod tests {
         let refusals = RefusalLog::new(metrics.clone());
         let first = IpAddr::from(Ipv4Addr::new(10, 0, 0, 1));
         let second = IpAddr::from(Ipv4Addr::new(10, 0, 0, 2));
-        let is_due = |address| refusals.logged.insert_if_absent(address);
-        assert!(is_due(first));
+        let would_log = |address| refusals.recently_logged.insert_if_absent(address);
+        assert!(would_log(first));
         tokio::time::advance(LOG_INTERVAL / 2).await;
-        assert!(!is_due(first));
-        assert!(is_due(second));
+        assert!(!would_log(first));
+        assert!(would_log(second));
         tokio::time::advance(LOG_INTERVAL / 2).await;
-        assert!(is_due(first));
+        assert!(would_log(first));
         (0..4).for_each(|_| refusals.record(first, &"x"));
         assert_eq!(metrics.peers_refused.get(), 4);
     }

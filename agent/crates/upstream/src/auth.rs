@@ -1,14 +1,14 @@
 //! Says how a request is authenticated, and who answers its challenges.
 //!
-//! The proxy chooses an [`Auth`] once, when it identifies a request. The module `client` turns it
-//! into an `Authorization` header and a TLS certificate at the moment of sending. In between, a
-//! request's headers are only the client's own, so nothing that a client sends can make it pass for
-//! the node.
+//! The proxy chooses an [`Auth`] once, when it parses a request. The module `client` turns it into
+//! an `Authorization` header and a TLS certificate at the moment of sending. In between, a
+//! request's headers are only the client's own, so nothing that a client sends can make the request
+//! use the node's credentials.
 //!
-//! A further kind of the node's credentials needs a variant of [`Owner`]. The compiler then points
-//! to the three things that it must define: the prefix that marks its password in hashes and in a
-//! hot restart (`stored_form`), its rules in `sign_in::steps`, and whether it is the node's
-//! ([`Owner::is_node`]).
+//! To add a kind of credentials for the node, add a variant to [`Owner`]. The compiler then points
+//! to the three things that you must define for the variant: the prefix that marks its password
+//! when that is hashed, or is passed to the successor in a hot restart (`stored_form`), its rules
+//! in `sign_in::steps`, and whether it is the node's ([`Owner::is_node`]).
 
 use std::fmt;
 
@@ -50,10 +50,11 @@ pub enum Credentials {
 /// The credentials with which the agent signs in on somebody's behalf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delegation {
-    /// Who has entrusted them to the agent.
+    /// Who has entrusted the credentials to the agent.
     pub owner: Owner,
-    /// A Basic `Authorization`, or `None` for an anonymous token. If its user name is empty, its
-    /// password is an OAuth 2 refresh token.
+    /// The value of a Basic `Authorization` header, which has both the user name and the password,
+    /// or `None` for an anonymous token. If its user name is empty, its password is an OAuth 2
+    /// refresh token.
     pub password: Option<Secret>,
 }
 
@@ -73,12 +74,12 @@ pub enum Owner {
     CredentialProvider,
 }
 
-/// The value of an `Authorization` header that the agent holds. `Debug` does not show it.
+/// The value of an `Authorization` header, with a password or a token. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(HeaderValue);
 
 impl Auth {
-    /// Returns the authentication for a host that a redirect has led to. That host gets no
+    /// Returns the authentication for another host that a redirect has led to. That host gets no
     /// credentials of the client, the node or the operator.
     pub(crate) fn without_credentials() -> Self {
         Self {

@@ -14,7 +14,8 @@ use crate::home::introductions::DEGREE_MAX;
 pub(super) const NAMED_HOLDERS_MAX: usize = 32;
 
 impl Swarm {
-    /// Counts the holders of `piece` that are not in `distrusted`.
+    /// Counts the holders of `piece`, except for the `distrusted` members, from which the asking
+    /// member cannot get pieces.
     pub(in crate::home) fn usable_holder_count(
         &self,
         piece: PieceIndex,
@@ -22,37 +23,40 @@ impl Swarm {
     ) -> usize {
         match self.holder_counts[piece.0 as usize] as usize {
             0 => 0,
-            holders => {
+            holder_count => {
                 let unusable = distrusted.iter().filter(|node| self.holds(**node, piece));
-                holders - unusable.count()
+                holder_count - unusable.count()
             }
         }
     }
 
-    /// Picks one holder for each range of pieces that `from` lacks, at random to spread the load.
-    /// In a task with several zones, only the holders in the zone of `from` count.
+    /// Picks one holder for each range of pieces that `requester` lacks, at random to spread the
+    /// load. `zone_request` is set if the task's members are in several zones. Only the holders in
+    /// the requester's zone count then.
     pub(super) fn pick_holders(
         &self,
-        from: NodeId,
+        requester: NodeId,
         request: &PullPieceRequest,
-        zoned: Option<&ZoneRequest<'_>>,
+        zone_request: Option<&ZoneRequest<'_>>,
         distrusted: &BTreeSet<NodeId>,
         now: Instant,
         rng: &mut impl Rng,
     ) -> Vec<PieceSource> {
         // While a newly fetched piece spreads, members are not sent to its fetcher unless a reader
-        // is waiting for it. Otherwise a thousand members would queue at five fetchers. The rule
-        // saves nothing in a swarm so small that every member may be the fetcher's neighbour.
-        let large = self.members.len() > DEGREE_MAX;
-        let spreading = |piece: PieceIndex| {
-            let since = self.fetched_at(piece);
-            large
+        // is waiting for it. Otherwise a thousand members would queue at a handful of fetchers. The
+        // rule saves nothing in a swarm so small that every member may be the fetcher's neighbour.
+        // `DEGREE_MAX` is the number of neighbours at which a member is no longer introduced to
+        // others.
+        let is_large_swarm = self.members.len() > DEGREE_MAX;
+        let is_spreading = |piece: PieceIndex| {
+            let fetched_at = self.fetched_at(piece);
+            is_large_swarm
                 && self.leases.run_count() > 0
-                && since.is_some_and(|since| {
-                    now.saturating_duration_since(since) < self.tuning.spreading_period
+                && fetched_at.is_some_and(|fetched_at| {
+                    now.saturating_duration_since(fetched_at) < self.tuning.spreading_period
                 })
         };
-        let wanted = request
+        let urgent = request
             .urgent
             .into_iter()
             .map(|first| PieceRange { first, count: 1 });
@@ -62,16 +66,17 @@ impl Swarm {
             .copied()
             .take(PullPieceRequest::LACKING_MAX);
         let mut sources: Vec<PieceSource> = Vec::new();
-        let pieces = self.holder_counts.len() as u32;
-        for piece in wanted
+        let piece_count = self.holder_counts.len() as u32;
+        for piece in urgent
             .chain(lacking)
-            .flat_map(|run| run.iter().take_while(|piece| piece.0 < pieces))
+            .flat_map(|range| range.iter().take_while(|piece| piece.0 < piece_count))
         {
-            let usable_holders = self.usable_holder_count(piece, distrusted);
-            if usable_holders == 0
-                || self.holds(from, piece)
-                || zoned.is_some_and(|zoned| !zoned.available_in_zone.contains(piece))
-                || (request.urgent != Some(piece) && spreading(piece))
+            let usable_holder_count = self.usable_holder_count(piece, distrusted);
+            if usable_holder_count == 0
+                || self.holds(requester, piece)
+                || zone_request
+                    .is_some_and(|zone_request| !zone_request.available_in_zone.contains(piece))
+                || (request.urgent != Some(piece) && is_spreading(piece))
             {
                 continue;
             }
@@ -85,20 +90,21 @@ impl Swarm {
             if sources.len() >= NAMED_HOLDERS_MAX {
                 break;
             }
-            // Start at a random member. This spreads the load and ends early for a widely held
-            // piece.
-            let holds = |member: &MemberState| {
-                let is_local = zoned.is_none_or(|zoned| zoned.zone == member.zone);
-                let have = member.have.as_ref();
-                is_local && have.is_some_and(|have| have.contains(piece))
+            // The search takes the first holder after a random member ID. This spreads the load,
+            // and ends early for a piece that many members have.
+            let has_piece_in_zone = |member: &MemberState| {
+                let is_same_zone =
+                    zone_request.is_none_or(|zone_request| zone_request.zone == member.zone);
+                let member_pieces = member.have.as_ref();
+                is_same_zone && member_pieces.is_some_and(|pieces| pieces.contains(piece))
             };
             let start = NodeId::from_bytes(rng.random());
             let members = self
                 .members
                 .range(start..)
                 .chain(self.members.range(..start));
-            let mut holders =
-                members.filter(|(node, member)| holds(member) && !distrusted.contains(*node));
+            let mut holders = members
+                .filter(|(node, member)| has_piece_in_zone(member) && !distrusted.contains(*node));
             if let Some((node, _)) = holders.next() {
                 sources.push(PieceSource {
                     node: *node,

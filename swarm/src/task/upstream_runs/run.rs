@@ -1,5 +1,4 @@
 //! The state of one run: consecutive pieces that are fetched from the upstream with one request.
-//! The *registry* in this module is the upstream, of whatever kind.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,11 +15,11 @@ use crate::{batch, speedup, times};
 /// One request to the upstream, and its response.
 #[derive(Debug)]
 pub(super) struct Run {
-    /// The lease and the home that granted it. `None` if the run started without one.
+    /// The home that has granted the lease, and the lease. `None` if the run started without one.
     pub(super) lease: Option<(NodeId, LeaseId)>,
     pub(super) pieces: PieceRange,
     /// The outstanding pieces of a scattered run, which consists of many short ranges (`scatter`).
-    /// Such a run may read all of them at once.
+    /// Such a run may read all these pieces without waiting for `Action::ReadBatch`.
     pub(super) scattered_pieces_left: Option<BTreeSet<PieceIndex>>,
     pub(super) purpose: RunPurpose,
     /// The next piece to arrive.
@@ -34,16 +33,16 @@ pub(super) struct Run {
     pub(super) started_at: Instant,
     /// When the run's first piece arrived.
     pub(super) first_piece_at: Option<Instant>,
-    /// When its latest piece arrived, or it started.
+    /// When the run's latest piece arrived. Before the first piece, it is `started_at`.
     pub(super) last_piece_at: Instant,
     /// The start of the current measurement of the run's rate, which decides whether a second
     /// request is sent for its remaining pieces (`hedge`).
     pub(super) measured_since: Instant,
-    /// The value of `next_piece` at that time.
+    /// The value of `next_piece` at `measured_since`.
     pub(super) measured_from_piece: u32,
     /// When the run last received bytes, started, or was kept from reading because it has no lease.
-    /// While the response is `Preparing`, this node's periodic notices that it still awaits the
-    /// headers renew this time too. The timeout counts from this time.
+    /// While the response is `Preparing`, this time is also renewed whenever the caller reports
+    /// that it still awaits the headers. `silence_timeout` counts from this time.
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,
@@ -54,40 +53,41 @@ pub(super) struct Run {
 pub(super) enum RunPurpose {
     /// It is neither a hedge nor a tail run.
     Regular,
-    /// It is a second request for the rest of this slow run, and takes over that run's lease once
-    /// its own bytes arrive.
+    /// It is a second request for the rest of the slow run with this ID, and takes over the slow
+    /// run's lease once its own bytes arrive.
     Hedge(RunId),
     /// It fetches the last pieces of a long run (`tail`).
     Tail,
 }
 
-/// The progress of the registry's response to a run.
+/// The progress of the upstream's response to a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseState {
     /// No bytes have arrived.
     Awaited,
-    /// The registry is taking unusually long to start.
+    /// The upstream is taking unusually long to start.
     Preparing,
     /// Bytes have arrived.
     Streaming,
 }
 
-/// The bytes of a response, compared with the pieces of its run.
+/// How far a response reaches, compared with the pieces of its run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ResponseExtent {
     /// The response ends with the run.
     Exact,
-    /// A new home's lease covers only the start of the run, so the response must be stopped.
+    /// The run has been shortened, because a new home's lease covers only its start. The response
+    /// is longer, and must be stopped at the run's new end.
     BeyondRun,
-    /// The registry ignores ranges and sends the whole blob.
+    /// The upstream ignores ranges and sends the whole blob.
     WholeBlob,
 }
 
 impl Run {
-    /// The timeout for silence from the registry.
+    /// The timeout for silence from the upstream.
     pub(super) fn silence_timeout(&self) -> Duration {
         match self.response {
-            // This registry ignores ranges, so another response would begin at the first byte
+            // This upstream ignores ranges, so another response would begin at the first byte
             // again. A longer wait is cheaper.
             ResponseState::Streaming if self.reads_whole_blob() => STALL_TIMEOUT,
             ResponseState::Streaming => times::TIMEOUT,
@@ -95,9 +95,9 @@ impl Run {
         }
     }
 
-    /// Whether the run counts towards the limit on runs. It does not once its last few pieces are
-    /// being read from the response (`credited_piece_count`), so that the next request overlaps
-    /// with its end. A scattered run never counts.
+    /// Whether the run counts towards the limit on concurrent runs. It stops counting once its last
+    /// few pieces may be read (`credited_piece_count`), so that the next request overlaps with its
+    /// end. A scattered run never counts.
     pub(super) fn counts_towards_limit(&self) -> bool {
         self.scattered_pieces_left.is_none()
             && self.next_piece + self.credited_piece_count.min(READ_AHEAD_PIECES)
@@ -113,15 +113,21 @@ impl Run {
     }
 
     /// Returns the number of pieces that are stored and announced together. Such a *batch* has the
-    /// pieces that arrive within `run_batch_time`, and aims for at least `count_min`. A client gets
-    /// no piece until the whole batch has arrived, so a run that is new or slow stores single
-    /// pieces instead.
-    pub(super) fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, count_min: u32) -> u32 {
-        let in_time = (self.pieces_per_second() * tuning.run_batch_time.as_secs_f64()) as u32;
-        if in_time == 0 {
+    /// pieces that arrive within `run_batch_time`, but at least `piece_count_min`, before the
+    /// limits of the module `batch` are applied. A client gets no piece until the whole batch has
+    /// arrived, so a run that is new or slow stores single pieces instead.
+    pub(super) fn batch_size(
+        &self,
+        geometry: &Geometry,
+        tuning: &Tuning,
+        piece_count_min: u32,
+    ) -> u32 {
+        let pieces_per_batch_time =
+            (self.pieces_per_second() * tuning.run_batch_time.as_secs_f64()) as u32;
+        if pieces_per_batch_time == 0 {
             return 1;
         }
-        let count = in_time.max(count_min);
+        let count = pieces_per_batch_time.max(piece_count_min);
         batch::allowed_piece_count(
             geometry,
             count.min(batch::piece_count_max_within_run(geometry)),
@@ -143,7 +149,7 @@ impl Run {
         self.purpose != RunPurpose::Regular
     }
 
-    /// Whether the response is the whole blob, because the registry ignores ranges.
+    /// Whether the response is the whole blob, because the upstream ignores ranges.
     pub(super) fn reads_whole_blob(&self) -> bool {
         self.extent == ResponseExtent::WholeBlob
     }
@@ -153,7 +159,7 @@ impl Run {
     }
 
     /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
-    /// blob is. `unwanted` is `None` if the pull wants the whole blob.
+    /// blob is wanted. `unwanted` is `None` if the pull wants the whole blob.
     pub(super) fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
         let Some(unwanted) = unwanted else {
             return true;

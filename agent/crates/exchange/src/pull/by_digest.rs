@@ -1,13 +1,15 @@
 //! Finds and removes tasks by their digest, for operators.
 //!
-//! A blob that is shared only among the clients of one upstream has a task whose ID contains the
-//! digest. A blob can also be stored in parts, which are slices with a task each, or in an excerpt,
-//! a second task for short ranges. The IDs of those tasks are hashes, and cannot be traced back to
-//! the digest. So a task is added to `split_tasks`, a list that is saved on disk, once it is read
-//! in either of those forms. The IDs of its parts and its excerpt are computed from that entry.
+//! A blob that is shared only among the clients of one upstream (a *per-upstream copy*) has a task
+//! whose ID contains the digest. A blob can also be stored in parts, which are slices with a task
+//! each, or in an excerpt, a second task for short ranges. The IDs of parts and excerpts are
+//! hashes, and cannot be traced back to the digest. So a task is added to `split_tasks`, a list
+//! that is saved on disk, once it is read in either of those forms. The IDs of its parts and its
+//! excerpt are computed from that entry.
 //!
-//! `TaskId::content` is the digest of a task's bytes. `TaskId::digest` is the ID itself, which has
-//! the form of a digest. The two are equal only for a blob that is named by its digest alone.
+//! `TaskId::content` is the digest of a task's bytes. `TaskId::digest` is the task's ID itself,
+//! which is written like a digest. The two are equal only for a blob that is named by its digest
+//! alone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,27 +24,29 @@ use super::parts::parts_of;
 use super::plan::Form;
 use super::pulls::Pulls;
 
-/// At most this many of a task's parts are looked up in the cache. They make up 1 TiB.
+/// At most this many of a task's parts are looked up in the cache. At 128 MiB each, they make up 1
+/// TiB.
 const SEARCHED_PARTS_MAX: u64 = 8192;
 
-/// How long the list of split tasks waits after a new excerpt before it is saved. Many excerpts
-/// start together, and each save writes the whole list. A crash in this time loses the newest
-/// entries.
+/// The delay between adding the task of a new excerpt to `split_tasks` and saving that list. Many
+/// excerpts start together, and each save writes the whole list. A crash in this time loses the
+/// newest entries.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// Returns whether `task` has the content of the blob `name`, but is shared only among the clients
-/// of one upstream.
+/// Returns whether `task` has the content of the blob whose digest is `name`, but is shared only
+/// among the clients of one upstream.
 #[must_use]
 pub fn is_per_upstream_copy_of(task: &TaskId, name: &TaskId) -> bool {
     task != name && task.content() == Some(*name.digest())
 }
 
-/// Records that a task is read in parts or through its excerpt, if it has a digest.
+/// Records that a task is read in parts or through its excerpt, if its content has a known digest.
 pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: Form) {
     let Some(digest) = task.content() else {
         return;
     };
-    // If the task's ID is the digest itself, the ID of its excerpt can be computed from that.
+    // If the task's ID is the digest itself, the ID of its excerpt can be computed from the digest,
+    // and needs no entry in the list.
     let needs_listing = form == Form::Parts || digest != *task.digest();
     if !needs_listing || pulls.running.is_stopping() {
         return;
@@ -56,17 +60,17 @@ pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: 
     if is_delayed && !split_tasks.try_begin_save_delay() {
         return;
     }
-    let job_pulls = pulls.clone();
+    let pulls_for_save = pulls.clone();
     pulls.running.spawn_uncancelled(async move {
         if is_delayed {
-            job_pulls
+            pulls_for_save
                 .running
                 .stopping()
                 .run_until_cancelled(sleep(SAVE_DELAY))
                 .await;
-            job_pulls.reads.split_tasks().end_save_delay();
+            pulls_for_save.reads.split_tasks().end_save_delay();
         }
-        drop(spawn_blocking(move || job_pulls.reads.split_tasks().save()).await);
+        drop(spawn_blocking(move || pulls_for_save.reads.split_tasks().save()).await);
     });
 }
 
@@ -77,16 +81,15 @@ impl Pulls {
         self.context.store.peek(&excerpt::excerpt_id_of(task))
     }
 
-    /// Returns the length of a task with a digest, if the cache has one of the parts into which it
-    /// is split.
+    /// Returns the length of a task in `split_tasks`, if the cache has any of its parts.
     #[must_use]
     pub fn length_if_any_part_cached(&self, task: &TaskId) -> Option<u64> {
         let length = self.reads.split_tasks().length(task)?;
         (!self.stored_parts(*task).is_empty()).then_some(length)
     }
 
-    /// Returns the tasks that an operator means by `name`, starting with `name` itself. A digest
-    /// also means the copies that [`is_per_upstream_copy_of`] accepts.
+    /// Returns the tasks that an operator means by `name`: `name` itself, followed by the copies
+    /// that [`is_per_upstream_copy_of`] accepts.
     #[must_use]
     pub fn task_and_per_upstream_copies(&self, name: TaskId) -> Vec<TaskId> {
         let stored = self
@@ -101,7 +104,7 @@ impl Pulls {
     }
 
     /// Removes [`Self::task_and_per_upstream_copies`] from the cache, each with its parts and its
-    /// excerpt. Blocking.
+    /// excerpt. It blocks on the disk.
     pub(crate) fn remove_task_and_copies(&self, name: TaskId) -> Vec<Removal> {
         let store = &self.context.store;
         let named = self.task_and_per_upstream_copies(name);
@@ -112,7 +115,8 @@ impl Pulls {
         let removals: Vec<_> = tasks
             .map(|task| store.remove_unless_in_use(&task))
             .collect();
-        // Once nothing is left, the record of each file's length and received bytes goes too.
+        // The node remembers the length and the received bytes of each file that was read in parts.
+        // It forgets these unless a task has stayed in the cache.
         if !removals.contains(&Removal::InUse) {
             self.reads.forget_reads_in_parts(&named);
         }
@@ -131,7 +135,8 @@ impl Pulls {
     fn stored_parts(&self, task: TaskId) -> Vec<TaskId> {
         let sizes = self.sizes();
         let length = self.reads.split_tasks().length(&task).unwrap_or(u64::MAX);
-        // The length may be unknown, and an upstream can claim any length.
+        // The search needs a limit, because the length may be unknown, and an upstream can claim
+        // any length.
         let searched_length = length.min(SEARCHED_PARTS_MAX * sizes.part_bytes);
         let parts = parts_of(task, searched_length, sizes).map(|(part, _)| part);
         parts

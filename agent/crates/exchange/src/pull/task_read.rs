@@ -1,4 +1,5 @@
-//! The read of one task, and the bytes of it that a client has received.
+//! What a client reads of one task (`TaskRead`), and how much of that it has received
+//! (`Delivered`).
 //!
 //! An agent sends both as JSON to its successor, which may be of another release. The serialised
 //! names must therefore stay as they are.
@@ -16,7 +17,7 @@ use super::request::BlobRequest;
 pub(super) enum TaskRead {
     /// A range that may come from peers or from the upstream.
     Blob(Box<BlobRequest>),
-    /// A task, its length, and a range of it that may only come from peers.
+    /// A task, its length in bytes, and a range of it that may only come from peers.
     FromPeers(TaskId, u64, Range<u64>),
     /// All of a file of unknown length.
     #[serde(rename = "Unmeasured")]
@@ -28,7 +29,8 @@ pub(super) enum TaskRead {
 pub(super) struct Delivered {
     pub(super) length: u64,
     /// The CRC-32 of those bytes, if the client reads a whole blob that has not been verified. It
-    /// shows whether the copy that supplies the rest begins with the same bytes.
+    /// shows whether the blob begins with the same bytes at the successor or upstream that supplies
+    /// the rest.
     pub(super) checksum: Option<u32>,
 }
 
@@ -62,8 +64,8 @@ impl TaskRead {
     }
 
     /// Returns whether this reads all of a blob or file. A *part*, which is a slice of a large file
-    /// that is a task of its own, does not count even if all of it is read. The digest of the whole
-    /// file checks its bytes (see `parts`).
+    /// that is a task of its own, does not count even if all of it is read. A part's bytes are
+    /// checked against the digest of the whole file instead (see `parts`).
     pub(super) fn is_whole(&self) -> bool {
         match self {
             Self::Blob(request) => request.is_whole() && request.upstream_request.part.is_none(),
@@ -72,14 +74,15 @@ impl TaskRead {
         }
     }
 
-    /// Returns whether the client can no longer be sent an error status, so that the read outwaits
-    /// a failing upstream for as long as the pull does. Only a [`Self::Blob`] records that.
+    /// Returns whether the client can no longer be sent an error status. The read then waits for a
+    /// failing upstream as long as the pull does. Only a [`Self::Blob`] records this, so the result
+    /// is `false` for the other variants.
     pub(super) fn is_response_committed(&self) -> bool {
         matches!(self, Self::Blob(request) if request.is_response_committed)
     }
 
-    /// Returns the read of `range` for a response that has begun. A file of unknown length can
-    /// only be read from its start, and stays as it is.
+    /// Changes this read so that it continues a response that has begun, with the bytes in `range`.
+    /// A file of unknown length can only be read from its start, so its read is returned unchanged.
     pub(super) fn continued(mut self, range: Range<u64>) -> Self {
         match &mut self {
             Self::Blob(request) => {

@@ -1,7 +1,9 @@
-//! Has a repository of an untrusted registry prove that it has the layers that its client skips, so
-//! that the whole image is available in an outage. A registry is *untrusted* if the configuration
-//! does not list it. Each of its repositories has its own task for a blob, and that task stays
-//! empty if the runtime already has the layer. `darter_facts::possession` has the background.
+//! Gets proofs of possession for the layers that a client skips because its runtime already has
+//! them, so that the whole image is available in an outage. In this module, a *proof* shows that a
+//! repository of an untrusted registry has a layer's bytes. A registry is *untrusted* if the
+//! configuration does not list it. Each repository of such a registry has its own task for a blob,
+//! and that task stays empty if the runtime already has the layer. `darter_facts::possession` has
+//! the background.
 //!
 //! A proof is needed only for a layer that the node has got elsewhere. The task with those bytes is
 //! called a *copy*. There are two kinds of proof:
@@ -9,15 +11,17 @@
 //! - If another repository of the same registry has served the layer, the repository must serve a
 //!   few random ranges that match it. That copy's digest must have matched, or the registry could
 //!   fill both repositories with the same wrong bytes.
-//! - Otherwise it must serve the whole layer. Any server can list a digest, and one that knows a
-//!   whole layer except for a secret in it would pass a test of random ranges.
+//! - Otherwise the repository must serve the whole layer. Any server can list a digest, and a
+//!   server that knows all of a layer except for a short secret in it would pass a test of random
+//!   ranges.
 //!
 //! One node gets each proof, with the credentials of the client that has got the manifest. The
 //! proof is recorded as a fact, which also names the copies from the same registry that the
 //! repository's clients may read in an outage.
 //!
-//! A trusted registry needs no proof, but its clients cannot read the tasks of untrusted ones. So
-//! one node downloads a layer that it has only in such a task.
+//! A trusted registry needs no proof, but its clients cannot read the tasks of untrusted
+//! registries. So if a skipped layer is only in such a task, one node downloads it from the trusted
+//! registry.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -51,27 +55,29 @@ use crate::provider::BlobProvider;
 /// requests needs no proof.
 const START_DELAY: Duration = Duration::from_secs(1);
 
-/// The pauses, in seconds, before each further attempt. Another image's pull may still be bringing
-/// the layer, or the registry may limit its rate, and the image may never be pulled again.
+/// The delays, in seconds, before each further attempt. An attempt can fail because another image's
+/// pull is still downloading the layer, or because of a rate limit. It is repeated because the
+/// image may never be pulled again.
 ///
 /// An attempt begins by fetching any proof that another node has got. That node may leave the
 /// cluster, so each node with the image stores the proof too.
-const RETRY_PAUSES_S: [u64; 4] = [5, 15, 60, 300];
+const RETRY_DELAYS_S: [u64; 4] = [5, 15, 60, 300];
 
-/// How long the other nodes leave a layer to the node that has begun an attempt. If a download
-/// takes longer, they join it.
+/// How long the other nodes leave a layer to the node that has begun an attempt. If that node's
+/// download takes longer, they make attempts too, and share the download through the swarm.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How long the other nodes leave a trusted registry's layer to the node that downloads it. No fact
-/// tells them when that has succeeded.
+/// tells them when the download has succeeded.
 const TRUSTED_DOWNLOAD_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The number of ranges in a proof by samples, and the length of each.
-const SAMPLES: usize = 4;
+/// The number of *samples*, which are the ranges that are compared with a copy, and the length of
+/// each.
+const SAMPLE_COUNT: usize = 4;
 const SAMPLE_BYTES: u64 = 64 * 1024;
 
 /// A layer up to this length is downloaded whole, which costs no more than the samples' requests.
-const WHOLE_BYTES_MAX: u64 = 1 << 20;
+const UNSAMPLED_LAYER_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the registry has for one sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,13 +89,13 @@ const REMOTE_COPIES_MAX: usize = 3;
 /// The most entries of an index that are examined.
 const PLATFORMS_MAX: usize = 64;
 
-/// Starts to get the proofs that are missing for a manifest which the registry has just granted.
+/// Starts to get the proofs that are missing for a manifest which the registry has just allowed the
+/// client to read.
 pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let client_request = request.client_request;
     let Some(images) = request.state.images.clone() else {
         return;
     };
-    // `configured_bypass` is set if a setting keeps the request out of the swarm.
     if client_request.configured_bypass.is_some() || !request.repository.allows_stale() {
         return;
     }
@@ -102,9 +108,9 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
         homes: request.state.tags.homes.clone(),
         attempted: request.state.attempted_proofs.clone(),
         scope: request.repository.fact_scope(),
-        is_trusted: client_request.is_upstream_trusted,
+        is_registry_trusted: client_request.is_upstream_trusted,
         repository: request.repository.clone(),
-        client: with_only_credentials(client_request.upstream_request.clone()),
+        credentialed_request: with_only_credentials(client_request.upstream_request.clone()),
     };
     request.state.possession_checks.spawn(async move {
         sleep(START_DELAY).await;
@@ -144,16 +150,17 @@ struct Prover {
     /// [`Attempt::Done`].
     attempted: Arc<Expiring<(Repository, Digest)>>,
     repository: Repository,
+    /// The repository as facts name it.
     scope: Scope,
-    is_trusted: bool,
+    is_registry_trusted: bool,
     /// A request to the repository with the client's credentials.
-    client: UpstreamRequest,
+    credentialed_request: UpstreamRequest,
 }
 
 impl Prover {
-    /// Examines a manifest, or those platforms of an index that this node has.
+    /// Gets the missing proofs for the blobs of a manifest. For an index, it does so for each
+    /// platform whose manifest this node has.
     async fn examine_image(&self, root: ImageContent) {
-        // An `ImageContent` has its media type in `manifest`, which is `None` for a blob.
         if !root.manifest_type.is_some_and(|kind| kind.is_index()) {
             return self.examine_manifest(root).await;
         }
@@ -170,7 +177,7 @@ impl Prover {
         else {
             return;
         };
-        if self.is_trusted {
+        if self.is_registry_trusted {
             let listed = ImageManifest::parse(media_type(kind), &bytes).unwrap_or_default();
             for blob in listed.blobs {
                 self.download_if_skipped(blob.into()).await;
@@ -180,7 +187,7 @@ impl Prover {
         // This parses the manifest, and extends the client's grant for it to the listed blobs.
         let listed = self.authorizer.record_cached_manifest(
             &self.repository,
-            &self.client,
+            &self.credentialed_request,
             manifest.digest,
             media_type(kind),
             &bytes,
@@ -195,15 +202,17 @@ impl Prover {
                 pending.push(blob);
             }
         }
-        pending = self.attempt(pending, true).await;
-        for pause in RETRY_PAUSES_S.map(Duration::from_secs) {
+        let is_first_attempt = true;
+        pending = self.attempt(pending, is_first_attempt).await;
+        for delay in RETRY_DELAYS_S.map(Duration::from_secs) {
             if pending.is_empty() {
                 return;
             }
-            sleep(pause).await;
-            pending = self.attempt(pending, false).await;
+            sleep(delay).await;
+            let is_first_attempt = false;
+            pending = self.attempt(pending, is_first_attempt).await;
         }
-        // The next pull may have better credentials, or find a copy.
+        // The next pull may have better credentials or find a copy, so it is allowed to try again.
         for blob in pending {
             self.attempted
                 .remove(&(self.repository.clone(), blob.digest));
@@ -222,8 +231,8 @@ impl Prover {
         if !job.try_claim(TRUSTED_DOWNLOAD_INTERVAL).await {
             return;
         }
-        for pause in [0].into_iter().chain(RETRY_PAUSES_S) {
-            sleep(Duration::from_secs(pause)).await;
+        for delay in [0].into_iter().chain(RETRY_DELAYS_S) {
+            sleep(Duration::from_secs(delay)).await;
             if let Some(request) = self.authorized_request(blob).await
                 && let Ok(()) | Err(PullError::Poisoned) = self.download(blob, request).await
             {
@@ -234,37 +243,37 @@ impl Prover {
 
     /// Returns whether this node has `content`, but not in the repository's own task.
     async fn is_only_in_other_task(&self, content: ImageContent) -> bool {
-        let others = self
+        let other_copies = self
             .images
             .blob_copies()
             .outside_repository(&self.scope, content)
             .await;
-        let mut local = others
+        let mut local_copies = other_copies
             .iter()
             .filter(|copy| copy.is_complete_locally)
             .peekable();
-        local.peek().is_some() && local.all(|copy| Some(copy.task) != self.task(content))
+        local_copies.peek().is_some()
+            && local_copies.all(|copy| Some(copy.task) != self.own_task(content))
     }
 
     /// Returns the repository's own task for some content. An untrusted registry has none for a
     /// SHA-512 digest.
-    fn task(&self, content: ImageContent) -> Option<TaskId> {
-        if self.is_trusted {
+    fn own_task(&self, content: ImageContent) -> Option<TaskId> {
+        if self.is_registry_trusted {
             return Some(content.digest_only_task());
         }
         repository_task(&self.scope, content.digest)
     }
 
     /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
-    /// `is_first_attempt` is false for the retries.
     async fn attempt(&self, blobs: Vec<ImageContent>, is_first_attempt: bool) -> Vec<ImageContent> {
         let subjects = blobs.iter().map(|blob| Subject::possession(blob.digest));
         let subjects = subjects.collect();
         self.images.facts().fetch(&self.scope, subjects).await;
         let mut pending = Vec::new();
         for blob in blobs {
-            // If the blob's own task has begun, the client is probably downloading it. The client
-            // may break off, so the blob is left to a later attempt.
+            // If the repository's own task for the blob has pieces, the client is probably
+            // downloading it. The client may break off, so the blob is left to a later attempt.
             let has_begun = |task| self.images.blob_copies().has_any_piece(task);
             let is_postponed = is_first_attempt
                 && repository_task(&self.scope, blob.digest).is_some_and(has_begun);
@@ -281,38 +290,45 @@ impl Prover {
     /// not read in an outage.
     async fn needs_proof(&self, blob: ImageContent) -> bool {
         let copies = self.images.blob_copies();
-        let own = repository_task(&self.scope, blob.digest);
-        if own.is_none_or(|task| copies.is_complete(task, blob.length)) {
+        let own_task = repository_task(&self.scope, blob.digest);
+        if own_task.is_none_or(|task| copies.is_complete(task, blob.length)) {
             return false;
         }
-        let others = copies.outside_repository(&self.scope, blob).await;
-        let proof = self.proof(blob);
+        let other_copies = copies.outside_repository(&self.scope, blob).await;
+        let proof = self.proof_fact(blob);
         if proof.value().is_none() {
-            return !others.is_empty();
+            return !other_copies.is_empty();
         }
-        // A proof exists, but it should name this node's copy too.
+        // A proof exists. It still needs an update if it names none of this node's copies, although
+        // one of them is from the same registry.
         let readable = readable_tasks(&self.scope, blob.digest, &proof);
-        let mut local = others.iter().filter(|copy| copy.is_complete_locally);
-        !local.clone().any(|copy| readable.contains(&copy.task))
-            && local.any(|copy| copy.is_from_same_registry)
+        let mut local_copies = other_copies.iter().filter(|copy| copy.is_complete_locally);
+        !local_copies
+            .clone()
+            .any(|copy| readable.contains(&copy.task))
+            && local_copies.any(|copy| copy.is_from_same_registry)
     }
 
-    /// Makes one attempt, unless another node does.
+    /// Makes one attempt for one blob, unless another node has just begun one.
     async fn attempt_one(&self, blob: ImageContent) -> Attempt {
         let copies = self
             .images
             .blob_copies()
             .outside_repository(&self.scope, blob)
             .await;
-        let local = copies.iter().find(|copy| copy.is_complete_locally);
-        if self.proof(blob).value().is_some() {
-            let same_registry_copy = local.filter(|copy| copy.is_from_same_registry);
+        let local_copy = copies.iter().find(|copy| copy.is_complete_locally);
+        if self.proof_fact(blob).value().is_some() {
+            let same_registry_copy = local_copy.filter(|copy| copy.is_from_same_registry);
             self.record_proof(blob, same_registry_copy.map(|copy| copy.task));
             return Attempt::Done;
         }
-        // The nodes that can only search for a copy must not hold up those that have one, so each
-        // group has its own job.
-        let place = if local.is_some() { "local" } else { "remote" };
+        // The nodes without a local copy must not delay the nodes with one, so the two groups claim
+        // jobs with different names.
+        let place = if local_copy.is_some() {
+            "local"
+        } else {
+            "remote"
+        };
         let name = format!("(possession) {place} {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
         if !job.try_claim(ATTEMPT_INTERVAL).await {
@@ -323,11 +339,12 @@ impl Prover {
 
     /// Returns the bytes of a manifest that the repository has served. A runtime also skips a
     /// manifest that it already has from elsewhere, and the agent then requests that manifest from
-    /// the repository. The agent never reads the other copy, because its requests for the layers
-    /// would reveal the digests in that copy to the registry.
+    /// the repository. The agent never reads the manifest from the other source's task. If it did,
+    /// its requests for the layers would reveal the digests in that manifest to a registry that may
+    /// not know them.
     async fn read_manifest(&self, manifest: ImageContent) -> Option<Vec<u8>> {
         let copies = self.images.blob_copies();
-        let task = self.task(manifest)?;
+        let task = self.own_task(manifest)?;
         if let Some(bytes) = copies.read_manifest(task, manifest.length).await {
             return Some(bytes);
         }
@@ -339,21 +356,21 @@ impl Prover {
         copies.read_manifest(task, manifest.length).await
     }
 
-    /// Has the repository prove one blob.
+    /// Checks that the repository has one blob, by samples or by a download, and records the proof.
     async fn prove(&self, blob: ImageContent, copies: &[OtherCopy]) -> Attempt {
-        // Without a copy, nothing shows that a runtime has the layer. Its client may only have
+        // Without a copy, nothing shows that a runtime has the layer. The client may only have
         // looked at the manifest, or may read the layer in ranges later.
-        let Some(copy) = self.first_available(blob, copies).await else {
+        let Some(copy) = self.first_available_copy(blob, copies).await else {
             return Attempt::Retry;
         };
         let Some(request) = self.authorized_request(blob).await else {
             return Attempt::Retry;
         };
-        let other_task = copy.is_from_same_registry.then_some(copy.task);
-        if copy.is_from_same_registry && blob.length > WHOLE_BYTES_MAX {
+        let same_registry_copy = copy.is_from_same_registry.then_some(copy.task);
+        if copy.is_from_same_registry && blob.length > UNSAMPLED_LAYER_BYTES_MAX {
             match self.compare_samples(blob, copy.task, &request).await {
                 Comparison::Equal => {
-                    self.record_proof(blob, other_task);
+                    self.record_proof(blob, same_registry_copy);
                     return Attempt::Done;
                 }
                 Comparison::Different => return Attempt::Done,
@@ -363,7 +380,7 @@ impl Prover {
         }
         match self.download(blob, request).await {
             Ok(()) => {
-                self.record_proof(blob, other_task);
+                self.record_proof(blob, same_registry_copy);
                 Attempt::Done
             }
             Err(PullError::Poisoned) => Attempt::Done,
@@ -373,20 +390,25 @@ impl Prover {
 
     /// Returns the first copy that this node or a peer has. A copy from the same registry is first
     /// fetched to this node, and counts only if its digest matches.
-    async fn first_available(&self, blob: ImageContent, copies: &[OtherCopy]) -> Option<OtherCopy> {
-        let reader = self.images.blob_copies();
-        let mut searches = 0;
+    async fn first_available_copy(
+        &self,
+        blob: ImageContent,
+        copies: &[OtherCopy],
+    ) -> Option<OtherCopy> {
+        let blob_copies = self.images.blob_copies();
+        let mut remote_copy_count = 0;
         for copy in copies {
-            searches += usize::from(!copy.is_complete_locally);
-            let is_available = if !copy.is_complete_locally && searches > REMOTE_COPIES_MAX {
+            remote_copy_count += usize::from(!copy.is_complete_locally);
+            let is_over_limit = !copy.is_complete_locally && remote_copy_count > REMOTE_COPIES_MAX;
+            let is_available = if is_over_limit {
                 false
             } else if copy.is_from_same_registry {
-                reader.fetch_and_verify(copy.task, blob.length).await
+                blob_copies.fetch_and_verify(copy.task, blob.length).await
             } else {
                 // Reading one byte shows whether a peer has the copy.
                 let last_byte = blob.length - 1..blob.length;
                 copy.is_complete_locally
-                    || reader
+                    || blob_copies
                         .read(copy.task, blob.length, last_byte)
                         .await
                         .is_some()
@@ -398,7 +420,8 @@ impl Prover {
         None
     }
 
-    /// Returns the client's request for some content, if the registry grants that.
+    /// Returns a request for `content` with the client's credentials, if the registry allows the
+    /// client to read it and reports the expected length.
     async fn authorized_request(&self, content: ImageContent) -> Option<UpstreamRequest> {
         let digest = content.digest;
         let (resource, item) = match content.manifest_type {
@@ -409,8 +432,8 @@ impl Prover {
             None => (Resource::Blob(digest), RepositoryItem::blob(digest)),
         };
         let request = UpstreamRequest {
-            url: sibling_url(&self.client.url, resource)?,
-            ..self.client.clone()
+            url: sibling_url(&self.credentialed_request.url, resource)?,
+            ..self.credentialed_request.clone()
         };
         match self
             .authorizer
@@ -485,40 +508,41 @@ impl Prover {
         content: ImageContent,
         request: UpstreamRequest,
     ) -> Result<(), PullError> {
-        let task = self.task(content).ok_or(PullError::Refused)?;
-        let mut whole = BlobRequest::whole(task, content.length, request);
-        // No client waits for a status, so the read waits as long as the pull does. The bytes are
-        // read only to be stored, so they must not become stream-only.
-        whole.is_response_committed = true;
-        whole.intent.waits_for_slow_disk = true;
-        let chunks = self.blobs.clone().open(whole).try_flatten_stream();
+        let task = self.own_task(content).ok_or(PullError::Refused)?;
+        let mut whole_read = BlobRequest::whole(task, content.length, request);
+        // No client waits for an error status, so the read may wait for a failing registry as long
+        // as the pull does. The bytes are read only to be stored, so they must not become
+        // stream-only.
+        whole_read.is_response_committed = true;
+        whole_read.intent.waits_for_slow_disk = true;
+        let chunks = self.blobs.clone().open(whole_read).try_flatten_stream();
         let result = chunks.try_for_each(async |_| Ok(())).await;
         result.inspect_err(|error| {
             tracing::warn!(%task, %error, "cannot fetch a blob that a pull left out");
         })
     }
 
-    /// Returns this node's fact about the proof for a blob, which may be empty.
-    fn proof(&self, blob: ImageContent) -> Fact {
+    /// Returns this node's fact about the proof for a blob. It has no value if no proof is known.
+    fn proof_fact(&self, blob: ImageContent) -> Fact {
         let subject = Subject::possession(blob.digest);
         self.images.facts().get(&self.scope, &subject)
     }
 
-    /// Records that the repository has proved a blob. `other_task` is a copy from the same
-    /// registry, which the repository's clients may then read in an outage.
-    fn record_proof(&self, blob: ImageContent, other_task: Option<TaskId>) {
+    /// Records that the repository has proved that it has a blob. Its clients may then read
+    /// `same_registry_copy` in an outage.
+    fn record_proof(&self, blob: ImageContent, same_registry_copy: Option<TaskId>) {
         let subject = Subject::possession(blob.digest);
-        let value = proof_value(blob.digest, &self.proof(blob), other_task);
+        let value = proof_value(blob.digest, &self.proof_fact(blob), same_registry_copy);
         let facts = self.images.facts();
         facts.record(&self.scope, subject, value, WallTime::now());
     }
 }
 
-/// Returns the ranges of a proof by samples. The last is the end of the layer, where gzip has a
-/// checksum of all its content (RFC 1952, 2.3.1).
+/// Returns the ranges of a proof by samples. The last range is the end of the layer, where gzip has
+/// a checksum of all its content (RFC 1952, 2.3.1).
 fn sample_ranges(length: u64) -> Vec<Range<u64>> {
     let last_start = length - SAMPLE_BYTES;
-    let random_starts = (1..SAMPLES).map(|_| rand::random_range(0..last_start));
+    let random_starts = (1..SAMPLE_COUNT).map(|_| rand::random_range(0..last_start));
     let starts = random_starts.chain([last_start]);
     starts.map(|start| start..start + SAMPLE_BYTES).collect()
 }

@@ -1,4 +1,4 @@
-//! Snapshotters that fetch layers themselves, and so ignore containerd's mirrors.
+//! Detects snapshotters that fetch layers themselves, and so ignore containerd's mirrors.
 
 use std::path::Path;
 
@@ -14,7 +14,8 @@ const LAZY_SNAPSHOTTERS: [&str; 5] = ["soci", "stargz", "nydus", "gcfs", "overla
 
 const SOCI_CONFIG: &str = "/etc/soci-snapshotter-grpc/config.toml";
 
-/// Adds a note for a lazy snapshotter, and a problem for one that fetches every layer.
+/// Adds a problem to the plan if containerd uses a snapshotter that fetches every layer itself, and
+/// a note if it uses any other lazy snapshotter.
 pub(super) fn add_findings_to_plan(
     root: &FsRoot,
     settings: &ContainerdSettings,
@@ -27,7 +28,7 @@ pub(super) fn add_findings_to_plan(
         return;
     };
     let file = file.display();
-    if name == "soci" && soci_fetches_all(root) == Some(true) {
+    if name == "soci" && is_soci_parallel_mode_on(root) == Some(true) {
         plan.problems.push(Problem::new(
             format!(
                 "{file} selects the SOCI snapshotter, whose parallel mode fetches all layers \
@@ -46,9 +47,10 @@ pub(super) fn add_findings_to_plan(
     }
 }
 
-/// Returns whether SOCI's parallel mode is on, in which it downloads every layer itself:
+/// Returns `None` if SOCI's configuration is unreadable or lacks the setting. In parallel mode,
+/// SOCI downloads every layer itself:
 /// <https://github.com/awslabs/soci-snapshotter/blob/0d23a1eac51b8196929b5936246c7e27d89a6fa1/docs/parallel-mode.md>
-fn soci_fetches_all(root: &FsRoot) -> Option<bool> {
+fn is_soci_parallel_mode_on(root: &FsRoot) -> Option<bool> {
     let path = Path::new(SOCI_CONFIG);
     let config = parse_toml(path, root.read(path).ok()?.as_deref()).ok()?;
     let mode = config.get("pull_modes")?.get("parallel_pull_unpack")?;

@@ -1,13 +1,15 @@
 //! A small OCI registry that serves the pull side of the distribution API over HTTPS or HTTP, and
 //! counts the blob bytes that it sends. A GET of only the first byte counts as a HEAD.
 //!
-//! Its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo runs it next
-//! to its agents, and tests use [`RegistryOptions`] to imitate real registries. It does not support
-//! pushes.
+//! The blobs of its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo
+//! runs the registry next to its agents, and tests use [`RegistryOptions`] to imitate real
+//! registries. Pushes are not supported.
 //!
-//! It counts the body bytes that the connection accepts. TLS and kernel buffers are small (see
-//! [`SEND_BUFFER_BYTES`]), so if a client disconnects early, the count is close to what it has
-//! read. For a complete response the count is exact.
+//! The registry counts the body bytes that the connection accepts. TLS and kernel buffers are small
+//! (see [`SEND_BUFFER_BYTES`]), so if a client disconnects early, the count is close to what the
+//! client has read. For a complete response the count is exact.
+//!
+//! `route` responds to each request according to its path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,7 +48,7 @@ pub use stats::{BlobStats, RegistryStats, ServedGet};
 /// count as sent, but large enough to keep loopback busy.
 pub const SEND_BUFFER_BYTES: usize = 64 << 10;
 
-/// The TLS send buffer, which is small for the same reason.
+/// The TLS send buffer, which is also small so that few unread bytes count as sent.
 const TLS_BUFFER_BYTES: usize = 32 << 10;
 
 /// The connection limit. Further connections wait in the listen queue.
@@ -83,7 +85,8 @@ pub struct RegistryOptions {
     pub corrupt: BTreeSet<Digest>,
     /// A delay before every response.
     pub delay: Duration,
-    /// An additional delay before a blob GET, as if the registry had to fetch the blob first.
+    /// An additional delay before the response to a blob GET, as if the registry had to fetch the
+    /// blob first.
     pub blob_delay: Duration,
     /// Imitates a pull-through cache: `Range` is ignored until a blob has been sent in full.
     pub ignores_range_until_cached: bool,
@@ -118,7 +121,7 @@ impl Default for RegistryOptions {
 pub struct DemoRegistry {
     address: SocketAddr,
     shared: Arc<RegistryState>,
-    task: AbortOnDropHandle<()>,
+    accept_loop: AbortOnDropHandle<()>,
 }
 
 impl DemoRegistry {
@@ -130,12 +133,13 @@ impl DemoRegistry {
         let listener = TcpListener::bind(options.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {}", options.listen))?;
         let address = listener.local_addr()?;
-        let shared = Arc::new(RegistryState::new(images, options));
-        let task = AbortOnDropHandle::new(tokio::spawn(accept(listener, Arc::clone(&shared))));
+        let state = Arc::new(RegistryState::new(images, options));
+        let accept_loop =
+            AbortOnDropHandle::new(tokio::spawn(accept(listener, Arc::clone(&state))));
         Ok(Self {
             address,
-            shared,
-            task,
+            shared: state,
+            accept_loop,
         })
     }
 
@@ -176,7 +180,7 @@ impl DemoRegistry {
         };
     }
 
-    /// Returns the times of the blob requests during the pause, including the first.
+    /// Returns the times of the blob GETs that have got a 429 since the last call of `throttle`.
     #[must_use]
     pub fn throttled_requests(&self) -> Vec<Instant> {
         lock(&self.shared.throttle).throttled_request_times.clone()
@@ -184,9 +188,9 @@ impl DemoRegistry {
 
     /// Stops listening and closes all connections.
     pub async fn stop(self) {
-        self.task.abort();
-        // The only possible result is the cancellation.
-        let _ = self.task.await;
+        self.accept_loop.abort();
+        // The loop never ends by itself, so the result only reports its cancellation.
+        let _ = self.accept_loop.await;
     }
 }
 
@@ -199,7 +203,7 @@ struct RegistryState {
     corrupt: Mutex<BTreeSet<Digest>>,
     throttle: Mutex<Throttle>,
     totals: stats::Totals,
-    /// The `Authorization` value that the required credentials give.
+    /// The `Authorization` header that matches `options.credentials`.
     authorization: Option<String>,
     /// When the registry started. A token records its issue time relative to this.
     started: Instant,
@@ -211,12 +215,11 @@ struct RegistryState {
 struct Throttle {
     /// The length of the pause, which begins at the first request. `None` means no rate limit.
     pause: Option<Duration>,
-    /// The times of the requests during the pause.
     throttled_request_times: Vec<Instant>,
 }
 
 impl Throttle {
-    /// Records a request and returns the remaining pause, if any.
+    /// If the pause has not ended, records the request and returns the rest of the pause.
     fn throttle_request(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
         let until = *self.throttled_request_times.first().unwrap_or(&now) + pause;
@@ -243,8 +246,8 @@ struct DemoRepository {
 struct ServedBlob {
     blob: DemoBlob,
     counters: LiveBlobCounters,
+    /// Enforces `RegistryOptions::blob_bytes_per_second`.
     pacer: Option<Arc<Pacer>>,
-    /// Whether the blob has been sent in full.
     was_sent_whole: Arc<AtomicBool>,
 }
 
@@ -294,13 +297,13 @@ impl RegistryState {
 }
 
 /// Accepts connections. Dropping the future closes them all.
-async fn accept(listener: TcpListener, shared: Arc<RegistryState>) {
+async fn accept(listener: TcpListener, state: Arc<RegistryState>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(serve(stream, Arc::clone(&shared)));
+                    connections.spawn(serve(stream, Arc::clone(&state)));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "the demo registry could not accept a connection");
@@ -312,8 +315,9 @@ async fn accept(listener: TcpListener, shared: Arc<RegistryState>) {
     }
 }
 
-/// Serves one connection. Errors are the client's: it disconnected or does not speak TLS.
-async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
+/// Serves one connection. Errors are only logged, because they usually mean that the client has
+/// disconnected or does not speak TLS.
+async fn serve(stream: TcpStream, state: Arc<RegistryState>) {
     let prepared = stream
         .set_nodelay(true)
         .and_then(|()| socket2::SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_BYTES));
@@ -321,15 +325,15 @@ async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
         tracing::debug!(%error, "a connection of the demo registry could not be set up");
         return;
     }
-    let Some(tls) = shared.options.tls.clone() else {
-        return serve_http(stream, shared).await;
+    let Some(tls) = state.options.tls.clone() else {
+        return serve_http(stream, state).await;
     };
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream));
     match handshake.await {
         Ok(Ok(mut stream)) => {
-            let (_, session) = stream.get_mut();
-            session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
-            serve_http(stream, shared).await;
+            let (_, tls_connection) = stream.get_mut();
+            tls_connection.set_buffer_limit(Some(TLS_BUFFER_BYTES));
+            serve_http(stream, state).await;
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, "a handshake with the demo registry failed")
@@ -340,21 +344,22 @@ async fn serve(stream: TcpStream, shared: Arc<RegistryState>) {
 
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-    shared: Arc<RegistryState>,
+    state: Arc<RegistryState>,
 ) {
     let service = hyper::service::service_fn(|request| {
-        let shared = Arc::clone(&shared);
+        let state = Arc::clone(&state);
         async move {
-            let delay = shared.options.delay + route::blob_delay(&shared, &request);
+            let delay = state.options.delay + route::blob_delay(&state, &request);
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
-            Ok::<_, std::convert::Infallible>(route::respond(&shared, &request))
+            Ok::<_, std::convert::Infallible>(route::respond(&state, &request))
         }
     });
     let served = hyper::server::conn::http1::Builder::new()
         // A body's buffers (`body::Chunk`) count their bytes as hyper consumes them. With `writev`,
-        // hyper does that when it writes them. Otherwise it would copy them into its own buffer.
+        // hyper consumes bytes only when it writes them. Otherwise it would consume them earlier,
+        // by copying them into its own buffer.
         .writev(true)
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)

@@ -1,8 +1,8 @@
 //! Reads a revision from the API of a model hub. A *revision* is one version of a model, with its
-//! files. Its *description* is the response of the API's `/revision` route, which names the commit.
+//! files. Its *description* is the response of the API's `/revision` path, which names the commit.
 //!
 //! The files come from the paged listing (`/tree`), as in huggingface_hub 2.9.0. A revision's
-//! description has a list of files too, but the hub cuts that short without saying so.
+//! description has a list of files too, but the hub truncates a long list without saying so.
 //! <https://github.com/huggingface/huggingface_hub/blob/v2.9.0/src/huggingface_hub/_snapshot_download.py>
 
 use bytes::Bytes;
@@ -24,11 +24,11 @@ pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// The most bytes in all pages of a listing, which are 1 KiB for each of [`FILES_MAX`] files.
 const LISTING_BYTES_MAX: usize = FILES_MAX << 10;
 
-/// The most pages of a listing. The public hub has 1,000 entries on a page, and another hub may
+/// The most pages of a listing. huggingface.co has 1,000 entries on a page, and another hub may
 /// have as few as 50.
 const PAGES_MAX: usize = 4000;
 
-/// A description with up to this many files counts as complete. The public hub cuts only much
+/// A description with up to this many files counts as complete. huggingface.co truncates only much
 /// longer lists.
 const DESCRIBED_FILES_MAX: usize = 1000;
 
@@ -37,7 +37,7 @@ pub trait HubApi {
     /// The reason that a request has failed.
     type Error: From<RevisionError>;
 
-    /// Returns a successful response of up to [`RESPONSE_BYTES_MAX`].
+    /// Sends a GET, and returns a successful response of up to [`RESPONSE_BYTES_MAX`].
     fn get(&self, url: &Uri) -> impl Future<Output = Result<ApiResponse, Self::Error>>;
 
     /// Returns whether the hub was down or rate-limited, so that a later request may succeed.
@@ -52,7 +52,7 @@ pub struct ApiResponse {
     pub body: Bytes,
 }
 
-/// A model on a hub, and the way to that hub's API.
+/// A model on a hub, and the client for that hub's API.
 pub struct HubRepository<'a, Api> {
     /// Sends the requests.
     pub api: &'a Api,
@@ -65,12 +65,14 @@ pub struct HubRepository<'a, Api> {
 /// The part of a revision's description that names its commit.
 #[derive(Deserialize)]
 struct DescribedCommit {
+    /// The commit's ID.
     sha: Option<String>,
 }
 
 /// The part of a revision's description that lists files, which the API calls siblings.
 #[derive(Deserialize)]
 struct DescribedFiles {
+    /// The commit's ID.
     sha: Option<String>,
     siblings: Vec<ListedEntry>,
 }
@@ -93,7 +95,8 @@ struct LfsObject {
     sha256: Option<String>,
 }
 
-/// The files of a listing, or the reason that the hub has no such listing.
+/// The files of a listing, or the error from the request for its first page if that error is no
+/// outage.
 enum Listing<E> {
     Files(Vec<ListedEntry>),
     Unavailable(E),
@@ -103,7 +106,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// Returns the commit that the model's branch or tag has now, if the hub names one.
     ///
     /// # Errors
-    /// Fails if the request does, or if the response is no description.
+    /// Fails if the request does, or if the response is not a revision's description.
     pub async fn resolve_commit(&self) -> Result<Option<String>, Api::Error> {
         let with_sizes = false;
         let url = self
@@ -114,7 +117,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         Ok(described.sha)
     }
 
-    /// Returns the files of `commit` that the model's name and the `patterns` select.
+    /// Returns the files of `commit` that the model's name and the `patterns` select. Without a
+    /// commit, it lists the model's branch or tag.
     ///
     /// # Errors
     /// Fails if a request does, if the listing is invalid or too long, or if no file is selected.
@@ -133,7 +137,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
             }
         };
         entries.retain(|entry| model.includes(&entry.path));
-        let listed = entries.len();
+        let count_before_patterns = entries.len();
         let has_weights = |entries: &[ListedEntry]| {
             entries
                 .iter()
@@ -141,7 +145,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         };
         let had_weights = has_weights(&entries);
         entries.retain(|entry| patterns.selects(&entry.path));
-        let skipped = if entries.len() == listed {
+        let skipped = if entries.len() == count_before_patterns {
             SkippedByPatterns::Nothing
         } else if had_weights && !has_weights(&entries) {
             SkippedByPatterns::AllWeights
@@ -150,7 +154,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         };
         if entries.is_empty() {
             let model = model.to_string();
-            return Err(match listed {
+            return Err(match count_before_patterns {
                 0 => RevisionError::NoFiles { model },
                 files => RevisionError::NothingSelected { model, files },
             }
@@ -158,7 +162,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         }
         let files = entries
             .into_iter()
-            .map(|entry| self.file(commit_or_ref, entry));
+            .map(|entry| self.revision_file(commit_or_ref, entry));
         let files = files.collect::<Result<_, _>>()?;
         Ok(Revision {
             skipped,
@@ -170,7 +174,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// and the revision has the weights in several formats.
     #[must_use]
     pub fn weight_format_advice(&self, revision: &Revision) -> Option<FormatAdvice> {
-        // The files of a dataset have the same extensions, but are no weights.
+        // The files of a dataset can have the same extensions as weights, but are not weights.
         self.model
             .is_model_repository()
             .then(|| revision.weight_format_advice())?
@@ -181,18 +185,20 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     async fn list_path(&self, revision: &str) -> Result<Listing<Api::Error>, Api::Error> {
         let path = self.model.path();
         // The hub lists only folders, so a path that may be a file is looked up in its parent. The
-        // parent is listed first, because listing a file's own path would give a 404. The agents
-        // share a listing with each other, but not a 404.
+        // parent is listed first, because listing a file's own path would give a 404. Agents share
+        // a listing with each other, but each of them would have to get that 404 from the hub.
         if self.model.possible_file_path().is_some() {
             let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
-            let listing = self.list_folder(revision, parent, false).await?;
+            let is_recursive = false;
+            let listing = self.list_folder(revision, parent, is_recursive).await?;
             if let Listing::Files(files) = &listing
                 && files.iter().any(|file| file.path == path)
             {
                 return Ok(listing);
             }
         }
-        self.list_folder(revision, path, true).await
+        let is_recursive = true;
+        self.list_folder(revision, path, is_recursive).await
     }
 
     /// Reads all pages of a folder's listing.
@@ -202,12 +208,12 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         folder: &str,
         is_recursive: bool,
     ) -> Result<Listing<Api::Error>, Api::Error> {
-        let first = self
+        let first_url = self
             .model
             .tree_url(self.hub, revision, folder, is_recursive);
-        let mut url = first.ok_or(RevisionError::InvalidUrl)?;
+        let mut url = first_url.ok_or(RevisionError::InvalidUrl)?;
         let mut files = Vec::new();
-        let mut bytes = 0;
+        let mut listing_bytes = 0;
         for page in 0..PAGES_MAX {
             let (entries, response) = match self.read_page(&url).await {
                 // The hub may lack the paged listing altogether, so the caller can try the
@@ -219,8 +225,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
             };
             let is_file = |entry: &ListedEntry| entry.kind.as_deref() != Some("directory");
             files.extend(entries.into_iter().filter(is_file));
-            bytes += response.body.len();
-            if files.len() > FILES_MAX || bytes > LISTING_BYTES_MAX {
+            listing_bytes += response.body.len();
+            if files.len() > FILES_MAX || listing_bytes > LISTING_BYTES_MAX {
                 break;
             }
             match next_page(&url, &response.headers)? {
@@ -237,9 +243,9 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         Ok((parse(url, &response)?, response))
     }
 
-    /// Returns the files in the description of the model's branch or tag, if that is still at
-    /// `commit` and certainly has all files. A description that names no commit is taken to be at
-    /// `commit`.
+    /// Returns the files in the description of the model's branch or tag, if the description names
+    /// `commit` and is too short to have been truncated. A description that names no commit is
+    /// taken to describe `commit`.
     async fn described_files(&self, commit: Option<&str>) -> Option<Vec<ListedEntry>> {
         let with_sizes = true;
         let url = self
@@ -251,10 +257,15 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         (is_same_commit && siblings.len() <= DESCRIBED_FILES_MAX).then_some(siblings)
     }
 
-    fn file(&self, revision: &str, entry: ListedEntry) -> Result<RevisionFile, RevisionError> {
+    fn revision_file(
+        &self,
+        revision: &str,
+        entry: ListedEntry,
+    ) -> Result<RevisionFile, RevisionError> {
         let url = self.model.file_url(self.hub, Some(revision), &entry.path);
         let sha256 = entry.lfs.and_then(|lfs| lfs.sha256.or(lfs.oid));
-        // A gated model shows asterisks to a user without access, and then refuses the download.
+        // For a gated model, the hub shows asterisks in place of the SHA-256 to a user without
+        // access, and later refuses the download.
         let sha256 = sha256.filter(|hex| !hex.starts_with('*'));
         let digest = sha256.map(|hex| format!("sha256:{hex}").parse());
         let Ok(digest) = digest.transpose() else {
@@ -303,9 +314,9 @@ pub fn next_page(url: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, Revision
         parts.path_and_query = Some(format!("{}?{query}", url.path()).parse().ok()?);
         Uri::from_parts(parts).ok()
     };
-    let is_on_server = |next: &Uri| Server::from_url(next) == Server::from_url(url);
-    let on_server = resolve_location(url, link).ok().filter(is_on_server);
-    match on_server.or_else(|| link.split_once('?').and_then(with_query)) {
+    let is_same_server = |next: &Uri| Server::from_url(next) == Server::from_url(url);
+    let same_server_url = resolve_location(url, link).ok().filter(is_same_server);
+    match same_server_url.or_else(|| link.split_once('?').and_then(with_query)) {
         Some(next) if next != *url => Ok(Some(next)),
         _ => Err(RevisionError::Malformed { url: redact(url) }),
     }

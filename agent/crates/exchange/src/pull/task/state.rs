@@ -19,8 +19,8 @@ pub(super) struct PullReaders {
     pub(super) positions: BTreeMap<ReaderId, PieceIndex>,
     /// Whether the blob is being prefetched.
     pub(super) prefetching: bool,
-    /// The time until which the whole blob stays wanted after a client has requested all of it. The
-    /// client may return for the rest, perhaps in several ranges.
+    /// The time until which the pull wants all pieces, because a client has requested the whole
+    /// blob. The client may return for the rest, perhaps in several ranges.
     pub(super) whole_blob_wanted_until: Option<Instant>,
     /// The time since which the pull has had neither a reader nor a prefetch.
     idle_since: Option<Instant>,
@@ -48,27 +48,27 @@ impl PullReaders {
         self.idle_since.map(|since| since + times::TIMEOUT)
     }
 
-    /// Replaces the readers and returns the previous ones.
+    /// Sets `positions` and `prefetching`, and returns the previous positions.
     pub(super) fn replace_all(
         &mut self,
         positions: BTreeMap<ReaderId, PieceIndex>,
         prefetching: bool,
         now: Instant,
     ) -> BTreeMap<ReaderId, PieceIndex> {
-        let before = std::mem::replace(&mut self.positions, positions);
+        let previous_positions = std::mem::replace(&mut self.positions, positions);
         let is_prefetch_cancelled = self.prefetching && !prefetching;
         self.prefetching = prefetching;
         if prefetching || !self.positions.is_empty() {
             self.idle_since = None;
         } else if is_prefetch_cancelled {
-            // The pull waits only `times::BACKOFF`, in case the client is about to request the
-            // blob.
+            // The client may be about to request the blob, so the pull does not end at once. The
+            // idle time is backdated so that only `times::BACKOFF` of it is left.
             let backdated = now.checked_sub(times::TIMEOUT - times::BACKOFF);
             self.idle_since.get_or_insert(backdated.unwrap_or(now));
         } else {
             self.idle_since.get_or_insert(now);
         }
-        before
+        previous_positions
     }
 }
 
@@ -84,8 +84,8 @@ pub(super) struct OpenRun {
     pub(super) started_at: Instant,
     /// The time at which bytes last arrived.
     pub(super) received_at: Option<Instant>,
-    /// Whether the request has been repeated, because it gets no response and neighbours wait for
-    /// its pieces.
+    /// Whether the same range has been requested once more, because this request gets no response
+    /// and neighbours wait for its pieces. This request stays open meanwhile.
     pub(super) is_retried: bool,
 }
 
@@ -98,14 +98,14 @@ impl OpenRun {
 
 /// The progress of a pull.
 pub(super) struct PullStatus {
-    /// The repository that it was started for, without and with the registry. `None` until a client
-    /// joins.
+    /// The name of the repository that the pull was started for: first without its registry's host,
+    /// then with it. `None` until a client joins.
     pub(super) short_and_full_repository: Option<[String; 2]>,
     /// An error that ends the pull at once.
     pub(super) fatal: Option<PullError>,
     pub(super) started_at: Instant,
-    /// The store's count of corrupt pieces at the start of the pull. `PullIo::poll_outcome` sets it
-    /// when it first runs.
+    /// The number of this blob's pieces that the store had dropped as corrupt before the pull.
+    /// `PullIo::poll_outcome` sets it when it first runs.
     pub(super) lost_pieces_at_start: Option<u64>,
     /// The reason to report if the pull gives up: the upstream's last error, if there has been one.
     pub(super) last_error: String,
@@ -125,7 +125,7 @@ impl PullStatus {
         }
     }
 
-    /// Ends the pull with `error`.
+    /// Ends the pull with `error`, unless an earlier error has already ended it.
     pub(super) fn fail(&mut self, error: PullError) {
         self.fatal.get_or_insert(error);
     }
