@@ -1,4 +1,11 @@
-//! Helper commands for pods. The agent's image has no shell and no other program.
+//! `darter pod`: the helper commands that Kubernetes containers run from the agent's image, which
+//! has no shell and no other program.
+//!
+//! - `environment` has the variables that the Helm chart sets in an agent's pod.
+//! - `finish` is the last step of an uninstall.
+//! - `install` imitates the program of that name, for the DaemonSets of earlier releases.
+//! - `provider` copies the kubelet's credential provider into the pod.
+//! - `termination` writes a container's termination message.
 
 mod environment;
 mod finish;
@@ -71,20 +78,22 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
             directory,
             save_resolv_conf,
         } => {
-            if let Some(copy) = save_resolv_conf
-                && let Err(error) = fs::read(RESOLV_CONF).and_then(|text| fs::write(copy, text))
+            if let Some(copy_path) = save_resolv_conf
+                && let Err(error) =
+                    fs::read(RESOLV_CONF).and_then(|text| fs::write(copy_path, text))
             {
                 print_error(&format!(
                     "{}: {error}; the agent cannot resolve the names of Services",
-                    copy.display()
+                    copy_path.display()
                 ));
             }
-            // `darter pod containerd` saves its problems with configuring the runtime in the cache
-            // directory, and those of an earlier pod may be outdated. That command runs in the next
-            // init container and saves them again, unless the pod no longer configures the node.
-            let done = set_cache_owner_and_mode(*owner, directory)
+            // `darter pod containerd` saves a list of the problems that it has met in the cache
+            // directory. The list of an earlier pod may be outdated, so it is removed. That command
+            // runs in the next init container and saves a new list, unless this pod does not
+            // configure the runtime.
+            let result = set_cache_owner_and_mode(*owner, directory)
                 .and_then(|()| forget_problems(directory));
-            if let Err(error) = done {
+            if let Err(error) = result {
                 print_error(&format!(
                     "{}: {error}; the agent may have to run without a cache",
                     directory.display()
@@ -118,7 +127,7 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
 
 /// Changes the owner recursively, without following links. The previous pod's agent may be using
 /// the cache, so files can vanish meanwhile. Files that already have the right owner are not
-/// touched. It also sets the mode of `directory` to `CACHE_MODE`.
+/// touched. This function also sets the mode of `directory` to `CACHE_MODE`.
 fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> io::Result<()> {
     let mut folders = vec![directory.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -166,17 +175,17 @@ mod tests {
         let cache = tempfile::tempdir()?;
         let meta = cache.path().metadata()?;
         let folder = cache.path().join("a");
-        let agent = std::thread::spawn(move || {
+        let previous_agent = std::thread::spawn(move || {
             (0..200).try_for_each(|_| {
                 fs::create_dir(&folder)?;
                 fs::write(folder.join("b"), "")?;
                 fs::remove_dir_all(&folder)
             })
         });
-        while !agent.is_finished() {
+        while !previous_agent.is_finished() {
             set_cache_owner_and_mode((meta.uid(), meta.gid()), cache.path())?;
         }
-        assert!(matches!(agent.join(), Ok(Ok(()))));
+        assert!(matches!(previous_agent.join(), Ok(Ok(()))));
         Ok(())
     }
 }

@@ -1,16 +1,19 @@
 //! Authenticated encryption and replay protection for gossip datagrams. To *seal* a datagram is to
 //! encrypt and authenticate it, and to *open* it is the reverse.
 //!
+//! A datagram has these fields, with their lengths in bytes:
+//!
 //! ```text
 //! version 1 | kind 1 | key id 4 | salt 16 | counter 8 | AES-256-GCM ciphertext | tag 16
 //! ```
 //!
 //! The header is authenticated along with the ciphertext. The key is derived from a secret of the
-//! key ring ([`ClusterKeys`]) and a random salt, generated at each start. The counter serves as the
-//! cipher's nonce and as the position in the receiver's replay window.
+//! key ring ([`ClusterKeys`]) and a random salt, which the sender generates each time that it
+//! starts. The counter serves as the cipher's nonce and as the position in the receiver's replay
+//! window.
 //!
 //! A datagram with an unknown salt may be a replay from an earlier start of its sender, so the
-//! sender must first answer a challenge. The receiver holds back the datagrams, and asks the sender
+//! sender must first answer a *challenge*. The receiver queues the datagrams, and asks the sender
 //! to seal a random value, the challenge's nonce, under the same salt. When that answer arrives,
 //! the salt is *proven* and the datagrams are delivered. Answering requires no trust in the
 //! challenger, so two members that challenge each other both succeed. A lost challenge is resent
@@ -36,25 +39,27 @@ pub const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 /// Bytes that fit into one datagram.
 pub const PLAINTEXT_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES;
 
-/// Limit on replay windows, at about 1 KiB each. It allows for 2000 members that have all restarted
-/// once. At the limit, the least recently seen salt is evicted and would be challenged again.
-const KNOWN_SALTS_MAX: usize = 4096;
+/// Limit on proven salts, each of which takes about 1 KiB with its replay window. It allows for
+/// 2000 members that have all restarted once. At the limit, the least recently seen salt is evicted
+/// and would be challenged again.
+const PROVEN_SALTS_MAX: usize = 4096;
 /// Limit on pending challenges, enough for 1000 members that start at once and join through one
 /// bootstrap address. The oldest is evicted.
 const PENDING_SALTS_MAX: usize = 1024;
-/// Limit on datagrams held per unknown salt, as many as a newcomer sends in one round trip. Further
-/// ones are dropped, since SWIM retransmits. With the limit above, the total is 4.6 MiB.
+/// Limit on the datagrams that are queued per unproven salt: as many as a newcomer sends in one
+/// round trip. Further ones are dropped, since the gossip protocol, SWIM, retransmits. The queues
+/// of `PENDING_SALTS_MAX` salts take at most 4.6 MiB.
 const HELD_PER_SALT_MAX: usize = 4;
 /// Minimum interval before an unanswered challenge is resent.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a challenge stays valid and datagrams are held. A SWIM probe that was held for longer
-/// would be of no use.
+/// How long a challenge stays valid and datagrams stay queued. A SWIM probe that has waited for
+/// longer would be of no use.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 1 + 4 + SALT_BYTES + 8;
 const SALT_BYTES: usize = 16;
-const NONCE_BYTES: usize = 16;
+const CHALLENGE_NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 
 /// The reason for dropping a datagram. Its content is ignored, and the sender need not be notified.
@@ -63,7 +68,8 @@ pub enum DropReason {
     /// The size, version or kind is invalid, or the body does not match the kind.
     #[error("malformed")]
     Malformed,
-    /// The secret is not in the ring. It belongs to another cluster or was rotated out.
+    /// The datagram names a secret that is not in the key ring. That secret belongs to another
+    /// cluster or was rotated out.
     #[error("sealed under the unknown key {:08x}", u32::from_be_bytes(.0.0))]
     OtherCluster(KeyId),
     /// The datagram names one of our secrets but fails authentication.
@@ -73,8 +79,9 @@ pub enum DropReason {
     /// of ours, or challenges another salt than ours.
     #[error("replayed")]
     Replayed,
-    /// Too many datagrams are held for an unproven salt, the sender is a newcomer and the member
-    /// limit is reached, or this node's key is exhausted, so that it cannot reply.
+    /// One of three limits is reached: the queue of the sender's unproven salt is full; the sender
+    /// is a newcomer and the cluster has the most members allowed; or this node has used up its
+    /// counter, so that it cannot seal a reply.
     #[error("too many datagrams are held, or too many members are known")]
     Full,
 }
@@ -93,12 +100,12 @@ pub enum SealError {
 /// The result of handling a received datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub enum OpenOutcome {
-    /// Plaintexts from a proven sender, oldest first. May be empty if the datagram was part of the
-    /// handshake.
+    /// Plaintexts from a proven sender, oldest first. May be empty if the datagram was the answer
+    /// to a challenge.
     Deliver(Vec<Vec<u8>>),
     /// Send this datagram back to the source address.
     Reply(Vec<u8>),
-    /// The datagram is held until its sender answers the pending challenge.
+    /// The datagram is delivered once its sender answers the pending challenge.
     QueuedUntilSenderProven,
     /// The datagram was dropped.
     Drop(DropReason),
@@ -111,7 +118,7 @@ enum DatagramKind {
     Answer = 3,
 }
 
-/// A secret and a salt, which together identify one start of one sender.
+/// The ID of a secret, and a salt, which together identify one start of one sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SenderKeyId {
     key_id: KeyId,
@@ -163,7 +170,7 @@ impl DatagramHeader {
     fn open(&self, key: &LessSafeKey, sealed: &[u8]) -> Option<Vec<u8>> {
         let mut buffer = sealed.to_vec();
         let length = key
-            .open_in_place(nonce(self.counter), Aad::from(self.encode()), &mut buffer)
+            .open_in_place(cipher_nonce(self.counter), Aad::from(self.encode()), &mut buffer)
             .ok()?
             .len();
         buffer.truncate(length);
@@ -172,7 +179,7 @@ impl DatagramHeader {
 }
 
 /// Returns the cipher's nonce. It is unique per key, because the counter never repeats.
-fn nonce(counter: u64) -> Nonce {
+fn cipher_nonce(counter: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&counter.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
@@ -186,7 +193,8 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Creates a sealer for the ring's sending secret. `salt` must be random and never reused.
+    /// Creates a sealer for the secret that the key ring designates for sending. `salt` must be
+    /// random and never reused.
     ///
     /// Returns `None` only if the crypto library refuses the key.
     #[must_use]
@@ -223,7 +231,7 @@ impl Sealer {
         datagram.extend_from_slice(&header);
         datagram.extend_from_slice(plaintext);
         let sealed = self.key.seal_in_place_separate_tag(
-            nonce(counter),
+            cipher_nonce(counter),
             Aad::from(header),
             &mut datagram[HEADER_BYTES..],
         );
@@ -234,7 +242,7 @@ impl Sealer {
 }
 
 /// A salt that is proven to belong to a running member.
-struct VerifiedSender {
+struct ProvenSender {
     key: LessSafeKey,
     window: ReplayWindow,
 }
@@ -242,27 +250,27 @@ struct VerifiedSender {
 /// A salt that is being challenged.
 struct PendingSender {
     key: LessSafeKey,
-    nonce: [u8; NONCE_BYTES],
-    since: Instant,
-    challenged_at: Instant,
+    nonce: [u8; CHALLENGE_NONCE_BYTES],
+    first_challenged_at: Instant,
+    last_challenged_at: Instant,
     /// The counter and plaintext of each datagram that waits for the answer.
-    held: Vec<(u64, Vec<u8>)>,
+    queued: Vec<(u64, Vec<u8>)>,
 }
 
 /// Opens received datagrams.
 pub struct Opener {
     keys: Arc<ClusterKeys>,
-    known: LruMap<SenderKeyId, VerifiedSender>,
+    known: LruMap<SenderKeyId, ProvenSender>,
     pending: LruMap<SenderKeyId, PendingSender>,
 }
 
 impl Opener {
-    /// Creates an opener with no known salts.
+    /// Creates an opener with no proven salts.
     #[must_use]
     pub fn new(keys: Arc<ClusterKeys>) -> Self {
         Self {
             keys,
-            known: LruMap::new(KNOWN_SALTS_MAX),
+            known: LruMap::new(PROVEN_SALTS_MAX),
             pending: LruMap::new(PENDING_SALTS_MAX),
         }
     }
@@ -298,10 +306,10 @@ impl Opener {
                 DatagramKind::Answer => OpenOutcome::Deliver(Vec::new()),
             };
         }
-        self.handle_unknown(now, &header, sealed, sealer, rng)
+        self.handle_unproven(now, &header, sealed, sealer, rng)
     }
 
-    fn handle_unknown(
+    fn handle_unproven(
         &mut self,
         now: Instant,
         header: &DatagramHeader,
@@ -324,14 +332,17 @@ impl Opener {
             return OpenOutcome::Drop(DropReason::Forged);
         };
         match header.kind {
-            DatagramKind::Data => self.hold(now, header, plaintext, new_key, sealer, rng),
+            DatagramKind::Data => {
+                self.queue_and_challenge(now, header, plaintext, new_key, sealer, rng)
+            }
             DatagramKind::Challenge => answer(&plaintext, sealer),
-            DatagramKind::Answer => self.prove(now, header, &plaintext),
+            DatagramKind::Answer => self.handle_answer(now, header, &plaintext),
         }
     }
 
-    /// Holds an authentic datagram that may be a replay, and challenges its sender.
-    fn hold(
+    /// Queues an authentic datagram that may be a replay, and challenges its sender. `new_key` is
+    /// set if the sender's salt is not being challenged yet.
+    fn queue_and_challenge(
         &mut self,
         now: Instant,
         header: &DatagramHeader,
@@ -341,27 +352,28 @@ impl Opener {
         rng: &mut impl RngExt,
     ) -> OpenOutcome {
         let sender = header.sender;
-        let expired =
-            |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_TIMEOUT;
+        let is_expired = |pending: &PendingSender| {
+            now.duration_since(pending.first_challenged_at) >= PENDING_TIMEOUT
+        };
         // A new salt gets its first challenge, and an expired challenge is replaced.
         let key = match new_key {
             Some(key) => Some(key),
-            None if self.pending.peek(&sender).is_some_and(expired) => {
+            None if self.pending.peek(&sender).is_some_and(is_expired) => {
                 self.pending.remove(&sender).map(|old| old.key)
             }
             None => None,
         };
         if let Some(key) = key {
-            let held = vec![(header.counter, plaintext)];
+            let queued = vec![(header.counter, plaintext)];
             let nonce = rng.random();
             self.pending.insert(
                 sender,
                 PendingSender {
                     key,
                     nonce,
-                    since: now,
-                    challenged_at: now,
-                    held,
+                    first_challenged_at: now,
+                    last_challenged_at: now,
+                    queued,
                 },
             );
             return challenge(&sender, &nonce, sealer);
@@ -370,22 +382,22 @@ impl Opener {
             return OpenOutcome::Drop(DropReason::Full);
         };
         if pending
-            .held
+            .queued
             .iter()
             .any(|(counter, _)| *counter == header.counter)
         {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        let full = pending.held.len() >= HELD_PER_SALT_MAX;
-        if !full {
-            pending.held.push((header.counter, plaintext));
+        let is_queue_full = pending.queued.len() >= HELD_PER_SALT_MAX;
+        if !is_queue_full {
+            pending.queued.push((header.counter, plaintext));
         }
-        if now.duration_since(pending.challenged_at) >= CHALLENGE_INTERVAL {
-            pending.challenged_at = now;
+        if now.duration_since(pending.last_challenged_at) >= CHALLENGE_INTERVAL {
+            pending.last_challenged_at = now;
             let nonce = pending.nonce;
             return challenge(&sender, &nonce, sealer);
         }
-        if full {
+        if is_queue_full {
             OpenOutcome::Drop(DropReason::Full)
         } else {
             OpenOutcome::QueuedUntilSenderProven
@@ -393,32 +405,42 @@ impl Opener {
     }
 
     /// Accepts a salt that has sealed our nonce. The answer's counter becomes the highest of the
-    /// replay window. The held datagrams are delivered if they are within that window.
-    fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
-        let expected = self.pending.peek(&header.sender).is_some_and(|pending| {
+    /// replay window. The queued datagrams are delivered if they are within that window.
+    fn handle_answer(
+        &mut self,
+        now: Instant,
+        header: &DatagramHeader,
+        plaintext: &[u8],
+    ) -> OpenOutcome {
+        let is_valid_answer = self.pending.peek(&header.sender).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext
-                && now.duration_since(pending.since) < PENDING_TIMEOUT
+                && now.duration_since(pending.first_challenged_at) < PENDING_TIMEOUT
         });
-        if !expected {
+        if !is_valid_answer {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        let Some(PendingSender { key, mut held, .. }) = self.pending.remove(&header.sender) else {
+        let Some(PendingSender { key, mut queued, .. }) = self.pending.remove(&header.sender) else {
             return OpenOutcome::Drop(DropReason::Replayed);
         };
         let mut window = ReplayWindow::starting_at(header.counter);
-        held.sort_by_key(|(counter, _)| *counter);
-        held.retain(|(counter, _)| window.accept_if_fresh(*counter));
-        // This node may have accepted any earlier datagram before its own restart.
+        queued.sort_by_key(|(counter, _)| *counter);
+        queued.retain(|(counter, _)| window.accept_if_fresh(*counter));
+        // Any other datagram with a lower counter may be a replay of one that this node accepted
+        // before it restarted.
         window.refuse_earlier_counters();
         self.known
-            .insert(header.sender, VerifiedSender { key, window });
-        OpenOutcome::Deliver(held.into_iter().map(|(_, plaintext)| plaintext).collect())
+            .insert(header.sender, ProvenSender { key, window });
+        OpenOutcome::Deliver(queued.into_iter().map(|(_, plaintext)| plaintext).collect())
     }
 }
 
 /// Builds a challenge. It names the salt that must seal the nonce, so no other member can answer
 /// it.
-fn challenge(sender: &SenderKeyId, nonce: &[u8; NONCE_BYTES], sealer: &mut Sealer) -> OpenOutcome {
+fn challenge(
+    sender: &SenderKeyId,
+    nonce: &[u8; CHALLENGE_NONCE_BYTES],
+    sealer: &mut Sealer,
+) -> OpenOutcome {
     let body = [nonce.as_slice(), &sender.key_id.0, &sender.salt].concat();
     reply(sealer.seal_as(DatagramKind::Challenge, &body))
 }
@@ -426,7 +448,7 @@ fn challenge(sender: &SenderKeyId, nonce: &[u8; NONCE_BYTES], sealer: &mut Seale
 /// Answers a challenge. The answer is never larger than the challenge, so it cannot be used for
 /// amplification.
 fn answer(challenge: &[u8], sealer: &mut Sealer) -> OpenOutcome {
-    let Some((nonce, rest)) = challenge.split_first_chunk::<NONCE_BYTES>() else {
+    let Some((nonce, rest)) = challenge.split_first_chunk::<CHALLENGE_NONCE_BYTES>() else {
         return OpenOutcome::Drop(DropReason::Malformed);
     };
     if rest != [sealer.sender.key_id.0.as_slice(), &sealer.sender.salt].concat() {
@@ -436,7 +458,8 @@ fn answer(challenge: &[u8], sealer: &mut Sealer) -> OpenOutcome {
 }
 
 fn reply(sealed: Result<Vec<u8>, SealError>) -> OpenOutcome {
-    // Both bodies are short, so only an exhausted key fails. No reply is possible then.
+    // A challenge and an answer always fit into a datagram, so sealing fails only with an exhausted
+    // key. No reply is possible then.
     sealed.map_or(OpenOutcome::Drop(DropReason::Full), OpenOutcome::Reply)
 }
 

@@ -1,9 +1,9 @@
 //! The node as a home: it answers calls, searches for holders, and informs other homes. A *search*
-//! asks all members whether they hold a task (`search`).
+//! asks all members whether they have pieces of a task (see the module `search`).
 //!
-//! Members may disagree about a task's home, so that it has several. Those homes send each other
-//! *updates* with their held and leased pieces, so that no piece is leased twice
-//! (`home::swarm::bridge`).
+//! Members may disagree about a task's home, so several members may act as its home at once. They
+//! send each other *updates*, which name the pieces that their members have or are fetching, to
+//! avoid leasing a piece twice (see `home::swarm::bridge`).
 
 use std::time::Instant;
 
@@ -21,22 +21,23 @@ use crate::times;
 use crate::wire::{Call, Holder, Reply};
 
 /// Limit on calls that wait for a search. Further ones are answered without its result.
-const DELAYED_MAX: usize = 4096;
+const DELAYED_CALLS_MAX: usize = 4096;
 
-/// Limit on unanswered updates to other homes. This covers all updates of several tasks to a few
-/// unresponsive homes. Further updates are dropped, and the home sends new ones when they are next
-/// due.
+/// Limit on unanswered updates to other homes. It is high enough that a few unresponsive homes,
+/// with several tasks each, do not block the updates to the others. Further updates are dropped,
+/// and the home sends new ones when they are next due.
 const UPDATES_IN_FLIGHT_MAX: usize = 64;
 
 impl Node {
-    /// This node's state as a home, so that the caller can set the members' zones and report
-    /// removed blobs.
+    /// Returns this node's state as a home. The code that drives the node uses it to set the
+    /// members' zones, and to report removed blobs.
     pub fn home(&mut self) -> &mut Home {
         &mut self.home.home
     }
 
-    /// Handles a call from a member, which may be this node. Returns `None` if the call waits for a
-    /// search. Its [`NodeMessage::Reply`] with `number` then follows within twice `times::PULSE`.
+    /// Handles a call from a member, which may be this node. Returns `None` if the call is
+    /// *delayed*: it waits for a search. Its [`NodeMessage::Reply`] with `number` then follows
+    /// within twice `times::PULSE`.
     pub fn handle_call(
         &mut self,
         from: NodeId,
@@ -46,8 +47,8 @@ impl Node {
         now: Instant,
     ) -> Option<Reply> {
         self.resume_pulses(now);
-        // Answer the member's delayed calls first. A ServiceDown withdraws the member from the
-        // task, and a Register that ran after it would add the member again.
+        // A ServiceDown says that the member leaves the task. Its delayed calls are answered first,
+        // because a Register that ran afterwards would add the member again.
         if let Call::ServiceDown(request) = &call {
             self.answer_delayed(
                 |call| (call.from, call.task) == (from, request.task),
@@ -57,15 +58,15 @@ impl Node {
         }
         // A PullPiece wants pieces, and so does the Register of a member that lacks some.
         if let Some((task, geometry)) = self.home.task_wanted_by_caller(&call) {
-            self.search(from, task, geometry, view, now);
+            self.search_if_needed(from, task, geometry, view, now);
             // A member that registers with `runs` is already fetching them, so its lease does not
             // wait for the search. The search is still needed, because the member may have started
-            // without a lease, and so without a search.
+            // without a lease, and so before any search.
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
                 self.home.searches.record_upstream_fetch(task, now);
             }
             if self.home.searches.must_leases_wait(&task, now)
-                && self.home.calls_awaiting_search.len() < DELAYED_MAX
+                && self.home.calls_awaiting_search.len() < DELAYED_CALLS_MAX
             {
                 self.home.calls_awaiting_search.push(DelayedCall {
                     from,
@@ -110,7 +111,7 @@ impl Node {
     }
 
     /// Starts a search if `from` lacks a piece that no known member can supply.
-    fn search(
+    fn search_if_needed(
         &mut self,
         from: NodeId,
         task: TaskId,
@@ -119,11 +120,11 @@ impl Node {
         now: Instant,
     ) {
         let HomeRole { home, searches, .. } = &mut self.home;
-        let is_supplied = || {
+        let can_members_supply = || {
             home.swarm(&task)
                 .is_some_and(|swarm| swarm.has_all_pieces_for(from, now))
         };
-        if view.members() < 2 || !searches.may_begin(&task, now) || is_supplied() {
+        if view.members() < 2 || !searches.may_begin(&task, now) || can_members_supply() {
             return;
         }
         searches.begin(task, geometry, now);
@@ -141,15 +142,15 @@ impl Node {
         now: Instant,
     ) -> Reply {
         if let Call::Register(request) = &call {
-            self.add_own_copy(request.task, view, now);
+            self.add_self_as_holder(request.task, view, now);
         }
         let HomeRole { home, searches, .. } = &mut self.home;
-        // The task of a PullPiece that gets no lease because of a search.
-        let mut awaited_search = None;
-        // The task of a call that may show that `from` now holds all pieces.
-        let mut reported_task = None;
+        // This is set for a PullPiece that gets no lease because of a search.
+        let mut task_awaiting_search = None;
+        // This is set for a call that may show that `from` now has all pieces.
+        let mut maybe_completed_task = None;
         match &mut call {
-            Call::Register(request) => reported_task = Some(request.task),
+            Call::Register(request) => maybe_completed_task = Some(request.task),
             Call::ServiceDown(request)
                 if home
                     .swarm(&request.task)
@@ -161,10 +162,10 @@ impl Node {
             }
             Call::PullPiece(request) if searches.must_leases_wait(&request.task, now) => {
                 request.can_fetch = false;
-                awaited_search = Some(request.task);
+                task_awaiting_search = Some(request.task);
             }
             Call::ReportPiece(request) => {
-                reported_task = Some(request.task);
+                maybe_completed_task = Some(request.task);
                 match request.lease {
                     // The member gives back the rest of its lease, which suggests that the upstream
                     // fails. Leases then wait longer for the search.
@@ -177,9 +178,9 @@ impl Node {
         }
         let mut reply = home.answer(from, call, now);
         // The search will end soon, so a member that was told to wait should retry early, unless it
-        // waits for an upstream's pause. `Added` only wraps an optional field of a message. The
-        // delay grows with the swarm, which bounds the rate of calls.
-        if let Some(swarm) = awaited_search.and_then(|task| home.swarm(&task))
+        // waits for an upstream's pause to end. `paused: Added(None)` says that there is no pause.
+        // The delay grows with the number of members in the swarm, which bounds the rate of calls.
+        if let Some(swarm) = task_awaiting_search.and_then(|task| home.swarm(&task))
             && let Reply::PullPiece(PullPieceResponse::Wait {
                 retry_after,
                 paused: Added(None),
@@ -188,7 +189,7 @@ impl Node {
         {
             *retry_after = times::POLL_INTERVAL_PER_MEMBER * swarm.member_count() as u32;
         }
-        let completed = reported_task.and_then(|task| {
+        let completed = maybe_completed_task.and_then(|task| {
             let swarm = home
                 .swarm(&task)
                 .filter(|swarm| swarm.is_complete_at(from))?;
@@ -217,8 +218,9 @@ impl Node {
         }
     }
 
-    /// Tells the home which members have sent packets. Returns whether the home watches any member,
-    /// or a call is still delayed. A home *watches* the members whose silence would matter, such as
+    /// Does the home's periodic work: answers overdue calls, and tells the home which members have
+    /// sent packets. Returns whether the home needs frequent pulses, because it watches a member or
+    /// a call is still delayed. A home *watches* the members whose silence would matter, such as
     /// those with a lease.
     pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
         // A member whose call waited longer would conclude that this home is silent.
@@ -240,7 +242,7 @@ impl Node {
     }
 
     /// Tells the home that this node holds all of `task`, if it does and the home knows no holder.
-    fn add_own_copy(&mut self, task: TaskId, view: &dyn NodeView, now: Instant) {
+    fn add_self_as_holder(&mut self, task: TaskId, view: &dyn NodeView, now: Instant) {
         if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
             return;
         }
@@ -259,21 +261,21 @@ impl Node {
 
     /// Sends the home's updates to the members that may also be homes of its tasks.
     fn send_updates(&mut self, view: &dyn NodeView, now: Instant) {
-        let me = self.id;
-        let others = |task: &TaskId| {
+        let this_node = self.id;
+        let other_ranked_members = |task: &TaskId| {
             let mut ranked = view.ranked(task);
-            ranked.retain(|node| *node != me);
+            ranked.retain(|node| *node != this_node);
             ranked
         };
-        let updates = self.home().poll_updates_for_other_homes(now, others);
+        let updates = self.home().poll_updates_for_other_homes(now, other_ranked_members);
         if updates.is_empty() {
             return;
         }
         let requests = self.requests.values();
         let in_flight = requests.filter(|request| matches!(request.kind, RequestKind::HomeUpdate));
-        let room = UPDATES_IN_FLIGHT_MAX.saturating_sub(in_flight.count());
+        let sendable_count = UPDATES_IN_FLIGHT_MAX.saturating_sub(in_flight.count());
         let updates = updates.into_iter().filter(|(to, _)| view.is_member(*to));
-        for (to, update) in updates.take(room) {
+        for (to, update) in updates.take(sendable_count) {
             self.call(
                 to,
                 update.task,

@@ -6,7 +6,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The size at which the log is rotated, as in Dragonfly v1. One old file is kept, as `NAME.1`.
+/// The size at which the log is rotated, as in Dragonfly v1, another peer-to-peer image
+/// distributor. One old file is kept, as `NAME.1`.
 const BYTES_MAX: u64 = 40 << 20;
 
 /// An append-only log. Several processes may share one, because single writes are not interleaved.
@@ -15,7 +16,7 @@ pub struct LogFile {
     path: PathBuf,
     file: File,
     /// The file's length when it was opened, plus what this process has written since.
-    bytes: u64,
+    estimated_length: u64,
 }
 
 impl LogFile {
@@ -25,24 +26,25 @@ impl LogFile {
             fs::create_dir_all(directory)?;
         }
         let file = File::options().create(true).append(true).open(path)?;
-        let bytes = file.metadata()?.len();
+        let estimated_length = file.metadata()?.len();
         let mut log = Self {
             path: path.to_path_buf(),
             file,
-            bytes,
+            estimated_length,
         };
-        if log.bytes > BYTES_MAX {
+        if log.estimated_length > BYTES_MAX {
             log.rotate()?;
         }
         Ok(log)
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        // If the file was moved, the path may have another process's new log, which must stay.
+        // If the open file was moved away, another process may have begun a new log at the path.
+        // That log must not be renamed.
         if self.is_in_place() {
-            let mut old = OsString::from(&self.path);
-            old.push(".1");
-            fs::rename(&self.path, old)?;
+            let mut rotated_path = OsString::from(&self.path);
+            rotated_path.push(".1");
+            fs::rename(&self.path, rotated_path)?;
         }
         self.reopen()
     }
@@ -54,10 +56,9 @@ impl LogFile {
         inode(fs::metadata(&self.path)) == inode(self.file.metadata())
     }
 
-    /// Reopens the path.
     fn reopen(&mut self) -> io::Result<()> {
         self.file = File::options().create(true).append(true).open(&self.path)?;
-        self.bytes = self.file.metadata()?.len();
+        self.estimated_length = self.file.metadata()?.len();
         Ok(())
     }
 }
@@ -68,13 +69,13 @@ impl Write for LogFile {
             // If no new file can be created, keep writing to the moved one.
             let _ = self.reopen();
         }
-        if self.bytes > BYTES_MAX && self.rotate().is_err() {
-            // An oversized log is better than none. The next attempt follows after `BYTES_MAX` more
-            // bytes.
-            self.bytes = 0;
+        if self.estimated_length > BYTES_MAX && self.rotate().is_err() {
+            // An oversized log is better than none. The next attempt to rotate follows after
+            // `BYTES_MAX` more bytes.
+            self.estimated_length = 0;
         }
         let written = self.file.write(line)?;
-        self.bytes += written as u64;
+        self.estimated_length += written as u64;
         Ok(written)
     }
 
@@ -122,7 +123,8 @@ mod tests {
             assert_eq!(fs::read(&old).unwrap().last(), Some(&fill));
         }
         assert_eq!(dir.path().join("logs").read_dir().unwrap().count(), 2);
-        // If rotation fails, the log continues in the same file.
+        // A directory at the old file's path makes rotation fail. The log then continues in the
+        // same file.
         fs::remove_file(&old).unwrap();
         fs::create_dir(&old).unwrap();
         log.write_all(&vec![b'c'; BYTES_MAX as usize]).unwrap();

@@ -1,5 +1,5 @@
-//! Model names in Hugging Face's format, `hf://[KIND/]ORG/MODEL[@REVISION][/PATH]`, and their URLs on
-//! a hub.
+//! Model names in Hugging Face's format, `hf://[KIND/]ORG/MODEL[@REVISION][/PATH]`, and their URLs
+//! on a hub. `patterns` selects a model's files by their names.
 
 mod patterns;
 
@@ -37,6 +37,7 @@ pub struct Model {
     kind: &'static str,
     /// `ORG/MODEL`.
     repository: String,
+    /// A branch, a tag or a commit.
     revision: String,
     /// The path of a file or a folder, as written. It is empty for the whole repository.
     path: String,
@@ -67,18 +68,18 @@ impl FromStr for Model {
         };
         let revision = percent_decode_str(revision).decode_utf8_lossy();
         let path = path.strip_prefix('/').unwrap_or(path);
-        let is_segment = |part: &str| !matches!(part, "" | "." | "..");
-        let is_name = |part: &str| {
-            is_segment(part)
-                && part.len() <= NAME_BYTES_MAX
-                && part
+        let is_valid_segment = |segment: &str| !matches!(segment, "" | "." | "..");
+        let is_valid_name = |segment: &str| {
+            is_valid_segment(segment)
+                && segment.len() <= NAME_BYTES_MAX
+                && segment
                     .bytes()
                     .all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
         };
-        let is_valid = is_name(organisation)
-            && is_name(name)
-            && is_segment(&revision)
-            && path.split_terminator('/').all(is_segment);
+        let is_valid = is_valid_name(organisation)
+            && is_valid_name(name)
+            && is_valid_segment(&revision)
+            && path.split_terminator('/').all(is_valid_segment);
         if !is_valid {
             return Err(syntax_error());
         }
@@ -91,8 +92,9 @@ impl FromStr for Model {
     }
 }
 
-/// Splits the text after `@` where the revision ends. Only the hub's own refs, for pull requests
-/// and conversions, may have unescaped slashes.
+/// Splits the text after `@`. Returns the revision and the path. A revision may have unescaped
+/// slashes only if it is one of the Git refs that the hub itself creates, for pull requests and for
+/// converted files.
 fn split_revision(text: &str) -> (&str, &str) {
     let hub_refs = ["refs/pr/", "refs/convert/"];
     let prefix = hub_refs.into_iter().find(|prefix| text.starts_with(prefix));
@@ -130,7 +132,8 @@ impl Model {
         self.path.trim_end_matches('/')
     }
 
-    /// Returns whether the repository is a model, and not a dataset, a space or a kernel.
+    /// Returns whether the repository is a model, and not one of the hub's other `KINDS`, such as a
+    /// dataset.
     #[must_use]
     pub fn is_model_repository(&self) -> bool {
         self.kind == KINDS[0]
@@ -144,7 +147,8 @@ impl Model {
         (!is_folder).then_some(&self.path)
     }
 
-    /// Returns whether a file of the repository is the named one, or lies in the named folder.
+    /// Returns whether a file of the repository is the one at this model's path, or lies in the
+    /// folder at that path.
     #[must_use]
     pub fn includes(&self, file: &str) -> bool {
         file.strip_prefix(&self.path).is_some_and(|rest| {
@@ -152,11 +156,12 @@ impl Model {
         })
     }
 
-    /// Returns whether a URL leads to one of the included files, on any hub and at any revision.
+    /// Returns whether a URL leads to a file that this model `includes`, on any hub and at any
+    /// revision.
     #[must_use]
     pub fn includes_url(&self, url: &str) -> bool {
         let segments: Vec<&str> = url.split('/').collect();
-        // A hub may have a path prefix, so the pattern can begin at any segment.
+        // A hub may have a path prefix, so the two patterns below are tried at every segment.
         (0..segments.len()).any(|start| {
             let (kind, organisation, name, file) = match segments[start..] {
                 // The hub redirects small files to this path. In both patterns, `_` is the
@@ -164,8 +169,8 @@ impl Model {
                 ["resolve-cache", kind, organisation, name, _, ref file @ ..] => {
                     (kind, organisation, name, file)
                 }
-                [before, organisation, name, "resolve", _, ref file @ ..] => {
-                    let kind = KINDS.contains(&before).then_some(before);
+                [maybe_kind, organisation, name, "resolve", _, ref file @ ..] => {
+                    let kind = KINDS.contains(&maybe_kind).then_some(maybe_kind);
                     (kind.unwrap_or(KINDS[0]), organisation, name, file)
                 }
                 _ => return false,
@@ -192,7 +197,8 @@ impl Model {
         self.api_url(hub, &format!("revision/{revision}{query}"))
     }
 
-    /// Returns the URL of the first page of a folder's listing. An empty `folder` is the root.
+    /// Returns the URL of the first page of a folder's listing, which the hub calls a tree. An
+    /// empty `folder` is the root.
     #[must_use]
     pub fn tree_url(
         &self,
@@ -220,7 +226,7 @@ impl Model {
         url.parse().ok()
     }
 
-    /// Returns the URL of a file, pinned to `commit` if that is known.
+    /// Returns the URL of a file, at `commit` if that is known, and else at this model's revision.
     #[must_use]
     pub fn file_url(&self, hub: &str, commit: Option<&str>, file: &str) -> Option<Uri> {
         let kind = if self.is_model_repository() {
@@ -311,6 +317,7 @@ mod tests {
 
     #[test]
     fn a_path_selects_a_file_or_a_folder() {
+        let files = ["Q4/a", "Q4/ab", "Q4_K/a"];
         for (name, expected) in [
             ("o/m", [true, true, true]),
             ("o/m/Q4/", [true, true, false]),
@@ -318,7 +325,7 @@ mod tests {
             ("o/m/Q4/a", [true, false, false]),
             ("o/m/Q4/a/", [false, false, false]),
         ] {
-            let included = ["Q4/a", "Q4/ab", "Q4_K/a"].map(|file| model(name).includes(file));
+            let included = files.map(|file| model(name).includes(file));
             assert_eq!(included, expected, "{name}");
         }
     }

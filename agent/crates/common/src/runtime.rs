@@ -5,7 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The repository of the test image. The agent answers for it without asking the registry.
+/// The repository of the test image. The agent responds to requests for that image itself, without
+/// asking the registry.
 pub const CONNECTION_TEST_REPOSITORY: &str = "darter/connection-test";
 
 /// The digest of the test image. Nobody can make content with this digest, so the runtime downloads

@@ -2,8 +2,8 @@
 //!
 //! Clients always receive the registry's bytes and media type unchanged. The parsed list only
 //! determines which blobs the manifest's recipient may read, and their lengths. The lengths are
-//! only the word of whoever pushed the image, until the registry's first ranged response confirms
-//! them.
+//! only the word of whoever pushed the image, until the registry confirms them in its first
+//! response to a range request.
 
 use std::collections::BTreeSet;
 
@@ -43,8 +43,8 @@ pub fn media_type(kind: ManifestType) -> &'static str {
     }
 }
 
-/// Maximum number of entries used from one manifest. Images have up to 127 layers. Blobs beyond the
-/// limit are authorized one by one.
+/// Maximum number of entries used from one manifest. Images have up to 127 layers. For each blob
+/// beyond the limit, the registry is asked whether the client may read it.
 const ENTRIES_MAX: usize = 1024;
 
 /// One entry of a manifest.
@@ -76,7 +76,7 @@ pub struct ImageManifest {
     pub config: Option<Digest>,
     /// Whether this is an OCI manifest whose config is not that of an image. `blobs` is then only
     /// the pusher's claim: the distribution specification does not require a registry to check that
-    /// the blobs are in the repository, and version 1 of the registry zot does not check it.
+    /// the blobs are in the repository. The registry zot, in its version 1, does not check it.
     pub is_artifact: bool,
 }
 
@@ -109,7 +109,7 @@ impl ImageManifest {
                     .as_ref()
                     .and_then(|config| config.digest.parse().ok()),
                 is_artifact,
-                blobs: entries(image.config.into_iter().chain(image.layers)),
+                blobs: usable_descriptors(image.config.into_iter().chain(image.layers)),
             })
     }
 
@@ -118,9 +118,9 @@ impl ImageManifest {
     pub fn blobs_checked_on_push(&self) -> &[Descriptor] {
         match self.blobs.first() {
             _ if !self.is_artifact => &self.blobs,
-            // An artifact's empty config counts as well. It is no secret, and `oras pull` never
-            // requests it, so no response of the registry would ever confirm that the repository
-            // has it.
+            // An artifact's empty config, `{}`, is returned although it is unchecked. Its content
+            // is no secret. `oras pull` never requests it, so no response of the registry would
+            // confirm that the repository has it.
             Some(config) if (config.digest, config.size) == (sha256("{}"), 2) => &self.blobs[..1],
             _ => &[],
         }
@@ -136,8 +136,8 @@ impl ImageManifest {
 }
 
 /// Returns the usable entries: those in the repository, with a digest of a known algorithm and a
-/// size, each once.
-fn entries(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
+/// size above zero, each once.
+fn usable_descriptors(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
     let mut seen = BTreeSet::new();
     listed
         .into_iter()
@@ -156,14 +156,14 @@ fn entries(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
 }
 
 /// Returns whether the entry says that its blob is in the manifest's repository. Registries check
-/// that when an image is pushed. They skip *foreign* layers, which a manifest says are stored
-/// elsewhere. Trusting those would let any pusher name another repository's private blob and read
-/// it from the cache.
+/// the presence of such blobs when an image is pushed. They skip *foreign* layers, which a manifest
+/// says are stored elsewhere. Trusting those would let any pusher name another repository's private
+/// blob and read it from the cache.
 pub(crate) fn is_in_repository(entry: &ManifestEntry) -> bool {
-    let foreign = entry.media_type.as_ref().is_some_and(|declared| {
+    let is_foreign = entry.media_type.as_ref().is_some_and(|declared| {
         declared.contains("nondistributable") || declared.contains("foreign")
     });
-    entry.urls.is_empty() && !foreign
+    entry.urls.is_empty() && !is_foreign
 }
 
 #[cfg(test)]
@@ -193,12 +193,12 @@ mod tests {
     }
 
     #[test]
-    fn an_artifact_has_no_checked_blob_but_an_empty_config() {
-        for (config, checked) in [("{}", 1), ("[]", 0)] {
+    fn only_an_empty_config_of_an_artifact_counts_as_checked() {
+        for (config, checked_count) in [("{}", 1), ("[]", 0)] {
             let config = format!(r#"{{"digest":"{}","size":2}}"#, sha256(config));
             let body = format!(r#"{{"config":{config},"layers":[{}]}}"#, entry('a', 1));
             let manifest = ImageManifest::parse(IMAGE, body.as_bytes()).unwrap();
-            assert_eq!(manifest.blobs_checked_on_push(), &manifest.blobs[..checked]);
+            assert_eq!(manifest.blobs_checked_on_push(), &manifest.blobs[..checked_count]);
         }
     }
 
@@ -259,16 +259,23 @@ mod tests {
     #[test]
     fn ambiguous_or_malformed_manifests_are_rejected() {
         let ambiguous = format!(r#"{{"mediaType":"{INDEX}","layers":[{}]}}"#, entry('a', 1));
-        let twice = format!(r#"{{"layers":[],"layers":[{}]}}"#, entry('a', 1));
-        let negative = format!(r#"{{"layers":[{{"digest":"{}","size":-1}}]}}"#, digest('a'));
-        let deep = "[".repeat(100_000);
-        let large = format!(
+        let duplicate_key = format!(r#"{{"layers":[],"layers":[{}]}}"#, entry('a', 1));
+        let negative_size = format!(r#"{{"layers":[{{"digest":"{}","size":-1}}]}}"#, digest('a'));
+        let deeply_nested = "[".repeat(100_000);
+        let too_large = format!(
             r#"{{"layers":[{}]}}{}"#,
             entry('a', 1),
             " ".repeat(darter_common::image::MANIFEST_BYTES_MAX)
         );
         for body in [
-            &ambiguous, &twice, &negative, &deep, &large, "", "{}", "null",
+            &ambiguous,
+            &duplicate_key,
+            &negative_size,
+            &deeply_nested,
+            &too_large,
+            "",
+            "{}",
+            "null",
         ] {
             assert_eq!(
                 ImageManifest::parse(IMAGE, body.as_bytes()),
@@ -285,8 +292,9 @@ mod tests {
         ] {
             assert_eq!(ImageManifest::parse(content_type, schema1.as_bytes()), None);
         }
-        // Go matches JSON keys in any case. So a registry in Go sees a foreign blob in the first
-        // manifest, and does not see the blob under `layers` in the second.
+        // Go matches JSON keys regardless of case. So a registry that is written in Go sees a
+        // foreign blob in the first manifest, and does not see the blob under `layers` in the
+        // second.
         let keys_in_other_case = [
             format!(
                 r#"{{"layers":[{{"digest":"{}","size":1,"URLs":["https://x/"]}}]}}"#,
@@ -301,13 +309,13 @@ mod tests {
         for body in keys_in_other_case {
             assert_eq!(ImageManifest::parse(IMAGE, body.as_bytes()), None, "{body}");
         }
-        // One odd entry does not spoil the others.
-        let odd = format!(
+        // An entry with an unknown digest algorithm is skipped, and the others are used.
+        let unknown_algorithm = format!(
             r#"{{"layers":[{{"digest":"md5:x","size":1}},{}]}}"#,
             entry('a', 1)
         );
         assert_eq!(
-            ImageManifest::parse(IMAGE, odd.as_bytes()).unwrap().blobs,
+            ImageManifest::parse(IMAGE, unknown_algorithm.as_bytes()).unwrap().blobs,
             [descriptor('a', 1)]
         );
     }

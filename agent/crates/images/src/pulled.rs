@@ -2,10 +2,9 @@
 //! which of them the nodes still have, on one node or spread over several.
 //!
 //! `inventory` knows only the images that are complete on one node and come from a trusted
-//! registry, which is one that the operator has listed. This module also covers the other
-//! registries, and the images that have lost a layer. It covers the images whose blobs are spread
-//! over several nodes too, such as the seeds (the agents that store blobs for the others). It does
-//! no IO.
+//! registry. This module also covers the images of untrusted registries, those that have lost a
+//! layer, and those whose blobs are spread over several nodes, as they are over seeds. It does no
+//! IO.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,52 +21,57 @@ use crate::forecast::PullRoutes;
 use crate::holdings::{Holdings, NodeOrSelfSet};
 use crate::image::{ImageContent, ImageName, ManifestEntries};
 
-/// How long a tag stays listed after its last pull, once no node has even its manifest. Facts last
-/// for months, and the tags of old builds would crowd out the others.
+/// How long a tag whose manifest no node has stays in the list of images, counted from the tag's
+/// last pull. Facts last for months, so without this limit the tags of old builds would crowd out
+/// the others.
 const ABSENT_TAG_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// An image that a client has pulled, and what is left of it.
+/// An image that a client has pulled, and how much of it the nodes still have.
 #[derive(Clone, Debug)]
 pub(crate) struct PulledImage {
     pub(crate) name: ImageName,
+    /// The manifest or index that `name` resolves to.
     pub(crate) root: Digest,
-    /// The repository at the server that has served it.
+    /// The server and the repository from which the image was pulled.
     pub(crate) scope: Scope,
-    /// Whether any node has `root`, the image's manifest or index. If none has, the client has
-    /// perhaps looked the image up without downloading it.
+    /// Whether any node has `root`. If none has, the client has perhaps looked the image up without
+    /// downloading it.
     pub(crate) has_root: bool,
     /// If the root is an index, those of its manifests that some node has, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
-    /// The manifests of which every blob is on some node. An index counts if one of its platforms
-    /// does.
+    /// The manifests of which every blob is on some node. An index is included if the manifest of
+    /// one of its platforms is.
     pub(crate) complete_manifests: BTreeSet<Digest>,
     /// The nodes that have all manifests and blobs for at least one of the image's platforms.
     pub(crate) nodes_with_whole_image: NodeOrSelfSet,
-    /// The length of the manifests and blobs of all platforms whose manifest some node has.
+    /// The total length of the manifests and blobs, counting only the platforms whose manifest some
+    /// node has.
     pub(crate) bytes: u64,
 }
 
 /// A repository from which clients have pulled.
 pub(crate) struct PulledRepository {
     scope: Scope,
-    /// Any name in the repository, as clients spell it.
+    /// An image name with the registry and the repository as clients spell them. Its tag is not
+    /// used.
     name: ImageName,
-    is_trusted: bool,
+    is_registry_trusted: bool,
     facts: BTreeMap<Subject, Fact>,
 }
 
-/// Returns the repositories that have manifests among `facts`. `known` has further image names,
-/// which help to name a repository whose facts do not.
+/// Returns the repositories that have manifests among `facts`. If a repository's facts do not say
+/// how clients spell its name, the spelling comes from `known_names`, or else from the repository's
+/// server.
 pub(crate) fn repositories<'a>(
     facts: &FactStore,
     proxy: &dyn PullRoutes,
-    known: impl Iterator<Item = &'a ImageName>,
+    known_names: impl Iterator<Item = &'a ImageName>,
 ) -> Vec<PulledRepository> {
-    let known: BTreeMap<&str, &ImageName> = known
+    let known_by_repository: BTreeMap<&str, &ImageName> = known_names
         .map(|name| (name.qualified_repository(), name))
         .collect();
     let mut known_by_scope = BTreeMap::new();
-    for name in known.into_values() {
+    for name in known_by_repository.into_values() {
         for route in proxy.routes(name) {
             known_by_scope.insert(route.scope, name.clone());
         }
@@ -86,7 +90,7 @@ pub(crate) fn repositories<'a>(
         let routes = proxy.routes(&name);
         if let Some(route) = routes.iter().find(|route| route.scope == scope) {
             found.push(PulledRepository {
-                is_trusted: route.is_trusted,
+                is_registry_trusted: route.is_trusted,
                 scope,
                 name,
                 facts,
@@ -96,14 +100,15 @@ pub(crate) fn repositories<'a>(
     found
 }
 
-/// Returns the name that a node has recorded. Only the nodes that have pulled from a trusted
-/// registry record one. Only the repository is recorded, so the tag is a placeholder.
+/// Returns the repository's name as clients spell it, if a fact has it. Nodes record that fact only
+/// for trusted registries. The fact has no tag, so `latest` is a placeholder.
 fn recorded_name(facts: &BTreeMap<Subject, Fact>) -> Option<ImageName> {
     let (registry, path) = trusted_image_repository(facts)?.split_once('/')?;
     ImageName::new(registry, path, "latest")
 }
 
-/// Returns the name under which a client asks the repository's server directly.
+/// Returns the name under which a client asks the repository's server directly. The tag is a
+/// placeholder.
 fn name_at_server(scope: &Scope) -> Option<ImageName> {
     let server: Server = scope.server.parse().ok()?;
     ImageName::new(&server.authority(), &scope.repository, "latest")
@@ -121,11 +126,11 @@ impl PulledRepository {
     /// Returns the repository's manifests, by their tasks.
     pub(crate) fn manifests(&self) -> impl Iterator<Item = (TaskId, ImageContent)> {
         let manifests = self.facts.values().filter_map(manifest_of);
-        manifests.filter_map(|manifest| Some((self.own_task(manifest.digest)?, manifest)))
+        manifests.filter_map(|manifest| Some((self.repository_task(manifest.digest)?, manifest)))
     }
 
-    /// Returns the repository's images. For each of the [`Self::manifests`] that some node has,
-    /// `entries` has the manifests or blobs that it lists.
+    /// Returns the repository's images. `entries` maps the task of each of the [`Self::manifests`]
+    /// to the manifests or blobs that this manifest lists. It lacks the manifests that no node has.
     pub(crate) fn images(
         &self,
         holdings: &Holdings,
@@ -133,7 +138,6 @@ impl PulledRepository {
     ) -> Vec<PulledImage> {
         let mut images = Vec::new();
         for (subject, fact) in &self.facts {
-            // A narrow tag is a tag as it resolves for clients that accept no index.
             let reference = match subject {
                 Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => tag.clone(),
                 Subject::Manifest(digest) => digest.to_string(),
@@ -149,8 +153,8 @@ impl PulledRepository {
             };
             let is_recent_tag = name.tag().is_some() && is_recent(fact.confirmed_at);
             let image = self.locate(name, root, holdings, entries);
-            // A fact has no value once the registry has withdrawn it. Such an image is listed only
-            // if the nodes still have all of one platform.
+            // `value` is `None` once the registry has withdrawn the tag or manifest. A withdrawn
+            // image is listed only if the nodes still have all blobs of one platform.
             let is_in_use = fact.value().is_some() && (image.has_root || is_recent_tag);
             if is_in_use || !image.complete_manifests.is_empty() {
                 images.push(image);
@@ -178,7 +182,7 @@ impl PulledRepository {
             bytes: 0,
         };
         let mut lengths = BTreeMap::new();
-        for (manifest, platform) in self.platforms(root, entries) {
+        for (manifest, platform) in self.platform_manifests(root, entries) {
             let Some(blobs) = self.entries_of(manifest, entries) else {
                 continue;
             };
@@ -198,19 +202,20 @@ impl PulledRepository {
                     .complete_manifests
                     .extend([root.digest, manifest.digest]);
             }
-            let with_all = holders.into_iter().reduce(|some, others| &some & &others);
+            let nodes_with_all = holders.into_iter().reduce(|some, others| &some & &others);
             image
                 .nodes_with_whole_image
-                .extend(with_all.unwrap_or_default());
+                .extend(nodes_with_all.unwrap_or_default());
         }
-        // The lengths are what the manifest's pusher has claimed.
+        // The lengths are only the claims of whoever pushed the manifest, so their sum may
+        // overflow.
         image.bytes = lengths.into_values().fold(0, u64::saturating_add);
         image
     }
 
-    /// Returns the manifests that list blobs: `root` itself, or those below it that the registry
-    /// has served.
-    fn platforms(
+    /// Returns the image's manifests that list blobs, with their platforms. If `root` is an index,
+    /// these are its entries that the registry has served. Otherwise `root` is the only one.
+    fn platform_manifests(
         &self,
         root: ImageContent,
         entries: &BTreeMap<TaskId, ManifestEntries>,
@@ -219,7 +224,8 @@ impl PulledRepository {
             return vec![(root, None)];
         }
         let mut listed = self.entries_of(root, entries).cloned().unwrap_or_default();
-        // If an index has entries with a platform, its other entries are attestations.
+        // In an index that names platforms, the entries without a platform are attestations, which
+        // are not images.
         if listed.iter().any(|(_, platform)| platform.is_some()) {
             listed.retain(|(_, platform)| platform.is_some());
         }
@@ -236,25 +242,26 @@ impl PulledRepository {
         manifest: ImageContent,
         entries: &'a BTreeMap<TaskId, ManifestEntries>,
     ) -> Option<&'a ManifestEntries> {
-        entries.get(&self.own_task(manifest.digest)?)
+        entries.get(&self.repository_task(manifest.digest)?)
     }
 
     /// Returns the tasks from which the proxy would serve a manifest or blob in an outage.
     fn tasks(&self, item: ImageContent) -> Vec<TaskId> {
         let is_blob = item.manifest_type.is_none();
         match self.facts.get(&Subject::possession(item.digest)) {
-            // A proof of possession lets the repository use the blob in other repositories' tasks.
-            Some(proof) if !self.is_trusted && is_blob => {
+            // A proof of possession lets the repository be served from the tasks in which other
+            // repositories' pulls have stored the blob.
+            Some(proof) if !self.is_registry_trusted && is_blob => {
                 possession::readable_tasks(&self.scope, item.digest, proof)
             }
-            _ => Vec::from_iter(self.own_task(item.digest)),
+            _ => Vec::from_iter(self.repository_task(item.digest)),
         }
     }
 
     /// Returns the task in which the repository's own pulls store a manifest or blob. An untrusted
     /// registry's repository has no task for a SHA-512 digest.
-    fn own_task(&self, digest: Digest) -> Option<TaskId> {
-        if self.is_trusted {
+    fn repository_task(&self, digest: Digest) -> Option<TaskId> {
+        if self.is_registry_trusted {
             Some(TaskId::blob(digest))
         } else {
             possession::repository_task(&self.scope, digest)

@@ -1,4 +1,5 @@
-//! The outcome of a request, as a value: a [`Reply`] or a [`Failure`]. `respond` writes either.
+//! The outcome of a request, as a value: a [`Reply`] or a [`Failure`]. The module `respond` turns
+//! either into an HTTP response.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ pub struct Reply {
 pub enum ServedFrom {
     /// The swarm serves the body, as this task. A file of unknown length has no single task.
     Swarm(Option<TaskId>),
-    /// The content bypasses the swarm for this reason. The text has any details.
+    /// The content bypasses the swarm for this reason. The string has details, and may be empty.
     Missed(MissReason, String),
     /// The body is not content that the swarm could serve, such as a token, a page or the response
     /// to a HEAD. A manifest has this value too, even if it comes from the swarm.
@@ -66,11 +67,11 @@ impl Reply {
     }
 
     pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> Self {
-        let kind = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        Self::in_memory(status, HeaderMap::from_iter([kind]), body)
+        let content_type = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        Self::in_memory(status, HeaderMap::from_iter([content_type]), body)
     }
 
-    /// Creates the reply to a HEAD.
+    /// Creates the reply to a HEAD for content of `length` bytes.
     pub(crate) fn head(mut headers: HeaderMap, length: u64) -> Self {
         headers.insert(CONTENT_LENGTH, length.into());
         Self::in_memory(StatusCode::OK, headers, "")
@@ -95,8 +96,9 @@ pub enum Failure {
         error_class: ErrorClass,
         /// The status at the end of any redirects.
         status: StatusCode,
-        /// The response for the client. If the agent has followed redirects to a server that may
-        /// accept the client although it refused the agent, this is the first redirect.
+        /// The response for the client. If the agent has followed redirects and their target has
+        /// refused it, that server may still accept the client. This is then the first redirect, so
+        /// that the client can follow it itself.
         response: Box<Response<ResponseBody>>,
     },
     /// The upstream has sent no response that the client could be given.
@@ -106,8 +108,8 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Wraps an upstream's refusal. If `response` is a redirect, an extension holds the status of
-    /// its target.
+    /// Wraps an upstream's refusal. If `response` is a redirect whose target has refused, the
+    /// target's `StatusCode` is among the response's extensions.
     pub(crate) fn refused_by_upstream(response: Response<Bytes>) -> Self {
         Self::ErrorResponse {
             error_class: ErrorClass::Refused,
@@ -168,7 +170,7 @@ impl Failure {
         }
     }
 
-    /// Returns whether the upstream sends the client to a token service.
+    /// Returns whether the failure is a 401 whose challenge names a token service.
     #[must_use]
     pub fn asks_for_token(&self) -> bool {
         self.challenge()
@@ -198,8 +200,8 @@ impl From<Refusal> for Failure {
 
 impl From<Arc<UpstreamError>> for Failure {
     fn from(error: Arc<UpstreamError>) -> Self {
-        // A client that stalls in its request body also fails the request to the upstream, which is
-        // not at fault.
+        // If a client stalls in its request body, the request to the upstream fails too, but the
+        // upstream is not at fault.
         if StalledRequest::is_cause_of(&*error) {
             Self::RefusedByAgent(Refusal::ClientStalled(StalledRequest))
         } else {
@@ -227,8 +229,8 @@ pub enum Refusal {
          registry_mirror.listeners"
     )]
     NoRegistryNamed,
-    /// The `Host` is unknown and may come from DNS rebinding. The operator must list any custom
-    /// names.
+    /// The `Host` header is none of this node's known names, so the request may come from DNS
+    /// rebinding. The operator must list further names in `node.host_names`.
     #[error(
         "this host is not known by that name: add it to node.host_names in the agent's \
          configuration, or use an IP address"
@@ -255,7 +257,8 @@ pub enum Refusal {
          darter status"
     )]
     PassThroughMode,
-    /// Models and packages are served only to local clients and on their dedicated port.
+    /// The request is for an endpoint, but this port does not serve endpoints to this client. They
+    /// are served on their own port, and on the proxy's port only if that is on loopback.
     #[error(
         "models and packages are served only to this host, and only if proxy.listen is on \
          loopback: set endpoints.listen to serve them to other clients, such as pods"
@@ -269,8 +272,8 @@ pub enum Refusal {
     /// The request exceeds the limit on header fields.
     #[error("the request has too many header fields")]
     TooManyHeaders,
-    /// The client stalled in the middle of its request. The registry must discard the part it
-    /// received.
+    /// The client stalled in the middle of its request. The registry must discard the bytes that it
+    /// has received.
     #[error(transparent)]
     ClientStalled(StalledRequest),
     /// The client may not reach this host through the proxy.
@@ -286,7 +289,7 @@ pub enum Refusal {
         /// The requested host.
         host: String,
     },
-    /// The request's host differs from that of its connection.
+    /// The request names another host than the one for which its connection was opened.
     #[error("this connection is for {host} only")]
     Misdirected {
         /// The connection's host.
@@ -316,17 +319,17 @@ pub enum Refusal {
         "the cluster has just served this manifest for a tag, while the registry failed: delete it in a minute"
     )]
     DeleteAfterStaleTag,
-    /// The sealed (encrypted) credentials in the URL have expired, or this agent has not issued
-    /// them for this URL.
+    /// The sealed credentials in the URL have expired, or this agent has not issued them for this
+    /// URL.
     #[error("this URL has expired: request the blob again")]
     ExpiredUrl,
-    /// The URL lies below the path of the agent's own token service (its realm), but no agent has
-    /// put this URL into a challenge.
+    /// The URL lies below the path of the agent's own token service (its realm), but it is not one
+    /// that an agent has put into a challenge.
     #[error("no registry has named this token service: request the image again")]
     UnknownRealm,
     /// The client answers a challenge that the agent has issued in place of a registry that did not
-    /// respond, but cannot get a substitute token. It asks for more than a pull, names no image, or
-    /// has credentials with which the agent cannot sign in.
+    /// respond, but cannot get a substitute token. The client asks for more than the right to pull,
+    /// names no image, or has credentials with which the agent cannot sign in.
     #[error("the registry has not answered, so tokens are issued only for pulls")]
     NoSubstituteToken,
 }

@@ -1,4 +1,5 @@
-//! The pulls of this node, as the proxy uses them.
+//! The trait through which the proxy reads blobs from the swarm, and otherwise uses the crate
+//! `exchange`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use darter_swarm::wire::Note;
 use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
 
-/// This node's pulls. The proxy's tests substitute a swarm with scripted failures.
+/// An agent uses `Pulls` as its implementation. The proxy's tests use one with scripted failures.
 #[async_trait]
 pub trait BlobProvider: Send + Sync {
     /// Opens a range of a blob in the swarm. See [`pull::open`].
@@ -25,21 +26,22 @@ pub trait BlobProvider: Send + Sync {
         length: u64,
     ) -> Result<BlobStream, PullError>;
 
-    /// See [`Pulls::open_unknown_length`].
+    /// Opens a file whose upstream declares no length. See [`Pulls::open_unknown_length`].
     fn open_unknown_length(
         self: Arc<Self>,
         task: TaskId,
         upstream_request: UpstreamRequest,
     ) -> BlobStream;
 
-    /// Records the layers that a client may request next. See [`Pulls::expect_layers`].
+    /// Records the layers that a client may request next, each as its task and its length in bytes.
+    /// See [`Pulls::expect_layers`].
     fn expect_layers(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>);
 
     /// Stores a blob that is in memory. See [`Pulls::store_in_background`].
     fn store_in_background(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
-    /// Fails if a client that resumes a download with `range` may have got wrong bytes before. See
-    /// [`pull::check_resumption`].
+    /// Fails if a client that resumes a download with `range` may have got wrong bytes before.
+    /// `length` is that of the whole task. See [`pull::check_resumption`].
     async fn check_resumption(
         &self,
         task: TaskId,
@@ -48,16 +50,17 @@ pub trait BlobProvider: Send + Sync {
         range: &Range<u64>,
     ) -> Result<(), PullError>;
 
-    /// Has the cluster discard a task whose bytes were wrong. See [`pull::report_wrong_bytes`].
+    /// Reports that a task's bytes were wrong, so that all members discard them and clients do not
+    /// resume after them. See [`pull::report_wrong_bytes`].
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
-    /// Chooses between a file's task ID and the ID that earlier releases give the same file. See
-    /// [`Pulls::choose_task_id`].
+    /// Chooses between a file's ID, `task`, and `earlier`, the ID that earlier releases of darter
+    /// give the same file. See [`Pulls::choose_task_id`].
     fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
-    /// Returns a short text that the home of `name` keeps, after replacing it if there is a `text`.
-    /// `name` is only a key, and need not be the ID of any content. See
-    /// [`Pulls::read_or_write_note`].
+    /// Returns a *note*, a short text that the home of `name` stores for the cluster, and its age.
+    /// If there is a `text`, it replaces the note first. `name` is only a key, and need not be the
+    /// ID of any content. See [`Pulls::read_or_write_note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
     /// Returns the map from blobs to the names of their images. See [`Pulls::image_names`].

@@ -1,5 +1,5 @@
 //! Finds a company's outbound HTTP proxy, through which the runtime reaches its registries. The
-//! agent contacts them in the runtime's place, so it probably needs that proxy too.
+//! agent contacts those registries in the runtime's place, so it probably needs that proxy too.
 
 use super::args::RuntimeKind;
 use super::containerd;
@@ -8,19 +8,21 @@ use super::setup::{CRIO_SERVICE, RuntimeSetup};
 use super::unit::SystemdUnit;
 use super::upstream::redacted_host_url;
 
-/// Returns a problem if the runtime has such a proxy. This does not check whether the agent has one
-/// too: the agent does that itself before it reports the problem.
+/// Returns a problem if the runtime uses an outbound proxy other than the agent. The problem is
+/// saved even if the agent has a proxy too. The running agent checks its own environment before it
+/// shows the problem.
 pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
-    let service = match setup.args.runtime {
+    let unit_name = match setup.args.runtime {
         RuntimeKind::Containerd => {
             // The name of containerd's systemd unit is taken from the command that restarts it.
             containerd::restart_command(setup).strip_prefix("systemctl restart ")?
         }
         RuntimeKind::Crio => CRIO_SERVICE,
-        // For docker, `proxy::refuse_other_proxy` already fails if another proxy is set.
+        // For docker, `proxy::refuse_other_proxy` already fails if dockerd has a proxy other than
+        // the agent.
         RuntimeKind::Docker => return None,
     };
-    let unit = SystemdUnit::read(&setup.root, service).ok()?;
+    let unit = SystemdUnit::read(&setup.root, unit_name).ok()?;
     let proxy = unit.proxy_variable("HTTPS_PROXY")?;
     if proxy.value.is_empty() || proxy.value == setup.agent_url() {
         return None;

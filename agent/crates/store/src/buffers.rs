@@ -13,14 +13,15 @@ use bytes::Bytes;
 use darter_common::lock::lock;
 use memmap2::{Advice, MmapMut, MmapOptions};
 
-/// The size of one disk read. It makes system call overhead negligible, while a thousand readers
-/// still fit in memory. The sizes of mapped buffers are multiples of it.
+/// The size of one disk read. At this size, the overhead of system calls is negligible, and the
+/// buffers of a thousand readers still fit in memory. The sizes of mapped buffers are multiples of
+/// it.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Limit on the total size of the idle buffers. Beyond it, the oldest are unmapped.
 const IDLE_BYTES_MAX: usize = 16 << 20;
 
-/// The size of a huge page on x86, and on ARM with small pages of 4 KiB.
+/// The size of a huge page on x86, and on ARM if its normal pages have 4 KiB.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The buffers of one store.
@@ -40,7 +41,8 @@ struct PoolState {
 /// A buffer to fill. It is not zeroed, so it may still have the bytes of its last use.
 #[derive(Debug)]
 pub struct Buffer {
-    /// `None` for a small buffer, or if mapping failed. `heap` is then used instead.
+    /// The anonymous mapping. It is `None` for a small buffer, or if `mmap` has failed. `heap` is
+    /// then used instead.
     mapped: Option<MmapMut>,
     heap: Vec<u8>,
     length: usize,
@@ -51,7 +53,8 @@ impl BufferPool {
     /// Returns a buffer of `length` bytes.
     #[must_use]
     pub fn take(self: &Arc<Self>, length: usize) -> Buffer {
-        let mapped = mapped_size(length).and_then(|size| self.reuse(size).or_else(|| map(size)));
+        let mapped =
+            mapped_size(length).and_then(|size| self.reuse(size).or_else(|| map_anonymous(size)));
         lock(&self.state).in_use_bytes += mapped.as_ref().map_or(0, |mapped| mapped.len());
         Buffer {
             heap: vec![0; if mapped.is_some() { 0 } else { length }],
@@ -61,14 +64,14 @@ impl BufferPool {
         }
     }
 
-    /// Copies `parts` into one buffer, in order.
+    /// Copies `slices` into one buffer, in order.
     #[must_use]
-    pub fn concat_into_buffer(self: &Arc<Self>, parts: &[impl AsRef<[u8]>]) -> Bytes {
-        let mut buffer = self.take(parts.iter().map(|part| part.as_ref().len()).sum());
-        let mut at = 0;
-        for part in parts.iter().map(AsRef::as_ref) {
-            buffer[at..at + part.len()].copy_from_slice(part);
-            at += part.len();
+    pub fn concat_into_buffer(self: &Arc<Self>, slices: &[impl AsRef<[u8]>]) -> Bytes {
+        let mut buffer = self.take(slices.iter().map(|slice| slice.as_ref().len()).sum());
+        let mut offset = 0;
+        for slice in slices.iter().map(AsRef::as_ref) {
+            buffer[offset..offset + slice.len()].copy_from_slice(slice);
+            offset += slice.len();
         }
         Bytes::from_owner(buffer)
     }
@@ -80,21 +83,22 @@ impl BufferPool {
 
     /// Returns the idle buffers to the system.
     pub(super) fn free_idle_buffers(&self) {
+        // The buffers are unmapped after the lock is released.
         let _idle = lock(&self.state).trim(0);
     }
 
     /// Takes the most recently used idle buffer of exactly `size` bytes.
     fn reuse(&self, size: usize) -> Option<MmapMut> {
         let mut state = lock(&self.state);
-        let at = state.idle.iter().rposition(|idle| idle.len() == size)?;
+        let index = state.idle.iter().rposition(|idle| idle.len() == size)?;
         state.idle_bytes -= size;
-        state.idle.remove(at)
+        state.idle.remove(index)
     }
 }
 
 impl PoolState {
-    /// Removes and returns the oldest idle buffers, until at most `bytes_max` are idle. Drop them
-    /// outside the lock.
+    /// Removes and returns the oldest idle buffers, until at most `bytes_max` are idle. The caller
+    /// should drop them after it has released the lock.
     fn trim(&mut self, bytes_max: usize) -> Vec<MmapMut> {
         let mut surplus = Vec::new();
         while self.idle_bytes > bytes_max
@@ -114,7 +118,7 @@ fn mapped_size(length: usize) -> Option<usize> {
 }
 
 /// Maps `size` bytes of anonymous memory. Returns `None` if the system refuses.
-fn map(size: usize) -> Option<MmapMut> {
+fn map_anonymous(size: usize) -> Option<MmapMut> {
     let mapped = MmapOptions::new().len(size).map_anon().ok()?;
     // Both kinds of advice are only hints, so errors are ignored. Populating all pages with one
     // call is cheaper than a page fault for each.
@@ -177,8 +181,9 @@ impl Drop for Buffer {
 mod tests {
     use super::*;
 
-    /// Returns the size of the buffers in use and of the idle ones, in units of `CHUNK_BYTES`.
-    fn chunks(pool: &BufferPool) -> [usize; 2] {
+    /// Returns the total size of the buffers in use, and that of the idle ones, in units of
+    /// `CHUNK_BYTES`.
+    fn in_use_and_idle_chunks(pool: &BufferPool) -> [usize; 2] {
         let state = lock(&pool.state);
         [state.in_use_bytes, state.idle_bytes].map(|bytes| bytes / CHUNK_BYTES)
     }
@@ -187,25 +192,25 @@ mod tests {
     fn a_buffer_is_reused_once_its_last_slice_is_dropped() {
         let pool = Arc::new(BufferPool::default());
         let first = pool.concat_into_buffer(&[vec![1; CHUNK_BYTES], vec![2; 5]]);
-        let part = first.slice(CHUNK_BYTES - 1..CHUNK_BYTES + 1);
+        let slice = first.slice(CHUNK_BYTES - 1..CHUNK_BYTES + 1);
         drop(first);
-        assert_eq!((chunks(&pool), &part[..]), ([2, 0], &[1, 2][..]));
-        drop(part);
-        assert_eq!(chunks(&pool), [0, 2]);
+        assert_eq!((in_use_and_idle_chunks(&pool), &slice[..]), ([2, 0], &[1, 2][..]));
+        drop(slice);
+        assert_eq!(in_use_and_idle_chunks(&pool), [0, 2]);
         let second = pool.concat_into_buffer(&[vec![3; CHUNK_BYTES + 1]]);
         assert!(second == vec![3; CHUNK_BYTES + 1]);
-        assert_eq!(chunks(&pool), [2, 0]);
+        assert_eq!(in_use_and_idle_chunks(&pool), [2, 0]);
     }
 
     #[test]
-    fn few_bytes_hold_no_large_buffer() {
+    fn freezing_a_few_bytes_frees_the_large_buffer() {
         let pool = Arc::new(BufferPool::default());
-        for (length, in_use) in [(3, 0), (CHUNK_BYTES, 1), (8 * CHUNK_BYTES - 1, 8)] {
+        for (length, in_use_chunks) in [(3, 0), (CHUNK_BYTES, 1), (8 * CHUNK_BYTES - 1, 8)] {
             let mut buffer = pool.take(8 * CHUNK_BYTES);
             buffer.fill(7);
             let bytes = buffer.freeze(length);
             assert!(bytes == vec![7; length]);
-            assert_eq!(chunks(&pool)[0], in_use);
+            assert_eq!(in_use_and_idle_chunks(&pool)[0], in_use_chunks);
         }
     }
 
@@ -215,8 +220,9 @@ mod tests {
         drop(Vec::from_iter(
             (1..20).map(|chunks| pool.take(chunks * CHUNK_BYTES)),
         ));
-        assert_eq!(chunks(&pool), [0, 17 + 18 + 19]);
+        // Only the three buffers that were dropped last fit into `IDLE_BYTES_MAX`.
+        assert_eq!(in_use_and_idle_chunks(&pool), [0, 17 + 18 + 19]);
         pool.free_idle_buffers();
-        assert_eq!(chunks(&pool), [0, 0]);
+        assert_eq!(in_use_and_idle_chunks(&pool), [0, 0]);
     }
 }

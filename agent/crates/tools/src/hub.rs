@@ -2,7 +2,7 @@
 //!
 //! As in huggingface_hub, the token belongs to the hub in `HF_ENDPOINT`, or else to the public hub.
 //! Without that variable, a command asks the hub that its agent is configured to use
-//! (`endpoints.hf`). If the agent's hub is not the public one, huggingface.co, it gets no token.
+//! (`endpoints.hf`). That hub then gets the token only if it is the public one, huggingface.co.
 //!
 //! The variables and the file with the token are those of huggingface_hub 2.9.0:
 //! <https://github.com/huggingface/huggingface_hub/blob/v2.9.0/src/huggingface_hub/constants.py>
@@ -32,15 +32,15 @@ const ENDPOINT_VARIABLE: &str = "HF_ENDPOINT";
 pub const TOKEN_VARIABLE: &str = "HF_TOKEN";
 
 /// The earlier name of [`TOKEN_VARIABLE`].
-const LEGACY_TOKEN: &str = "HUGGING_FACE_HUB_TOKEN";
+const LEGACY_TOKEN_VARIABLE: &str = "HUGGING_FACE_HUB_TOKEN";
 
 /// The most bytes that are read of the file with the token.
 const TOKEN_BYTES_MAX: u64 = 16 << 10;
 
 /// The header in which a hub explains an error.
-const ERROR_MESSAGE: &str = "x-error-message";
+const ERROR_MESSAGE_HEADER: &str = "x-error-message";
 
-/// The most characters of that explanation that are shown.
+/// The most characters that are shown of a hub's explanation of an error.
 const EXPLANATION_CHARS_MAX: usize = 300;
 
 /// The variable that forbids sending any token.
@@ -54,13 +54,13 @@ const HUB_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user's hub and its token.
 pub struct UserHub {
-    /// The hub in `HF_ENDPOINT`, if that is set. Otherwise `switch_to_agent_hub` may put an agent's
-    /// `/hf` here.
+    /// The hub in `HF_ENDPOINT`, if that is set. Otherwise `switch_to_agent_hub` may put the URL of
+    /// an agent's `/hf` endpoint here. `None` means the public hub.
     pub endpoint: Option<Url>,
-    /// The value of `Authorization` for that hub, or else for the public hub, huggingface.co.
+    /// The value of the `Authorization` header for the hub in `endpoint`.
     pub authorization: Option<String>,
-    /// Whether no variable has a token, so that any token is the one that `hf auth login` has
-    /// saved. The user has not chosen such a token for this command.
+    /// Whether the token, if there is one, comes from the file that `hf auth login` has saved, and
+    /// not from a variable. The user has not chosen a saved token for this command.
     pub is_saved_token: bool,
 }
 
@@ -69,7 +69,7 @@ impl UserHub {
     ///
     /// # Errors
     /// Fails if `HF_ENDPOINT` is set to anything but a URL. The command does not fall back to
-    /// another hub, which the token is not meant for.
+    /// another hub, because the token is not meant for any other.
     pub fn from_environment() -> Result<Self, String> {
         Self::read(|name| Some(std::env::var_os(name)?.to_string_lossy().into_owned()))
     }
@@ -83,19 +83,19 @@ impl UserHub {
                     format!("{ENDPOINT_VARIABLE} is set, but not to an http or https URL")
                 })
         });
-        let is_forbidden = variable(DISABLE_TOKEN_VARIABLE)
+        let is_token_disabled = variable(DISABLE_TOKEN_VARIABLE)
             .is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase()));
-        let cleaned =
+        let trimmed =
             |token: String| Some(token.trim().to_owned()).filter(|token| !token.is_empty());
-        let given = [TOKEN_VARIABLE, LEGACY_TOKEN]
+        let variable_token = [TOKEN_VARIABLE, LEGACY_TOKEN_VARIABLE]
             .into_iter()
-            .find_map(|name| cleaned(variable(name)?));
-        let is_saved_token = given.is_none();
-        let token = given.or_else(|| cleaned(saved_token(&variable)?));
+            .find_map(|name| trimmed(variable(name)?));
+        let is_saved_token = variable_token.is_none();
+        let token = variable_token.or_else(|| trimmed(saved_token(&variable)?));
         Ok(Self {
             endpoint: endpoint.transpose()?,
             authorization: token
-                .filter(|_| !is_forbidden)
+                .filter(|_| !is_token_disabled)
                 .map(|token| format!("Bearer {token}")),
             is_saved_token,
         })
@@ -109,9 +109,10 @@ impl UserHub {
             .map_or(model::PUBLIC_HUB_URL, Url::as_str)
     }
 
-    /// Switches to the hub of the agent whose proxy is at `agent`, unless the user named a hub, or
-    /// the agent has the public one or does not say which. A switch drops the token, and returns a
-    /// warning if there was a token.
+    /// Switches to the `/hf` endpoint of the agent whose proxy listens on `agent`, a `HOST:PORT`.
+    /// Nothing changes if the user has named a hub, if the agent uses the public hub, or if the
+    /// agent does not name its hub. A switch drops the token, and returns a warning if there was a
+    /// token.
     pub(crate) async fn switch_to_agent_hub(&mut self, agent: &str) -> Option<String> {
         if self.endpoint.is_some() {
             return None;
@@ -126,28 +127,27 @@ impl UserHub {
             .map(|_| token_withheld_warning(Some(&hub)))
     }
 
-    /// Prepares for a preheat, in which agents download a model before any client asks for it. An
-    /// agent then asks its own `hub` on the user's behalf. `hub` is `None` for an older agent,
-    /// which does not say which hub it uses. Drops a token that belongs to another hub, and then
-    /// returns a warning.
+    /// Prepares for a preheat, in which an agent asks its own hub, `agent_hub`, on the user's
+    /// behalf. `agent_hub` is `None` for an agent of an older release, which does not name its hub.
+    /// If the token is not known to belong to `agent_hub`, drops it and returns a warning.
     ///
     /// # Errors
     /// Fails if `HF_ENDPOINT` is set, and is not known to lead to the agent's hub.
     pub async fn prepare_for_preheat(
         &mut self,
-        hub: Option<&str>,
+        agent_hub: Option<&str>,
     ) -> Result<Option<String>, String> {
         let Some(endpoint) = &self.endpoint else {
-            let is_public = hub.is_some_and(|hub| is_same_hub(hub, model::PUBLIC_HUB_URL));
-            let unused = self.authorization.take_if(|_| !is_public);
-            return Ok(unused.map(|_| token_withheld_warning(hub)));
+            let is_public = agent_hub.is_some_and(|hub| is_same_hub(hub, model::PUBLIC_HUB_URL));
+            let withheld = self.authorization.take_if(|_| !is_public);
+            return Ok(withheld.map(|_| token_withheld_warning(agent_hub)));
         };
-        let leads_to_hub = match hub {
+        let leads_to_hub = match agent_hub {
             Some(hub) if is_same_hub(hub, endpoint.as_str()) => true,
-            // The user may have named an agent's `/hf`, with the same hub behind it.
+            // The user may have named the `/hf` endpoint of an agent that uses the same hub.
             Some(hub) if has_agent_path(endpoint) => hub_of_agent(&host_and_port(endpoint))
                 .await
-                .is_some_and(|behind| is_same_hub(hub, &behind)),
+                .is_some_and(|hub_behind_endpoint| is_same_hub(hub, &hub_behind_endpoint)),
             Some(_) => false,
             // The agent's hub is unknown, so only `/hf` on loopback is taken to lead to it.
             None => is_agent_endpoint(endpoint, None),
@@ -158,7 +158,7 @@ impl UserHub {
         Err(format!(
             "{ENDPOINT_VARIABLE} does not lead to {}, so nothing was sent. An agent preheats \
              only from its endpoints.hf",
-            describe(hub)
+            describe_agent_hub(agent_hub)
         ))
     }
 }
@@ -173,8 +173,8 @@ fn saved_token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
         })
     };
     let cache = || path("XDG_CACHE_HOME").or_else(|| Some(path("HOME")?.join(".cache")));
-    let hub_home = || path("HF_HOME").or_else(|| Some(cache()?.join("huggingface")));
-    let file = path("HF_TOKEN_PATH").or_else(|| Some(hub_home()?.join("token")))?;
+    let hf_home = || path("HF_HOME").or_else(|| Some(cache()?.join("huggingface")));
+    let file = path("HF_TOKEN_PATH").or_else(|| Some(hf_home()?.join("token")))?;
     let mut token = String::new();
     let mut file = File::open(file).ok()?.take(TOKEN_BYTES_MAX);
     file.read_to_string(&mut token).ok()?;
@@ -183,8 +183,8 @@ fn saved_token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
 
 /// Returns the hub's own explanation of an error, in a form that is safe to print.
 #[must_use]
-pub fn error_explanation(response: &HeaderMap) -> Option<String> {
-    let message = String::from_utf8_lossy(response.get(ERROR_MESSAGE)?.as_bytes());
+pub fn error_explanation(headers: &HeaderMap) -> Option<String> {
+    let message = String::from_utf8_lossy(headers.get(ERROR_MESSAGE_HEADER)?.as_bytes());
     let message: String = message.chars().take(EXPLANATION_CHARS_MAX).collect();
     Some(sanitized(&redact_urls_in(&message)).into_owned())
 }
@@ -193,11 +193,11 @@ fn token_withheld_warning(hub: Option<&str>) -> String {
     format!(
         "{TOKEN_VARIABLE} is not sent to {}, and nor is the token of `hf auth login`. Without \
          {ENDPOINT_VARIABLE}, a token is for the public hub. To send it, set {ENDPOINT_VARIABLE} to the agent's {AGENT_PATH}",
-        describe(hub)
+        describe_agent_hub(hub)
     )
 }
 
-fn describe(hub: Option<&str>) -> String {
+fn describe_agent_hub(hub: Option<&str>) -> String {
     let name = hub.map(|hub| format!(" ({hub})"));
     format!("the agent's hub{}", name.unwrap_or_default())
 }
@@ -212,8 +212,8 @@ fn is_same_hub(one: &str, other: &str) -> bool {
     canonical(one).is_some_and(|one| Some(one) == canonical(other))
 }
 
-/// Returns whether `hub` is the `/hf` endpoint of the agent at `agent`, or of an agent on this
-/// machine.
+/// Returns whether `hub` is the `/hf` endpoint of the agent whose `HOST:PORT` is `agent`, or of an
+/// agent on this machine.
 pub(crate) fn is_agent_endpoint(hub: &Url, agent: Option<&str>) -> bool {
     let address = host_and_port(hub);
     has_agent_path(hub) && (agent == Some(&address) || is_loopback(&address))
@@ -302,7 +302,7 @@ mod tests {
             ("XDG_CACHE_HOME", "~/xdg", Some("xdg")),
             ("HF_HOME", "~/hf", Some("home")),
             ("HF_TOKEN_PATH", "~/path", Some("path")),
-            (LEGACY_TOKEN, "legacy", Some("legacy")),
+            (LEGACY_TOKEN_VARIABLE, "legacy", Some("legacy")),
             (TOKEN_VARIABLE, "given", Some("given")),
             (DISABLE_TOKEN_VARIABLE, "1", None),
         ] {
@@ -314,10 +314,10 @@ mod tests {
 
     #[test]
     fn the_token_can_be_forbidden() {
-        for (forbidden, sent) in [("0", Some("Bearer t")), ("1", None), ("True", None)] {
+        for (disable_value, expected) in [("0", Some("Bearer t")), ("1", None), ("True", None)] {
             let user =
-                read(&[(TOKEN_VARIABLE, "t\n"), (DISABLE_TOKEN_VARIABLE, forbidden)]).unwrap();
-            assert_eq!(user.authorization.as_deref(), sent);
+                read(&[(TOKEN_VARIABLE, "t\n"), (DISABLE_TOKEN_VARIABLE, disable_value)]).unwrap();
+            assert_eq!(user.authorization.as_deref(), expected);
         }
     }
 
@@ -325,7 +325,8 @@ mod tests {
     async fn an_agent_gets_only_the_token_of_its_own_hub() {
         let public = Some("https://huggingface.co/");
         let private = Some("https://hub.test/a");
-        for (endpoint, hub, is_sent) in [
+        // In the last column, `Err` means that the preheat is refused.
+        for (endpoint, hub, is_token_sent) in [
             (None, public, Ok(true)),
             (None, private, Ok(false)),
             (None, None, Ok(false)),
@@ -345,7 +346,7 @@ mod tests {
             let outcome = warning.map(|warning| (user.authorization.is_some(), warning.is_none()));
             assert_eq!(
                 outcome,
-                is_sent.map(|sent| (sent, sent)),
+                is_token_sent.map(|sent| (sent, sent)),
                 "{endpoint:?} {hub:?}"
             );
         }

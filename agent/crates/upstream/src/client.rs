@@ -1,6 +1,6 @@
 //! The HTTP client for upstreams (`Upstream`): its settings, and the sending of one request with
-//! its timeout and its single retry. This is the one place where the credentials that the agent
-//! holds become a header.
+//! its timeout and its single retry. This is the one place where the agent adds a password or a
+//! token of an `Auth` to a request, as a header.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -42,19 +42,18 @@ use crate::redirect_cache::RedirectCache;
 use crate::request::{UpstreamRequest, VerbatimHeaders};
 use crate::target::{TargetError, UpstreamTarget};
 
-/// How long the response to a GET or HEAD may take to begin. Such a request normally ends earlier,
-/// with its client's own timeout. The limit is so long because a pull-through cache such as Nexus
-/// sends nothing until it has the whole content.
+/// How long the response to a GET or HEAD may take to begin. A request without a response normally
+/// ends earlier, when its client times out. The limit is so long because a pull-through cache such
+/// as Nexus sends nothing until it has the whole content.
 const READ_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long the response to any other request may take to begin, counted from its body's last
-/// activity. Committing a large upload to an object store takes minutes.
+/// How long the response to any other request may take to begin, counted from the last activity of
+/// the request's body. Committing a large upload to an object store takes minutes.
 const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The size of [`Upstream::last_granted_at`]. An entry shows that the upstream has granted a
-/// request at that time. The least recently used entry is evicted, and the proxy then has to ask
-/// the upstream again.
-const FETCH_TIMES_MAX: usize = 4096;
+/// The most entries in [`Upstream::last_granted_at`]. Beyond it, the least recently used entry is
+/// evicted, and the proxy has to ask the upstream for that grant again.
+const GRANT_TIMES_MAX: usize = 4096;
 
 /// The function that is called when a registry refuses a request even after a token refresh (see
 /// [`Upstream::on_refused_refresh`]).
@@ -72,18 +71,18 @@ pub struct ConnectionPolicy {
     pub client_certificate: Option<ClientCertificate>,
 }
 
-/// The registry client's settings.
+/// The settings of an `Upstream`.
 #[derive(Clone, Debug, Default)]
 pub struct UpstreamSettings {
     /// How to connect to each registry.
     pub policies: BTreeMap<HostPattern, ConnectionPolicy>,
-    /// Further CAs for single servers. The agent may connect to a host in `policies` at a loopback
-    /// or link-local address. An entry here does not allow that.
+    /// Further CAs for single servers. Unlike an entry in `policies`, an entry here does not allow
+    /// the agent to connect to the host at a loopback or link-local address.
     pub extra_ca_certificates: Vec<(HostPort, Vec<CertificateDer<'static>>)>,
     /// The addresses on which this agent listens. It never connects to them.
     pub own_listen_addresses: Vec<SocketAddr>,
-    /// Configured hosts, which may have loopback or link-local addresses. The hosts in `policies`
-    /// are included automatically.
+    /// The hosts to which the agent may connect even at a loopback or link-local address. The hosts
+    /// in `policies` are included automatically.
     pub hosts_allowed_local_addresses: BTreeSet<HostPattern>,
     /// The resolv.conf that names the Kubernetes cluster's DNS, for hosts that are Services.
     pub cluster_resolv_conf: Option<PathBuf>,
@@ -91,9 +90,9 @@ pub struct UpstreamSettings {
 
 impl UpstreamSettings {
     /// Returns the private CAs of each host that has any.
-    fn authorities(&self) -> BTreeMap<HostPattern, Vec<CertificateDer<'static>>> {
+    fn private_cas(&self) -> BTreeMap<HostPattern, Vec<CertificateDer<'static>>> {
         let policies = self.policies.iter();
-        let mut all: BTreeMap<_, _> = policies
+        let mut cas_by_host: BTreeMap<_, _> = policies
             .filter(|(_, policy)| !policy.ca_certificates.is_empty())
             .map(|(host, policy)| (host.clone(), policy.ca_certificates.clone()))
             .collect();
@@ -104,19 +103,19 @@ impl UpstreamSettings {
                 port: None,
                 ..host.clone()
             };
-            let inherited = all.get(&any_port.into()).cloned().unwrap_or_default();
-            all.entry(host.clone().into())
+            let inherited = cas_by_host.get(&any_port.into()).cloned().unwrap_or_default();
+            cas_by_host.entry(host.clone().into())
                 .or_insert(inherited)
                 .extend_from_slice(extra);
         }
-        all
+        cas_by_host
     }
 }
 
-/// The registry client. An agent has one shared instance.
+/// The HTTP client for all upstreams. An agent has one shared instance.
 pub struct Upstream {
+    /// Opens the connections: it has the dialer, the outbound proxies and the TLS configuration.
     pub(crate) egress: Arc<Egress>,
-    /// The hosts that are configured for plain HTTP.
     pub(crate) plain_http_hosts: Vec<HostPattern>,
     pub(crate) pool: ClientPool,
     pub(crate) limits: UpstreamLimits,
@@ -125,15 +124,16 @@ pub struct Upstream {
     pub(crate) accounts: Accounts,
     pub(crate) refused_refresh_listener: OnceLock<Box<RefusalListener>>,
     /// When an upstream last sent the content of a request, or a redirect to that content, by
-    /// [`UpstreamRequest::url_and_credentials_hash`]. The proxy adds the times that other members
-    /// have reported.
-    pub last_granted_at: LruTable<blake3::Hash, Instant, FETCH_TIMES_MAX>,
+    /// [`UpstreamRequest::url_and_credentials_hash`]. The crate `proxy` adds the times that other
+    /// members have reported.
+    pub last_granted_at: LruTable<blake3::Hash, Instant, GRANT_TIMES_MAX>,
     pub(crate) metrics: Arc<Metrics>,
 }
 
 /// One HTTP request, as it is about to be sent.
 #[derive(Clone, Copy)]
 pub(crate) struct Outgoing<'a> {
+    /// Requests with different purposes use different connections.
     pub(crate) purpose: Purpose,
     pub(crate) target: &'a UpstreamTarget,
     pub(crate) method: &'a Method,
@@ -145,24 +145,24 @@ pub(crate) struct Outgoing<'a> {
 }
 
 impl Upstream {
-    /// Creates a client with the proxies from the environment. Blocks briefly to load the system
-    /// roots.
+    /// Creates a client with the outbound HTTP proxies that the environment names. Blocks briefly
+    /// to load the system's root certificates.
     pub fn new(settings: UpstreamSettings, metrics: Arc<Metrics>) -> Result<Self, TlsSetupError> {
         let proxies = Proxies::from_environment(&settings.own_listen_addresses);
         Self::with_proxies(proxies, settings, metrics)
     }
 
-    /// Creates a client with the given proxies.
+    /// Creates a client with the given outbound HTTP proxies.
     pub fn with_proxies(
         proxies: Proxies,
         settings: UpstreamSettings,
         metrics: Arc<Metrics>,
     ) -> Result<Self, TlsSetupError> {
-        let private_cas = settings.authorities();
-        let authorities = private_cas
+        let private_cas = settings.private_cas();
+        let cas_by_host = private_cas
             .iter()
-            .map(|(host, chain)| (host.clone(), chain.as_slice()));
-        let tls = RegistryTls::new(authorities)?;
+            .map(|(host, cas)| (host.clone(), cas.as_slice()));
+        let tls = RegistryTls::new(cas_by_host)?;
         Ok(Self::with_tls(proxies, settings, tls, metrics))
     }
 
@@ -212,8 +212,8 @@ impl Upstream {
         }
     }
 
-    /// Uses the credentials in `file` for the GETs and HEADs below `via` whose [`Auth`] allows it.
-    /// `via` is the URL of a pull-through cache.
+    /// Registers `file` as the credentials for the pull-through cache at `via`. They are used for a
+    /// GET or HEAD of a URL below `via`, if the request's [`Auth`] allows it.
     pub fn add_credentials_file(&mut self, via: &Uri, file: PathBuf) -> Result<(), UpstreamError> {
         let file = CredentialsFile::new(self.target(via)?, file);
         self.credentials_files.push(file);
@@ -232,9 +232,9 @@ impl Upstream {
     }
 
     /// Forwards a request to its absolute URI, streaming both bodies. Hop-by-hop headers are
-    /// removed in both directions, and `Host` comes from the URI unless the request has signed
-    /// headers, which the extension [`VerbatimHeaders`] marks. Nothing else changes unless the
-    /// agent signs in, and redirects are not followed.
+    /// removed in both directions, and `Host` comes from the URI, unless the extension
+    /// [`VerbatimHeaders`] says that a signature covers the headers. Nothing else changes unless
+    /// the agent signs in, and redirects are not followed.
     ///
     /// The request may have an [`Auth`] as an extension. The agent signs in only for a GET or HEAD
     /// without a body.
@@ -297,20 +297,21 @@ impl Upstream {
         UpstreamTarget::new(url, &self.plain_http_hosts)
     }
 
-    /// Returns the private CA of the registry that has led to `target`, or else the CA that is
-    /// configured for `target` itself. A registry's CA usually also signs the certificates of its
-    /// token service, and of the storage server to which it redirects downloads.
+    /// Returns the private CA of the registry whose redirect or challenge has named `target`, or
+    /// else the CA that is configured for `target` itself. A registry's CA usually also signs the
+    /// certificates of its token service, and of the storage server to which it redirects
+    /// downloads.
     pub(crate) fn private_ca(&self, target: &UpstreamTarget) -> Option<PrivateCa> {
         let server = &target.server;
-        let own = || self.egress.tls.private_ca(server.host(), server.port());
-        target.inherited_ca.or_else(own)
+        let configured_ca = || self.egress.tls.private_ca(server.host(), server.port());
+        target.inherited_ca.or_else(configured_ca)
     }
 
     /// Sends a request that changes nothing at its upstream.
     ///
     /// The request is retried once if the connection closes or dies before the response begins. A
-    /// registry may close an idle connection just as it is reused, and a firewall may drop its
-    /// state.
+    /// registry may close an idle connection just as it is reused, and a firewall may have
+    /// forgotten the connection.
     pub(crate) async fn send_repeatable(
         &self,
         request: Outgoing<'_>,
@@ -343,8 +344,8 @@ impl Upstream {
         if let Some(authorization) = request.authorization {
             headers.insert(AUTHORIZATION, authorization.expose().clone());
         }
-        // A server may tie credentials to a connection, so only requests with the same hash of such
-        // credentials share one.
+        // A server may tie credentials to a connection, so requests share a connection only if they
+        // agree in the credentials that could be tied to it.
         let credentials = if target.is_verbatim {
             CredentialHash::of_verbatim(&headers)
         } else {
@@ -355,8 +356,8 @@ impl Upstream {
         if !target.is_verbatim {
             headers.remove(HOST);
         }
-        // A proxy from the environment reads a plain HTTP request itself. For HTTPS, it gets its
-        // credentials in the `CONNECT` request.
+        // An outbound proxy reads a plain HTTP request itself, so the request carries the
+        // credentials for that proxy. For HTTPS, they are in the `CONNECT` request instead.
         if !target.server.is_https()
             && let Some(for_proxy) = self.egress.proxy_authorization(&target.server)
         {
@@ -399,7 +400,8 @@ impl Upstream {
     }
 }
 
-/// Completes once an upload or a tunnel has been idle for `idle_timeout`.
+/// Completes once an upload or a tunnel has been idle for `idle_timeout`. `active_at` returns the
+/// time of its last activity.
 pub async fn wait_for_idle(active_at: impl Fn() -> Instant, idle_timeout: Duration) {
     loop {
         let deadline = active_at() + idle_timeout;

@@ -15,11 +15,13 @@ use crate::lock::lock;
 /// The most registries to record. Further ones are ignored.
 const HOSTS_MAX: usize = 128;
 
-/// The time in which a client is expected to answer a challenge. After it, the client counts as
-/// rejected, because the agent may never see the refusal of its token request.
+/// The time in which a client is expected to answer a challenge. If the challenge is still open
+/// after this time, the client counts as rejected, because the agent may never see the refusal of
+/// the client's token request.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The registries whose challenge no client of their mirror has answered successfully.
+/// The *open* challenges, by the host of their registry. A challenge is open from the time that the
+/// agent, as a mirror, relays it, until a client succeeds or the challenge is forgotten.
 #[derive(Debug, Default)]
 pub struct MirrorChallenges(Mutex<BTreeMap<String, OpenChallenge>>);
 
@@ -32,12 +34,13 @@ struct OpenChallenge {
 }
 
 impl MirrorChallenges {
-    /// Records that `host` has asked a client of its mirror to sign in.
+    /// Records that the agent, as the mirror of the registry `host`, has relayed a challenge to a
+    /// client.
     pub fn record_challenge(&self, host: &str) {
         let mut hosts = lock(&self.0);
         if hosts.len() < HOSTS_MAX || hosts.contains_key(host) {
             let challenged_at = Instant::now();
-            // A repeated challenge does not postpone the deadline.
+            // A repeated challenge does not postpone `rejected_from`.
             let rejected_from = match hosts.get(host) {
                 Some(open) => open.rejected_from,
                 None => challenged_at + SIGN_IN_TIMEOUT,
@@ -52,7 +55,7 @@ impl MirrorChallenges {
         }
     }
 
-    /// Records that `host` has refused a client's answer to its open challenge.
+    /// Records that `host` has refused a client's answer to the open challenge, if there is one.
     pub fn record_refusal(&self, host: &str) {
         if let Some(challenge) = lock(&self.0).get_mut(host) {
             challenge.rejected_from = Instant::now();
@@ -64,15 +67,15 @@ impl MirrorChallenges {
         lock(&self.0).remove(host);
     }
 
-    /// Returns the registries that have rejected a client, and whose latest challenge is within
-    /// `window`. Older challenges are forgotten.
+    /// Returns the registries that have rejected a client, and whose latest challenge is younger
+    /// than `window`. Older challenges are forgotten.
     #[must_use]
     pub fn rejecting_hosts(&self, window: Duration) -> Vec<String> {
         let mut hosts = lock(&self.0);
         hosts.retain(|_, challenge| challenge.challenged_at.elapsed() < window);
-        let overdue = hosts
+        let rejected = hosts
             .iter()
             .filter(|(_, challenge)| challenge.rejected_from <= Instant::now());
-        overdue.map(|(host, _)| host.clone()).collect()
+        rejected.map(|(host, _)| host.clone()).collect()
     }
 }

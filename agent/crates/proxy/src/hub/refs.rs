@@ -10,49 +10,50 @@ use serde_json::{Value, json};
 use super::file_url;
 use super::resource::DEFAULT_BRANCH;
 
-/// In an outage, the agent serves a saved list of branches and tags, and updates their commits from
-/// newer facts. This is the number of names in one list that are recorded as facts, and updated
-/// from them. One message between members can ask for that many facts. Any further name keeps the
-/// commit that the saved list has.
+/// The most branches and tags of one list whose commits are recorded as facts. One message between
+/// members can ask for that many facts. In an outage, the agent serves a saved list, and updates
+/// the commits of these names from newer facts. Any further name keeps the commit that the saved
+/// list has.
 const NAMES_MAX: usize = 32;
 
-/// The keys of the lists in the hub's response.
-const KINDS: [&str; 2] = ["branches", "tags"];
+/// The JSON keys of the two arrays in the hub's list.
+const LIST_KEYS: [&str; 2] = ["branches", "tags"];
 
-/// The key of an entry's commit.
-const TARGET: &str = "targetCommit";
+/// The JSON key of a branch's or tag's commit.
+const COMMIT_KEY: &str = "targetCommit";
 
 /// The hub's list of branches and tags.
 pub(super) struct HubRefs(pub(super) Value);
 
 impl HubRefs {
-    /// Returns `None` if the body is not JSON, or has no `names_with_commits`.
+    /// Returns `None` if the body is not JSON, or if `names_with_commits` finds nothing in it.
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let refs = Self(serde_json::from_slice(body).ok()?);
-        let has_targets = !refs.names_with_commits().is_empty();
-        has_targets.then_some(refs)
+        let has_names = !refs.names_with_commits().is_empty();
+        has_names.then_some(refs)
     }
 
     /// Builds a list whose only branch is `main`, at `commit`.
     pub(super) fn with_only_main(commit: &str) -> Self {
-        let main = json!({"name": DEFAULT_BRANCH, "ref": format!("refs/heads/{DEFAULT_BRANCH}"), TARGET: commit});
+        let main = json!({"name": DEFAULT_BRANCH, "ref": format!("refs/heads/{DEFAULT_BRANCH}"), COMMIT_KEY: commit});
         Self(json!({"branches": [main], "tags": [], "converts": []}))
     }
 
-    /// Returns the names of branches and tags with their commits, `main` first. A name that looks
-    /// like a commit is left out, because its fact would replace the fact about that commit.
+    /// Returns up to `NAMES_MAX` pairs of a branch's or tag's name and its commit, `main` first. A
+    /// name that looks like a commit hash is left out. Facts are stored by revision, so the fact
+    /// about that name would replace the fact about the commit with that hash.
     pub(super) fn names_with_commits(&self) -> Vec<(String, String)> {
         let Self(document) = self;
-        let lists = KINDS.iter().filter_map(|kind| document[kind].as_array());
-        let mut targets: Vec<_> = lists
+        let lists = LIST_KEYS.iter().filter_map(|key| document[key].as_array());
+        let mut pairs: Vec<_> = lists
             .flatten()
-            .filter_map(|entry| entry["name"].as_str().zip(entry[TARGET].as_str()))
+            .filter_map(|entry| entry["name"].as_str().zip(entry[COMMIT_KEY].as_str()))
             .filter(|(name, commit)| file_url::is_commit(commit) && !file_url::is_commit(name))
             .collect();
-        targets.sort_by_key(|(name, _)| (*name != DEFAULT_BRANCH, *name));
-        // A name that is both a branch and a tag is left out. Only the hub knows which one it
-        // means.
-        let unique = targets
+        pairs.sort_by_key(|(name, _)| (*name != DEFAULT_BRANCH, *name));
+        // A name that is both a branch and a tag is left out. Only the hub knows which of the two a
+        // request for that name gets.
+        let unique = pairs
             .chunk_by(|(left, _), (right, _)| left == right)
             .filter_map(|same_name| match same_name {
                 [(name, commit)] => Some(((*name).to_owned(), (*commit).to_owned())),
@@ -64,16 +65,16 @@ impl HubRefs {
     /// Moves a listed branch or tag to `commit`, or removes it if `commit` is `None`.
     pub(super) fn move_or_remove(&mut self, name: &str, commit: Option<&str>) {
         let Self(document) = self;
-        for kind in KINDS {
-            let Some(Value::Array(entries)) = document.get_mut(kind) else {
+        for key in LIST_KEYS {
+            let Some(Value::Array(entries)) = document.get_mut(key) else {
                 continue;
             };
             match (
                 entries.iter().position(|entry| entry["name"] == name),
                 commit,
             ) {
-                (Some(at), Some(commit)) => entries[at][TARGET] = commit.into(),
-                (Some(at), None) => drop(entries.remove(at)),
+                (Some(index), Some(commit)) => entries[index][COMMIT_KEY] = commit.into(),
+                (Some(index), None) => drop(entries.remove(index)),
                 (None, _) => {}
             }
         }
@@ -82,13 +83,13 @@ impl HubRefs {
 
 /// Returns the commit in a revision's description. The start of the document is enough, because the
 /// long list of files comes after the commit.
-pub(super) fn described_commit(start: &[u8]) -> Option<String> {
+pub(super) fn described_commit(body_prefix: &[u8]) -> Option<String> {
     let mut commit = None;
     // The visitor stops at the commit, so the deserialiser reports an error even on success.
     let visitor = CommitVisitor {
         commit: &mut commit,
     };
-    let _ = serde_json::Deserializer::from_slice(start).deserialize_map(visitor);
+    let _ = serde_json::Deserializer::from_slice(body_prefix).deserialize_map(visitor);
     commit
 }
 

@@ -2,10 +2,10 @@
 //! throughput stays too low:
 //! <https://github.com/awslabs/aws-c-http/blob/07a34d027952d8d4f462acff626f15f7c9552706/source/connection_monitor.c>
 //!
-//! In Run:ai's model streamer, the client closes such a connection after 3 s. That program requests
-//! 200 ranges at once, and most of them must wait in the swarm. Before the response's head, a
-//! heartbeat is an interim response. Within the body, it is a few bytes that were held back for
-//! this purpose.
+//! Run:ai's model streamer uses that client, which there closes such a connection after 3 s. The
+//! streamer requests 200 ranges at once, and most of them must wait for their pieces. A *heartbeat*
+//! is a few bytes that keep such a connection open. Before the response's head, it is an interim
+//! (1xx) response. Within the body, it is a few bytes that were held back for this purpose.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -27,8 +27,9 @@ use crate::identify::inbound::needs_heartbeats;
 /// The time between two heartbeats. The client measures its throughput once a second.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of heartbeats in one wait: enough for a range to wait behind the others in the swarm,
-/// and then for its first bytes. After them, the client's own timeout applies.
+/// The most heartbeats during one wait for a response's head or next chunk. They last long enough
+/// for the swarm to deliver the client's other ranges, and then the first bytes of this one. After
+/// the last heartbeat, the client's own timeout applies.
 const BEATS_MAX: usize = 180;
 
 /// The bytes of one heartbeat within a body. The client truncates its throughput to whole bytes per
@@ -36,7 +37,7 @@ const BEATS_MAX: usize = 180;
 const BEAT_BYTES: usize = 8;
 
 /// The interim response that serves as a heartbeat.
-const INTERIM: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
+const INTERIM_RESPONSE: &[u8] = b"HTTP/1.1 102 Processing\r\n\r\n";
 
 /// Returns whether a request gets heartbeats. Only the CRT's client gets them, and not through a
 /// *gateway* (a proxy between it and the agent), which may mistake an interim response for the
@@ -48,8 +49,8 @@ pub(super) fn is_needed<B>(request: &Request<B>) -> bool {
 /// The heartbeat of one connection.
 #[derive(Clone, Default)]
 pub(super) struct Heartbeat {
-    /// Whether an interim response is due. Only the connection's task uses it, so it needs no
-    /// ordering.
+    /// Whether an interim response is due. Only the connection's task uses it, so relaxed memory
+    /// ordering suffices.
     is_due: Arc<AtomicBool>,
 }
 
@@ -68,7 +69,7 @@ impl Heartbeat {
         &self,
         response: impl Future<Output = Response<ResponseBody>>,
     ) -> Response<ResponseBody> {
-        let beat = async {
+        let request_heartbeats = async {
             for _ in 0..BEATS_MAX {
                 sleep(INTERVAL).await;
                 self.is_due.store(true, Ordering::Relaxed);
@@ -78,7 +79,7 @@ impl Heartbeat {
         let response: Response<ResponseBody> = tokio::select! {
             biased;
             response = response => response,
-            never = beat => never,
+            never = request_heartbeats => never,
         };
         self.is_due.store(false, Ordering::Relaxed);
         response.map(with_held_back_bytes)
@@ -88,22 +89,22 @@ impl Heartbeat {
 /// Holds back the end of each chunk, and sends it in small portions while the next chunk is late.
 fn with_held_back_bytes(body: ResponseBody) -> ResponseBody {
     let (chunks, length) = body::into_chunks(body);
-    let step = |(mut chunks, mut held): (Chunks, Bytes)| async move {
-        let surplus = held.len().saturating_sub(BEATS_MAX * BEAT_BYTES);
-        if surplus > 0 {
-            let bytes = held.split_to(surplus);
-            return Ok(Some((bytes, (chunks, held))));
+    let step = |(mut chunks, mut held_back): (Chunks, Bytes)| async move {
+        let surplus_bytes = held_back.len().saturating_sub(BEATS_MAX * BEAT_BYTES);
+        if surplus_bytes > 0 {
+            let bytes = held_back.split_to(surplus_bytes);
+            return Ok(Some((bytes, (chunks, held_back))));
         }
         let bytes = tokio::select! {
             biased;
             next = chunks.try_next() => match next? {
-                None if held.is_empty() => return Ok(None),
-                // The next chunk, or the end of the body, releases all bytes that are held.
-                next => std::mem::replace(&mut held, next.unwrap_or_default()),
+                None if held_back.is_empty() => return Ok(None),
+                // The next chunk, or the end of the body, releases all bytes that were held back.
+                next => std::mem::replace(&mut held_back, next.unwrap_or_default()),
             },
-            () = sleep(INTERVAL), if held.len() > BEAT_BYTES => held.split_to(BEAT_BYTES),
+            () = sleep(INTERVAL), if held_back.len() > BEAT_BYTES => held_back.split_to(BEAT_BYTES),
         };
-        Ok::<_, BoxError>(Some((bytes, (chunks, held))))
+        Ok::<_, BoxError>(Some((bytes, (chunks, held_back))))
     };
     // After the end, `step` polls the chunks once more, so they must be fused.
     let start = (chunks.fuse().boxed(), Bytes::new());
@@ -111,8 +112,8 @@ fn with_held_back_bytes(body: ResponseBody) -> ResponseBody {
 }
 
 /// A connection that sends a due interim response when it is flushed. hyper has no API for this.
-/// hyper 1.12 flushes only after it has written its whole buffer, so the bytes lie between two
-/// messages:
+/// hyper 1.12 flushes only after it has written its whole buffer, so the interim response lands
+/// between two HTTP messages, and not inside one:
 /// <https://github.com/hyperium/hyper/blob/v1.12.0/src/proto/h1/io.rs>
 pub(super) struct HeartbeatConnection<I> {
     io: I,
@@ -168,7 +169,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for HeartbeatConnection<I> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.unsent.is_empty() && self.heartbeat.is_due.swap(false, Ordering::Relaxed) {
-            self.unsent = INTERIM;
+            self.unsent = INTERIM_RESPONSE;
         }
         ready!(self.poll_unsent(cx))?;
         Pin::new(&mut self.io).poll_flush(cx)
@@ -200,14 +201,14 @@ mod tests {
             let (mut client, server) = duplex(16);
             let activity = Activity::new();
             let stop = CancellationToken::new();
-            let pause = || sleep(Duration::from_secs(9));
+            let stall = || sleep(Duration::from_secs(9));
             let serve = http1::serve(server, &activity, &stop, move |_| async move {
-                pause().await;
-                let chunks = stream::iter([b'a', b'b']).then(move |it| async move {
-                    if it == b'b' {
-                        pause().await;
+                stall().await;
+                let chunks = stream::iter([b'a', b'b']).then(move |byte| async move {
+                    if byte == b'b' {
+                        stall().await;
                     }
-                    Ok(Bytes::from(vec![it; 1000]))
+                    Ok(Bytes::from(vec![byte; 1000]))
                 });
                 Response::new(body::streamed(chunks, Some(2000)))
             });
@@ -215,19 +216,19 @@ mod tests {
                 let head =
                     format!("GET / HTTP/1.1\r\nuser-agent: {agent}\r\nconnection: close\r\n\r\n");
                 client.write_all(head.as_bytes()).await.unwrap();
-                let mut all = Vec::new();
-                let limit = Duration::from_secs(if needs_beats { 2 } else { 10 });
-                while timeout(limit, client.read_buf(&mut all))
+                let mut received = Vec::new();
+                let silence_max = Duration::from_secs(if needs_beats { 2 } else { 10 });
+                while timeout(silence_max, client.read_buf(&mut received))
                     .await
                     .unwrap()
                     .unwrap()
                     > 0
                 {}
-                all
+                received
             };
-            let ((), all) = tokio::join!(serve, read);
-            assert_eq!(all.starts_with(INTERIM), needs_beats);
-            assert!(all.ends_with(&[[b'a'; 1000], [b'b'; 1000]].concat()));
+            let ((), received) = tokio::join!(serve, read);
+            assert_eq!(received.starts_with(INTERIM_RESPONSE), needs_beats);
+            assert!(received.ends_with(&[[b'a'; 1000], [b'b'; 1000]].concat()));
         }
     }
 }

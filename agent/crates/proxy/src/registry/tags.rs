@@ -1,16 +1,17 @@
-//! With the setting `tag_ttl` (off by default), shares the resolution of tags to manifests with the
-//! cluster.
+//! With the setting `tag_ttl` (off by default), the members share the digests to which registries
+//! have resolved tags.
 //!
 //! A tag is resolved to a digest, and the request continues as one for that digest: the client is
 //! authorized, then the swarm serves the verified bytes. A tag is resolved by:
 //!
-//! 1. its home, if that has a fresh entry, so the cluster asks the registry only once;
-//! 2. the registry, with the client's headers. The request is a HEAD, unless the client's GET must
-//!    be sent anyway (see `quota`). The result is reported to the home.
+//! 1. its home, if the home has a result that is younger than `tag_ttl`;
+//! 2. the registry, with the client's headers. The request is a HEAD, unless the client sends a GET
+//!    and the registry is not metered (see `quota`). The result is reported to the home.
 //!
-//! The request goes to the registry as it would without `tag_ttl` if both fail, the client is not
-//! authorized, or it sends `Cache-Control: no-cache`. A push or deletion through the proxy
-//! invalidates the tag at its home, under each of the registry's names.
+//! The client's request goes to the registry, as it would without `tag_ttl`, if neither step
+//! resolves the tag, if the client is not authorized, or if it sends `Cache-Control: no-cache`. A
+//! push or deletion through the proxy invalidates the tag at its home, under each of the registry's
+//! names.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +31,13 @@ use crate::per_registry::PerRegistry;
 /// How long a resolved tag may be reused, by registry.
 pub type TagTtls = PerRegistry<Duration>;
 
-/// A tag's manifest, and the time of the registry request that returned it.
+/// What a tag resolves to, and the time of the registry request that resolved it.
 pub(crate) type DatedTag = (ResolvedTag, Instant);
 
-/// The result of a lookup that several clients wait for, with the time at which it began.
+/// The result of a lookup that several clients wait for, with the time at which the lookup began.
 type SharedLookup = Result<(DatedTag, Instant), Arc<UpstreamError>>;
 
-/// The homes of an agent without a cluster.
+/// Stands in for the tags' homes in an agent without a cluster. It stores nothing.
 struct NoTagHomes;
 
 #[async_trait]
@@ -58,7 +59,8 @@ pub(crate) struct TagResolver {
     pub(crate) in_flight: SingleFlight<(TagId, AcceptHash), SharedLookup>,
 }
 
-/// A tag lookup.
+/// A question to a tag's home. Other modules use it too, with a made-up tag, to share a grant or a
+/// job among the members.
 #[derive(Clone, Copy)]
 pub(crate) struct TagQuery {
     pub(crate) tag: TagId,
@@ -71,8 +73,8 @@ pub(crate) struct TagQuery {
 }
 
 impl TagQuery {
-    /// Creates a lookup whose result does not depend on the client's `Accept` headers. `name` takes
-    /// the place of the tag, and may be another text, such as a manifest's digest.
+    /// Creates a query whose result does not depend on the client's `Accept` headers. `name` is a
+    /// tag, or another text that serves as the key in its place, such as a manifest's digest.
     pub(crate) fn for_any_accept_header(repository: &Repository, name: &str) -> Self {
         let tag = TagId::new(&repository.registry.to_string(), &repository.name, name);
         Self {
@@ -85,14 +87,15 @@ impl TagQuery {
     /// Tells the tag's home the result. After a failure (`None`), the home stops making other
     /// members wait for this agent's result.
     pub(crate) async fn report(&self, homes: &dyn TagHomes, resolved: Option<DatedTag>) {
-        let accepts = self.accept_hash;
         let update = match resolved {
-            Some((meaning, requested_at)) => TagUpdate::Resolved {
-                accepts,
-                meaning,
+            Some((resolved_tag, requested_at)) => TagUpdate::Resolved {
+                accepts: self.accept_hash,
+                meaning: resolved_tag,
                 age: requested_at.elapsed(),
             },
-            None => TagUpdate::Failed { accepts },
+            None => TagUpdate::Failed {
+                accepts: self.accept_hash,
+            },
         };
         homes.tell(self.tag, update).await;
     }
@@ -108,14 +111,15 @@ impl TagResolver {
         }
     }
 
-    /// Returns the lookup for a tag request, or `None` if only the registry can answer it.
+    /// Returns the query for a client's request for `tag`, or `None` if only the registry can
+    /// answer that request.
     pub(crate) fn query_for(
         &self,
         client_request: &ClientRequest,
         repository: &Repository,
         tag: &str,
     ) -> Option<TagQuery> {
-        // A comma inside quotes does not end a media range, which `AcceptHash` would get wrong.
+        // `AcceptHash` splits the header at every comma, which is wrong for a comma inside quotes.
         // Real clients send no quotes, so such requests just go to the registry.
         let values = client_request.headers().get_all(ACCEPT).iter();
         let values = values.map(|value| value.to_str().ok().filter(|text| !text.contains('"')));
@@ -132,8 +136,8 @@ impl TagResolver {
             })
     }
 
-    /// Asks the tag's home for a result that is fresh enough. After `None`, the home makes other
-    /// members wait until this agent reports a result or a failure.
+    /// Asks the tag's home for a result that is no older than `query.age_max`. If the home has
+    /// none, it makes other members wait until this agent reports a result or a failure.
     pub(crate) async fn query_home(&self, query: &TagQuery) -> Option<DatedTag> {
         // Read the clock first, so that the result's age is never underestimated.
         let asked_at = Instant::now();

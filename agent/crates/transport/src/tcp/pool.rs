@@ -36,39 +36,41 @@ use crate::refusals::RefusalLog;
 use crate::selection::TCP_DIAL_WAIT;
 use crate::tls::TlsConfigs;
 
-/// Concurrent connections, dialled and accepted. Beyond this, an idle one is closed, or the new one
-/// is rejected and its stream uses QUIC.
+/// Limit on concurrent connections, dialled and accepted. Beyond it, an idle one is closed, or the
+/// new one is rejected and its stream uses QUIC.
 pub(super) const CONNECTIONS_MAX: usize = 256;
 
-/// Connections per peer in each direction: two requests for each of several concurrent layers.
-/// Further streams use QUIC.
+/// Limit on the connections that this agent dials to one peer, and on those that it accepts from
+/// one. It allows two piece requests for each of several concurrent layers. Further streams use
+/// QUIC.
 const CONNECTIONS_PER_PEER_MAX: usize = 16;
 
-/// Concurrent incoming handshakes. Further connections are closed.
+/// Limit on concurrent incoming handshakes. Further connections are closed.
 const HANDSHAKES_MAX: usize = 64;
 
-/// Concurrent handshakes per address, so that one slow host cannot lock out the others.
+/// Limit on concurrent incoming handshakes per IP address, so that one slow host cannot lock out
+/// the others.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
 
-/// Concurrent outgoing handshakes.
+/// Limit on concurrent dials, including their handshakes. Further streams use QUIC.
 const DIALS_MAX: usize = 64;
 
-/// The total read-ahead of all connections, in the buffers beneath TLS (see `wire`). QUIC has the
-/// same limit on the sum of its receive windows.
+/// Limit on the bytes that all connections together have read from their sockets and not yet
+/// decrypted (see `wire`). QUIC has the same limit on the sum of its receive windows.
 const RECEIVE_BUDGET_BYTES: usize = 32 * 1024 * 1024;
 
 /// How long TCP is not tried with a peer after a dial to it has failed, or a stream with it has
-/// stalled. A restarted peer has a new id, so this only delays noticing a change in the network,
-/// such as a firewall.
+/// stalled. A restarted peer has a new id, so it is tried at once. The backoff only delays noticing
+/// a change in the network, such as an opened firewall.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(300);
 /// Limit on the failed peers that are remembered. Beyond it, the least recently used one may be
 /// dialled again.
-const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const FAILED_PEERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// Limit on the callers that wait for a connection with one peer. Further callers use QUIC.
-const WAITING_MAX: usize = 64;
-/// An idle TCP connection is kept for `Timing::unused_timeout`, which applies to QUIC, divided by
-/// this. A TCP connection carries one stream, so there are more of them, and a new one takes
-/// milliseconds.
+const WAITING_CALLERS_MAX: usize = 64;
+/// The idle timeout of a TCP connection is that of a QUIC connection, `Timing::unused_timeout`,
+/// divided by this. It is shorter because a TCP connection carries only one stream at a time, so
+/// there are more of them, and because a new one takes only milliseconds to open.
 const IDLE_TIMEOUT_DIVISOR: u32 = 3;
 /// How many times per idle timeout the pool looks for idle connections to close.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
@@ -95,7 +97,8 @@ pub(crate) enum TcpOpenError {
     PortClosed,
     /// There is no response in time, or the address is unreachable.
     Silent,
-    /// The dial takes longer than a stream waits, and is still in progress.
+    /// The dial is still in progress after `TCP_DIAL_WAIT`, the longest time that a caller waits
+    /// for it.
     StillDialling,
     /// One side has reached a limit on connections, dials or waiting callers.
     Full,
@@ -112,7 +115,8 @@ pub(crate) enum TcpOpenError {
 /// The state of one peer.
 #[derive(Default)]
 struct TcpPeerEntry {
-    /// Idle connections that this agent dialled, most recently used last.
+    /// Idle connections that this agent dialled, each with the time since which it is idle. The
+    /// most recently used is last.
     idle: Vec<(Instant, Conn)>,
     /// Callers that wait for a connection.
     waiting: VecDeque<TcpOpenReply>,
@@ -123,8 +127,8 @@ pub(crate) struct TcpPool {
     listener: TcpListener,
     /// This agent's own address, from which it also dials.
     listen: SocketAddr,
-    /// Takes the accepted connections that are *tunnels*: they carry QUIC's datagrams where the
-    /// network drops UDP.
+    /// Receives the accepted connections that turn out to be *tunnels*: they carry QUIC's datagrams
+    /// where the network drops UDP.
     tunnels: Arc<DatagramTunnels>,
     acceptor: TlsAcceptor,
     tls: Arc<TlsConfigs>,
@@ -132,33 +136,37 @@ pub(crate) struct TcpPool {
     /// The timeout for the first bytes on a stream that this agent opened.
     first_byte_timeout: Duration,
     metrics: Arc<Metrics>,
+    /// Reports the handshakes in which one side has rejected the other.
     refusals: RefusalLog,
-    streams: mpsc::Sender<IncomingStream>,
+    incoming_streams: mpsc::Sender<IncomingStream>,
     live_connections: Arc<LiveConnections>,
     closing: CancellationToken,
     peers: BTreeMap<NodeId, TcpPeerEntry>,
     /// The peers with which TCP is not tried for [`FAILURE_BACKOFF`].
-    failed: Expiring<NodeId>,
+    failed_peers: Expiring<NodeId>,
     /// Dials in progress, with their start times.
     dials: KeyedTasks<(Peer, Instant), Result<Conn, TcpOpenError>>,
+    /// Incoming handshakes in progress, by remote address.
     handshakes: KeyedTasks<SocketAddr, io::Result<Accepted>>,
     /// The probes of peers whose TCP ports may be closed. A probe yields `true` if the port was
     /// closed and has opened since.
     port_probes: KeyedTasks<Peer, bool>,
-    /// Connections that this agent dialled and is using.
+    /// One task for each connection that this agent dialled and that carries a stream. The task
+    /// returns the connection when the stream has ended.
     checked_out: KeyedTasks<NodeId, Result<Conn, NetError>>,
-    /// Connections that peers dialled.
+    /// One task for each connection that a peer dialled. The task returns the reason that the
+    /// connection has ended.
     serving: KeyedTasks<NodeId, NetError>,
 }
 
 impl TcpPool {
-    /// Creates an empty pool that sends incoming streams to `streams`.
+    /// Creates a pool without connections.
     pub(crate) fn new(
         (listener, listen, tunnels): (TcpListener, SocketAddr, Arc<DatagramTunnels>),
-        (server, tls): (rustls::ServerConfig, Arc<TlsConfigs>),
+        (server_config, tls): (rustls::ServerConfig, Arc<TlsConfigs>),
         (timing, first_byte_timeout): (Timing, Duration),
         metrics: Arc<Metrics>,
-        streams: mpsc::Sender<IncomingStream>,
+        incoming_streams: mpsc::Sender<IncomingStream>,
         live_connections: Arc<LiveConnections>,
         closing: CancellationToken,
     ) -> Self {
@@ -166,17 +174,17 @@ impl TcpPool {
             listener,
             listen,
             tunnels,
-            acceptor: Arc::new(server).into(),
+            acceptor: Arc::new(server_config).into(),
             tls,
             timing,
             first_byte_timeout,
             refusals: RefusalLog::new(metrics.clone()),
             metrics,
-            streams,
+            incoming_streams,
             live_connections,
             closing,
             peers: BTreeMap::new(),
-            failed: Expiring::new(FAILED_MAX, FAILURE_BACKOFF),
+            failed_peers: Expiring::new(FAILED_PEERS_MAX, FAILURE_BACKOFF),
             dials: KeyedTasks::new(),
             handshakes: KeyedTasks::new(),
             port_probes: KeyedTasks::new(),
@@ -208,13 +216,13 @@ impl TcpPool {
                     self.remove_if_empty(peer);
                 }
                 (peer, opened) = self.port_probes.next() => if matches!(opened, Ok(true)) {
-                    self.failed.remove(&peer.id);
+                    self.failed_peers.remove(&peer.id);
                 },
-                _ = sweep.tick() => self.close_idle(),
+                _ = sweep.tick() => self.close_expired_idle(),
             }
             self.metrics
                 .tcp_connections
-                .set(i64::try_from(self.connections()).unwrap_or(i64::MAX));
+                .set(i64::try_from(self.connection_count()).unwrap_or(i64::MAX));
         }
         drop(requests);
         // The loop may also have ended because all senders were dropped.
@@ -234,9 +242,9 @@ impl TcpPool {
     /// Serves a request from an idle connection, or queues it for a dial.
     fn open(&mut self, TcpOpenRequest { peer, reply }: TcpOpenRequest) {
         let now = Instant::now();
-        let failed = self.failed.contains(&peer.id);
+        let has_failed = self.failed_peers.contains(&peer.id);
         let Some(reply) = reply else {
-            if !failed && self.outgoing_count(peer.id) == 0 {
+            if !has_failed && self.outgoing_count(peer.id) == 0 {
                 // A later request for a stream reports any failure.
                 let _ = self.dial(peer, now);
             }
@@ -245,7 +253,7 @@ impl TcpPool {
         if reply.is_closed() {
             return;
         }
-        if failed {
+        if has_failed {
             // The caller may be gone.
             let _ = reply.send(Err(TcpOpenError::FailedRecently));
             return;
@@ -270,15 +278,15 @@ impl TcpPool {
             }
         }
         entry.waiting.retain(|reply| !reply.is_closed());
-        // A dial in progress that has no waiting caller serves this one.
-        let dialled = if entry.waiting.len() < dial_count {
+        // If more dials are in progress than callers wait, one of those dials serves this caller.
+        let dial_started = if entry.waiting.len() < dial_count {
             Ok(())
-        } else if entry.waiting.len() < WAITING_MAX {
+        } else if entry.waiting.len() < WAITING_CALLERS_MAX {
             self.dial(peer, now)
         } else {
             Err(TcpOpenError::Full)
         };
-        match dialled {
+        match dial_started {
             Ok(()) => self
                 .peers
                 .entry(peer.id)
@@ -312,7 +320,7 @@ impl TcpPool {
 
     fn handle_dial(&mut self, peer: Peer, dialled: Result<Result<Conn, TcpOpenError>, JoinError>) {
         let failure = match dialled.unwrap_or(Err(TcpOpenError::Broken)) {
-            Ok(conn) => return self.release(peer.id, conn),
+            Ok(conn) => return self.assign_or_store_idle(peer.id, conn),
             Err(failure) => failure,
         };
         if matches!(failure, TcpOpenError::PortClosed | TcpOpenError::Silent) {
@@ -322,16 +330,17 @@ impl TcpPool {
         if let TcpOpenError::IdentityRejected(error) = &failure {
             self.refusals.record(peer.addr.ip(), &ErrorChain(error));
         }
-        // TCP is not tried with the peer for a while, unless the peer was only busy or another dial
-        // to it has succeeded.
+        // TCP is not tried with the peer for a while, unless the dial has only met a limit, or
+        // another dial to it has succeeded.
         if !matches!(failure, TcpOpenError::Full)
             && !self.live_connections.is_reachable_over_tcp(peer.id)
         {
-            self.failed.insert(peer.id, ());
+            self.failed_peers.insert(peer.id, ());
         }
         let dial_count = self.dial_count(peer.id);
         if let Some(entry) = self.peers.get_mut(&peer.id) {
-            // The remaining dials may still succeed, and each serves one caller.
+            // The remaining dials may still succeed, so one caller keeps waiting for each of them.
+            // The other callers get the failure.
             for reply in entry
                 .waiting
                 .drain(..entry.waiting.len().saturating_sub(dial_count))
@@ -348,14 +357,14 @@ impl TcpPool {
         if !is_probed && self.port_probes.len() < closed::WATCHED_MAX {
             let connections = self.live_connections.clone();
             let metrics = self.metrics.clone();
-            let watch = closed::report_until_port_opens(
+            let probe = closed::report_until_port_opens(
                 self.listen,
                 peer,
                 connections,
                 metrics,
                 self.timing,
             );
-            self.port_probes.spawn(peer, watch);
+            self.port_probes.spawn(peer, probe);
         }
     }
 
@@ -366,10 +375,10 @@ impl TcpPool {
         returned: Result<Result<Conn, NetError>, JoinError>,
     ) {
         match returned {
-            Ok(Ok(conn)) => return self.release(peer, conn),
+            Ok(Ok(conn)) => return self.assign_or_store_idle(peer, conn),
             Ok(Err(NetError::Silent)) => {
                 debug!(%peer, "a TCP stream stalled");
-                self.failed.insert(peer, ());
+                self.failed_peers.insert(peer, ());
             }
             Ok(Err(error)) => debug!(%peer, %error, "a TCP connection ended"),
             Err(panic) => debug!(%panic, "a TCP connection was lost"),
@@ -378,7 +387,7 @@ impl TcpPool {
     }
 
     /// Hands a connection to a waiting caller, or keeps it as idle.
-    fn release(&mut self, peer: NodeId, conn: Conn) {
+    fn assign_or_store_idle(&mut self, peer: NodeId, conn: Conn) {
         self.live_connections.mark_reachable_over_tcp(peer);
         let entry = self.peers.entry(peer).or_default();
         while let Some(reply) = entry.waiting.pop_front() {
@@ -410,9 +419,10 @@ impl TcpPool {
     fn handle_incoming(&mut self, stream: TcpStream, remote: SocketAddr) {
         // A dual-stack listener reports an IPv4 peer by its IPv4-mapped address.
         let remote = canonical(remote);
-        let address_count = self.handshakes.count(|other| other.ip() == remote.ip());
+        let count_from_address = self.handshakes.count(|other| other.ip() == remote.ip());
         // Beyond either limit, the connection is dropped, and its dialler falls back to QUIC.
-        if self.handshakes.len() < HANDSHAKES_MAX && address_count < HANDSHAKES_PER_ADDRESS_MAX {
+        if self.handshakes.len() < HANDSHAKES_MAX && count_from_address < HANDSHAKES_PER_ADDRESS_MAX
+        {
             self.handshakes.spawn(
                 remote,
                 tasks::handshake(stream, self.acceptor.clone(), self.timing),
@@ -445,15 +455,17 @@ impl TcpPool {
             Err(refusal) => return self.refusals.record(remote.ip(), &refusal),
         };
         let mut conn = Conn::new(stream.into(), self.live_connections.tcp_read_counter(peer));
-        let peer_count = self.serving.count(|other| *other == peer);
-        if peer_count >= CONNECTIONS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
+        let accepted_count = self.serving.count(|other| *other == peer);
+        if accepted_count >= CONNECTIONS_PER_PEER_MAX
+            || (self.is_full() && !self.close_oldest_idle())
+        {
             conn.send_control(ChunkKind::Full);
             return self.remove_if_empty(peer);
         }
         // The accepting side's idle timeout is a quarter longer. The dialling side should close
         // first, because it knows whether it is about to use the connection.
         let idle_timeout = self.timing.unused_timeout / IDLE_TIMEOUT_DIVISOR * 5 / 4;
-        let streams = self.streams.clone();
+        let streams = self.incoming_streams.clone();
         let closing = self.closing.clone();
         self.serving.spawn(
             peer,
@@ -472,7 +484,7 @@ impl TcpPool {
     // === All connections ===
 
     /// Counts all connections, including the dials in progress.
-    fn connections(&self) -> usize {
+    fn connection_count(&self) -> usize {
         self.checked_out.len() + self.serving.len() + self.dials.len() + self.idle().count()
     }
 
@@ -495,7 +507,7 @@ impl TcpPool {
     }
 
     fn is_full(&self) -> bool {
-        self.connections() >= CONNECTIONS_MAX
+        self.connection_count() >= CONNECTIONS_MAX
     }
 
     /// Closes the dialled connection that has been idle longest. Returns `false` if none is idle.
@@ -509,7 +521,7 @@ impl TcpPool {
         true
     }
 
-    fn close_idle(&mut self) {
+    fn close_expired_idle(&mut self) {
         let idle_timeout = self.timing.unused_timeout / IDLE_TIMEOUT_DIVISOR;
         for entry in self.peers.values_mut() {
             entry
@@ -522,15 +534,17 @@ impl TcpPool {
         }
     }
 
-    /// Removes a peer that has no connection. `live_connections` counts the reads on a peer's TCP
-    /// connections, as signs that the peer is alive. That count is removed too, so it lasts as long
-    /// as the peer has a connection.
+    /// Removes a peer's entry if it has no connection, dial or waiting caller. `live_connections`
+    /// counts the reads on a peer's TCP connections, as signs that the peer is alive. The peer's
+    /// counter is removed too.
     fn remove_if_empty(&mut self, peer: NodeId) {
-        let waiting = self
+        let has_waiting_callers = self
             .peers
             .get(&peer)
             .is_some_and(|entry| !entry.waiting.is_empty());
-        if !waiting && self.outgoing_count(peer) + self.serving.count(|other| *other == peer) == 0 {
+        if !has_waiting_callers
+            && self.outgoing_count(peer) + self.serving.count(|other| *other == peer) == 0
+        {
             self.peers.remove(&peer);
             self.live_connections.remove_tcp(peer);
         }

@@ -1,4 +1,9 @@
-//! A partial download on disk, and its *version*: the upstream's entity tag or modification date.
+//! The partial file into which `darter get` downloads, and the *state file* beside it, which lets a
+//! later invocation resume. The *target* is the file's final path. The *version* of a download is
+//! the upstream's entity tag or modification date.
+//!
+//! Other users may be able to write to the directory, so the two files are opened through the
+//! module `own`, which accepts only this user's own files.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -15,40 +20,42 @@ use super::{OutputError, OutputPath, parent_directory};
 use crate::get::check::ChecksumVerifier;
 
 /// The number of *slots*: the alternative names that a target's partial file can have. Concurrent
-/// invocations for the same file each use their own, and the last to finish wins. Names that other
-/// users own are skipped.
+/// invocations for the same file each use their own slot, and the file of the last to finish
+/// becomes the target. A slot whose files belong to another user is skipped.
 const SLOTS_MAX: usize = 16;
 
 /// The longest file name that file systems accept. If the name of a partial file would be longer, a
 /// hash replaces the target's name in it.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The buffer size for hashing.
-const READ_BYTES: usize = 1024 * 1024;
+/// The size of the buffer through which an earlier invocation's bytes are read for hashing.
+const READ_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// The size limit for a state file. Only the entity tag can be long.
 const STATE_BYTES_MAX: u64 = 64 * 1024;
 
-/// The version of the format of [`ResumeState`]. A state file without a `format` has the same
-/// fields as this version.
+/// The number of the current format of [`ResumeState`]. A state file without a `format` has the
+/// same fields.
 const STATE_FORMAT: u32 = 1;
 
-/// Identifies a partial file's contents. If it is unreadable, the download starts over.
+/// The content of a state file, which says what the partial file is a download of. If the state
+/// file is unreadable, the download starts over.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ResumeState {
     #[serde(default)]
     format: u32,
-    /// A hash of the URL, which may hold a secret.
+    /// A hash of the URL, because the URL itself may contain a secret.
     url: String,
     /// The upstream's validator: an entity tag or a modification date.
     version: String,
+    /// The length of the complete file, if the upstream has declared it.
     length: Option<u64>,
     /// The kernel's boot ID. After a power cut, data that was written before may be missing from
     /// the disk, so a file from another boot is not resumed.
     boot: String,
 }
 
-/// The bytes that the partial file has so far, initially those of an earlier invocation.
+/// How far a download has come. At first, it describes what an earlier invocation has left.
 #[derive(Debug, Default)]
 pub(super) struct ResumePoint {
     pub(super) written_bytes: u64,
@@ -58,20 +65,20 @@ pub(super) struct ResumePoint {
 
 /// A partial file that only this invocation writes.
 pub(super) struct PartialFile {
-    /// The final name.
     target: PathBuf,
-    /// The name while the file is incomplete.
+    /// The path of the partial file.
     path: PathBuf,
-    /// The path of the file with its [`ResumeState`].
     state_path: PathBuf,
     file: File,
     url_hash: String,
-    /// Whether to keep the files on drop, because they are resumable or already renamed.
+    /// Whether dropping this value leaves the partial file and the state file alone, because the
+    /// download can be resumed or is already at its target.
     keep_on_drop: bool,
 }
 
 impl PartialFile {
-    /// Locks the first free partial file of `target`, and returns what it already has of `url`.
+    /// Locks the partial file in the first free slot of `target`. Returns it with the point from
+    /// which a download of `url` can resume.
     pub(super) fn open(target: &OutputPath, url: &str) -> Result<(Self, ResumePoint), OutputError> {
         let url_hash = blake3::hash(url.as_bytes()).to_hex().to_string();
         for slot in 1..=SLOTS_MAX {
@@ -82,7 +89,8 @@ impl PartialFile {
             if matches!(existing_state, ExistingFile::Untrusted) {
                 continue;
             }
-            if let Some(file) = lock(&path).map_err(|source| OutputError::write(&path, source))? {
+            let locked = open_and_lock(&path).map_err(|source| OutputError::write(&path, source));
+            if let Some(file) = locked? {
                 let resume_point =
                     read_resume_point(&file, &state_path, &url_hash).unwrap_or_default();
                 // Keep an earlier invocation's data until a response arrives.
@@ -132,7 +140,7 @@ impl PartialFile {
             url: self.url_hash.clone(),
             version: version.to_owned(),
             length,
-            boot: boot(),
+            boot: boot_id(),
         };
         let text = serde_json::to_vec(&state).map_err(|error| self.write_error(error.into()))?;
         let written =
@@ -153,22 +161,22 @@ impl PartialFile {
         Ok(())
     }
 
-    /// Reads the first `position` bytes and leaves the cursor after them.
+    /// Passes the first `position` bytes to `on_chunk`, and leaves the cursor after them.
     pub(super) fn read_prefix(
         &mut self,
         position: u64,
-        mut each: impl FnMut(&[u8]),
+        mut on_chunk: impl FnMut(&[u8]),
     ) -> Result<(), OutputError> {
         let mut read = || -> io::Result<()> {
             self.file.rewind()?;
-            let mut buffer = vec![0; READ_BYTES];
+            let mut buffer = vec![0; READ_BUFFER_BYTES];
             let mut remaining = position;
             while remaining > 0 {
                 let length = buffer
                     .len()
                     .min(usize::try_from(remaining).unwrap_or(usize::MAX));
                 self.file.read_exact(&mut buffer[..length])?;
-                each(&buffer[..length]);
+                on_chunk(&buffer[..length]);
                 remaining -= length as u64;
             }
             Ok(())
@@ -184,13 +192,14 @@ impl PartialFile {
         })
     }
 
-    /// Verifies the file, and renames it to its final name. A file that fails is deleted.
+    /// Verifies the file, and renames it to its final name. A file that fails the verification is
+    /// deleted.
     pub(super) fn verify_and_publish(
         mut self,
-        check: &ChecksumVerifier,
+        verifier: &ChecksumVerifier,
     ) -> Result<(), OutputError> {
         self.keep_on_drop = false;
-        check.verify()?;
+        verifier.verify()?;
         let renamed = self.file.sync_all().and_then(|()| {
             self.remove_state()?;
             fs::rename(&self.path, &self.target)
@@ -204,9 +213,9 @@ impl PartialFile {
         synced.map_err(|source| OutputError::write(&self.target, source))
     }
 
-    /// Removes the state file. Fails if the partial file's name now leads to another invocation's
-    /// file, because the state then belongs to that invocation. For the same reason, this must run
-    /// before any step that frees that name.
+    /// Removes the state file. Fails if `self.path` now leads to another invocation's partial file,
+    /// because the state file then belongs to that invocation. Call this before renaming or
+    /// removing the partial file, after which another invocation may take the slot.
     fn remove_state(&self) -> io::Result<()> {
         if fs::symlink_metadata(&self.path).is_ok() && !is_same_file(&self.file, &self.path)? {
             return Err(io::Error::other(
@@ -217,17 +226,17 @@ impl PartialFile {
         Ok(())
     }
 
-    fn check_free_space(&self, wanted: u64) -> Result<(), OutputError> {
+    fn check_free_space(&self, wanted_bytes: u64) -> Result<(), OutputError> {
         let space =
             rustix::fs::fstatvfs(&self.file).map_err(|error| self.write_error(error.into()))?;
-        let free = space.f_bavail.saturating_mul(space.f_frsize);
-        if wanted <= free {
+        let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
+        if wanted_bytes <= free_bytes {
             return Ok(());
         }
         Err(OutputError::NoSpace {
             path: self.target.display().to_string(),
-            wanted,
-            free,
+            wanted: wanted_bytes,
+            free: free_bytes,
         })
     }
 
@@ -249,21 +258,21 @@ impl Drop for PartialFile {
 fn remove_abandoned(target: &Path) {
     for slot in 1..=SLOTS_MAX {
         let path = sibling_path(target, slot, "part");
-        let state = sibling_path(target, slot, "state");
+        let state_path = sibling_path(target, slot, "state");
         if let Ok(ExistingFile::Own(file)) = own::open_existing(&path, OFlags::RDWR)
             && let Ok(ExistingFile::Own(_) | ExistingFile::Nothing) =
-                own::open_existing(&state, OFlags::RDONLY)
+                own::open_existing(&state_path, OFlags::RDONLY)
             && file.try_lock().is_ok()
             && is_same_file(&file, &path).unwrap_or(false)
         {
-            let _ = fs::remove_file(&state);
+            let _ = fs::remove_file(&state_path);
             let _ = fs::remove_file(&path);
         }
     }
 }
 
-/// Returns the path of a slot's `part` or `state` file, next to the target. A name that would be
-/// too long is replaced by a hash.
+/// Returns the path of one of a slot's files, next to the target. `what` is `part` for the partial
+/// file, and `state` for the state file.
 fn sibling_path(target: &Path, slot: usize, what: &str) -> PathBuf {
     let number = if slot == 1 {
         String::new()
@@ -282,16 +291,16 @@ fn sibling_path(target: &Path, slot: usize, what: &str) -> PathBuf {
     target.with_file_name(name)
 }
 
-/// Opens and locks a partial file. Returns `None` if another invocation holds it or the path is not
-/// this user's own file.
-fn lock(path: &Path) -> io::Result<Option<File>> {
+/// Creates the partial file if it is missing. Returns `None` if another invocation has locked it,
+/// or if the path is not this user's own file.
+fn open_and_lock(path: &Path) -> io::Result<Option<File>> {
     loop {
         let file = match own::open_existing(path, OFlags::RDWR)? {
             ExistingFile::Own(file) => file,
             ExistingFile::Untrusted => return Ok(None),
             ExistingFile::Nothing => match own::create_new(path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-                made => made?,
+                created => created?,
             },
         };
         match file.try_lock() {
@@ -315,9 +324,9 @@ fn is_same_file(file: &File, path: &Path) -> io::Result<bool> {
         .is_ok_and(|at_path| (at_path.dev(), at_path.ino()) == (opened.dev(), opened.ino())))
 }
 
-/// Returns what a partial file has, if the state at `path` shows that it can be resumed for the
-/// URL with this hash.
-fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumePoint> {
+/// Returns the resume point of `partial_file`, if the state file at `path` shows that it is a
+/// resumable download of the URL with this hash.
+fn read_resume_point(partial_file: &File, path: &Path, url_hash: &str) -> Option<ResumePoint> {
     let mut text = Vec::new();
     let ExistingFile::Own(state) = own::open_existing(path, OFlags::RDONLY).ok()? else {
         return None;
@@ -330,8 +339,8 @@ fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumeP
         let _ = writeln!(io::stderr(), "{path} {reason}");
         return None;
     };
-    let written_bytes = file.metadata().ok()?.len();
-    let is_same_boot = !state.boot.is_empty() && state.boot == boot();
+    let written_bytes = partial_file.metadata().ok()?.len();
+    let is_same_boot = !state.boot.is_empty() && state.boot == boot_id();
     let has_valid_length =
         written_bytes > 0 && state.length.is_none_or(|length| written_bytes <= length);
     if state.url != url_hash || !is_same_boot || !has_valid_length {
@@ -352,7 +361,7 @@ fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumeP
 }
 
 /// Returns the kernel's boot ID, or an empty string if it is unavailable.
-fn boot() -> String {
+fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .unwrap_or_default()
         .trim()
@@ -404,11 +413,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let version = FileVersion::ETag(HeaderValue::from_static("\"1\""));
-        let (mut part, _) = PartialFile::open(&target, "u").unwrap();
-        part.truncate_and_begin(Some(&version), Some(9)).unwrap();
-        fs::remove_file(&part.path).unwrap();
-        part.keep_on_drop = false;
-        drop(part);
+        let (mut partial_file, _) = PartialFile::open(&target, "u").unwrap();
+        partial_file.truncate_and_begin(Some(&version), Some(9)).unwrap();
+        fs::remove_file(&partial_file.path).unwrap();
+        partial_file.keep_on_drop = false;
+        drop(partial_file);
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }
