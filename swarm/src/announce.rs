@@ -25,31 +25,32 @@ const PROGRESS_BALANCE_MIN: f64 = CLUSTER_BURST * 0.75;
 /// would otherwise all announce at once, before they hear of each other.
 const LOW_BALANCE: f64 = CLUSTER_BURST * 0.25;
 /// A new member does not know how much of the budget the cluster has spent. In a cluster with more
-/// members than this, it counts each of its own events as the number of members divided by this.
-/// That keeps many members that start together from each spending a whole budget. The higher cost
-/// applies for as long as an empty budget takes to refill.
+/// members than this, it charges the budget more than one event for each of its own: the number of
+/// members divided by this constant. That keeps many members that start together from each spending
+/// a whole budget. The higher cost applies for as long as an empty budget takes to refill.
 const MEMBERS_PER_COST_UNIT: f64 = 16.0;
 
 /// The sustained rate of one node, in events per second.
 const NODE_RATE: f64 = 5.0;
 /// The events that one node may send at once.
 const NODE_BURST: f64 = 50.0;
-/// Queued events, each on a different subject. Beyond this the oldest is dropped.
-const WAITING_MAX: usize = 256;
+/// The limit on queued events, each of which has a different `Subject`. Beyond it, the oldest is
+/// dropped.
+const QUEUED_MAX: usize = 256;
 
 /// A token bucket whose balance stays between `-size` and `size`.
 #[derive(Debug)]
 struct Bucket {
-    rate: f64,
+    tokens_per_second: f64,
     size: f64,
     tokens: f64,
     refilled_at: Instant,
 }
 
 impl Bucket {
-    fn full(rate: f64, size: f64, now: Instant) -> Self {
+    fn full(tokens_per_second: f64, size: f64, now: Instant) -> Self {
         Self {
-            rate,
+            tokens_per_second,
             size,
             tokens: size,
             refilled_at: now,
@@ -58,7 +59,7 @@ impl Bucket {
 
     fn balance(&mut self, now: Instant) -> f64 {
         let elapsed = now.saturating_duration_since(self.refilled_at);
-        self.tokens = (self.tokens + elapsed.as_secs_f64() * self.rate).min(self.size);
+        self.tokens = (self.tokens + elapsed.as_secs_f64() * self.tokens_per_second).min(self.size);
         self.refilled_at = now;
         self.tokens
     }
@@ -71,26 +72,33 @@ impl Bucket {
 /// This node's outgoing events.
 #[derive(Debug)]
 pub struct Announcer {
-    waiting: VecDeque<EventBody>,
+    queue: VecDeque<EventBody>,
     /// The cluster's budget, which the events of all members spend.
-    cluster: Bucket,
+    cluster_budget: Bucket,
     /// The limit on this node's own events.
-    node: Bucket,
+    node_budget: Bucket,
     started_at: Instant,
-    members: usize,
-    dropped: u64,
+    member_count: usize,
+    dropped_count: u64,
 }
 
-/// Returns the subject of an event: a number for its kind, and its task. A new event replaces a
-/// queued one with the same subject.
-fn subject(body: &EventBody) -> (u8, Option<TaskId>) {
+/// What an event is about. A new event replaces a queued one with the same subject.
+#[derive(PartialEq, Eq)]
+enum Subject {
+    /// How much of the task this node has.
+    Progress(TaskId),
+    Geometry(TaskId),
+    /// A request that holders announce a task again. Only earlier releases send it.
+    Recover(Option<TaskId>),
+}
+
+fn subject(body: &EventBody) -> Subject {
     match body {
         EventBody::Start { task }
         | EventBody::Progress { task, .. }
-        | EventBody::Remove { task } => (0, Some(*task)),
-        EventBody::Length { task, .. } => (1, Some(*task)),
-        // This asks holders to announce a task again. Only earlier releases send it.
-        EventBody::Recover { task } => (2, *task),
+        | EventBody::Remove { task } => Subject::Progress(*task),
+        EventBody::Length { task, .. } => Subject::Geometry(*task),
+        EventBody::Recover { task } => Subject::Recover(*task),
     }
 }
 
@@ -99,32 +107,33 @@ impl Announcer {
     #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
-            waiting: VecDeque::new(),
-            cluster: Bucket::full(CLUSTER_RATE, CLUSTER_BURST, now),
-            node: Bucket::full(NODE_RATE, NODE_BURST, now),
+            queue: VecDeque::new(),
+            cluster_budget: Bucket::full(CLUSTER_RATE, CLUSTER_BURST, now),
+            node_budget: Bucket::full(NODE_RATE, NODE_BURST, now),
             started_at: now,
-            members: 1,
-            dropped: 0,
+            member_count: 1,
+            dropped_count: 0,
         }
     }
 
     /// Sets the number of live members.
-    pub fn set_member_count(&mut self, members: usize) {
-        self.members = members;
+    pub fn set_member_count(&mut self, member_count: usize) {
+        self.member_count = member_count;
     }
 
     /// Charges another member's event to the cluster's budget.
     pub fn charge_peer_event(&mut self, now: Instant) {
-        self.cluster.spend(1.0, now);
+        self.cluster_budget.spend(1.0, now);
     }
 
-    /// Announces that this node holds `quarters` (0 to 4) of a task's pieces, if the budget allows
-    /// it. `published` is the number of quarters that it last sent. An announced pull always
-    /// announces its completion.
+    /// Announces that this node has `quarters` (0 to 4) of a task's pieces, if the budget allows
+    /// it. `last_sent_quarters` is the number in this node's last event about the task, or `None`
+    /// if the task is not announced. The completion of an announced task is announced whatever the
+    /// budget.
     pub fn announce(
         &mut self,
         (task, geometry, quarters): (TaskId, Geometry, u8),
-        published: Option<u8>,
+        last_sent_quarters: Option<u8>,
         rng: &mut impl Rng,
         now: Instant,
     ) {
@@ -132,89 +141,93 @@ impl Announcer {
             0 => EventBody::Start { task },
             _ => EventBody::Progress { task, quarters },
         };
-        let balance = self.cluster.balance(now);
+        let balance = self.cluster_budget.balance(now);
         if self
-            .announced(task, published)
+            .quarters_after_queue(task, last_sent_quarters)
             .is_some_and(|announced| announced < quarters)
         {
             if quarters == QUARTERS_ALL || balance > PROGRESS_BALANCE_MIN {
                 self.push(progress, now);
             }
-        // While the budget is low, only some members announce. See `LOW_BALANCE`.
         } else if rng.random::<f64>() < balance / LOW_BALANCE {
+            // While the budget is low, only some members get here. See `LOW_BALANCE`.
             self.push(EventBody::Length { task, geometry }, now);
             self.push(progress, now);
         } else {
-            self.dropped += 1;
+            self.dropped_count += 1;
         }
     }
 
-    /// Announces the removal of a task, if this node has announced the task. `published` is the
-    /// number of quarters that it last sent.
-    pub fn withdraw(&mut self, task: TaskId, published: Option<u8>, now: Instant) {
-        if self.announced(task, published).is_some() {
+    /// Announces the removal of a task, if this node has announced the task. `last_sent_quarters`
+    /// is as in `announce`.
+    pub fn withdraw(&mut self, task: TaskId, last_sent_quarters: Option<u8>, now: Instant) {
+        if self.quarters_after_queue(task, last_sent_quarters).is_some() {
             self.push(EventBody::Remove { task }, now);
         }
     }
 
     /// Returns the next event if this node's rate allows it.
     pub fn poll_event(&mut self, now: Instant) -> Option<EventBody> {
-        if self.node.balance(now) < 1.0 {
+        if self.node_budget.balance(now) < 1.0 {
             return None;
         }
-        let body = self.waiting.pop_front()?;
-        self.node.spend(1.0, now);
+        let body = self.queue.pop_front()?;
+        self.node_budget.spend(1.0, now);
         Some(body)
     }
 
-    /// Returns the time at which [`Self::poll_event`] yields an event.
+    /// Returns the time at which [`Self::poll_event`] yields an event, or `None` if none is queued.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let missing = (1.0 - self.node.tokens).max(0.0);
+        let missing_tokens = (1.0 - self.node_budget.tokens).max(0.0);
         // Round up, or the caller could repeatedly wake up just too early.
-        let wait = Duration::from_secs_f64(missing / NODE_RATE) + Duration::from_millis(1);
-        (!self.waiting.is_empty()).then(|| self.node.refilled_at + wait)
+        let wait = Duration::from_secs_f64(missing_tokens / NODE_RATE) + Duration::from_millis(1);
+        (!self.queue.is_empty()).then(|| self.node_budget.refilled_at + wait)
     }
 
     /// Returns the number of announcements that were dropped since the last call.
     pub fn take_dropped_count(&mut self) -> u64 {
-        std::mem::take(&mut self.dropped)
+        std::mem::take(&mut self.dropped_count)
     }
 
     /// Returns the quarters that the cluster will know of once the queue is sent, or `None` if the
     /// task will then be unannounced or removed.
-    fn announced(&self, task: TaskId, published: Option<u8>) -> Option<u8> {
+    fn quarters_after_queue(&self, task: TaskId, last_sent_quarters: Option<u8>) -> Option<u8> {
         let queued = self
-            .waiting
+            .queue
             .iter()
-            .find(|body| subject(body) == (0, Some(task)));
+            .find(|body| subject(body) == Subject::Progress(task));
         match queued {
             Some(EventBody::Start { .. }) => Some(0),
             Some(EventBody::Progress { quarters, .. }) => Some(*quarters),
             Some(_) => None,
-            None => published,
+            None => last_sent_quarters,
         }
     }
 
     fn push(&mut self, body: EventBody, now: Instant) {
-        let key = subject(&body);
+        let new_subject = subject(&body);
         if let Some(outdated) = self
-            .waiting
+            .queue
             .iter_mut()
-            .find(|queued| subject(queued) == key)
+            .find(|queued| subject(queued) == new_subject)
         {
             *outdated = body;
             return;
         }
         let age = now.saturating_duration_since(self.started_at);
         let is_new_member = age.as_secs_f64() < CLUSTER_BURST / CLUSTER_RATE;
-        let share = self.members as f64 / MEMBERS_PER_COST_UNIT;
-        let cost = if is_new_member { share.max(1.0) } else { 1.0 };
-        self.cluster.spend(cost, now);
-        self.waiting.push_back(body);
-        if self.waiting.len() > WAITING_MAX {
-            self.waiting.pop_front();
-            self.dropped += 1;
+        let new_member_cost = self.member_count as f64 / MEMBERS_PER_COST_UNIT;
+        let cost = if is_new_member {
+            new_member_cost.max(1.0)
+        } else {
+            1.0
+        };
+        self.cluster_budget.spend(cost, now);
+        self.queue.push_back(body);
+        if self.queue.len() > QUEUED_MAX {
+            self.queue.pop_front();
+            self.dropped_count += 1;
         }
     }
 }
@@ -230,16 +243,19 @@ mod tests {
 
     use super::*;
 
-    fn held(number: u8, quarters: u8) -> (TaskId, Geometry, u8) {
+    /// The `last_sent_quarters` of a task that the node has not announced.
+    const UNANNOUNCED: Option<u8> = None;
+
+    fn progress(task_number: u8, quarters: u8) -> (TaskId, Geometry, u8) {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
         (
-            TaskId::blob(Digest::Sha256([number; 32])),
+            TaskId::blob(Digest::Sha256([task_number; 32])),
             geometry,
             quarters,
         )
     }
 
-    fn sent(announcer: &mut Announcer, now: Instant) -> Vec<EventBody> {
+    fn poll_all_events(announcer: &mut Announcer, now: Instant) -> Vec<EventBody> {
         std::iter::from_fn(|| announcer.poll_event(now)).collect()
     }
 
@@ -248,10 +264,11 @@ mod tests {
         let start = Instant::now();
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(start);
-        for (number, quarters) in (0..50).flat_map(|number| [(number, 0), (number, 4)]) {
-            announcer.announce(held(number, quarters), None, &mut rng, start);
+        let start_and_completion = |task_number| [(task_number, 0), (task_number, 4)];
+        for (task_number, quarters) in (0..50).flat_map(start_and_completion) {
+            announcer.announce(progress(task_number, quarters), UNANNOUNCED, &mut rng, start);
         }
-        let mut events = sent(&mut announcer, start);
+        let mut events = poll_all_events(&mut announcer, start);
         assert_eq!(events.len(), 50);
         let mut now = start;
         while let Some(due) = announcer.poll_timeout() {
@@ -268,16 +285,17 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(now);
         (0..CLUSTER_BURST as u32).for_each(|_| announcer.charge_peer_event(now));
-        announcer.announce(held(1, 4), None, &mut rng, now);
-        announcer.announce(held(2, 2), Some(0), &mut rng, now);
-        announcer.announce(held(3, 4), Some(0), &mut rng, now);
-        announcer.announce(held(4, 4), Some(4), &mut rng, now);
-        announcer.withdraw(held(5, 0).0, None, now);
-        announcer.withdraw(held(6, 0).0, Some(4), now);
-        let (task, _, quarters) = held(3, 4);
-        let removed = EventBody::Remove { task: held(6, 0).0 };
+        announcer.announce(progress(1, 4), UNANNOUNCED, &mut rng, now);
+        // `Some(0)` is a task whose start was announced, and `Some(4)` one whose completion was.
+        announcer.announce(progress(2, 2), Some(0), &mut rng, now);
+        announcer.announce(progress(3, 4), Some(0), &mut rng, now);
+        announcer.announce(progress(4, 4), Some(4), &mut rng, now);
+        announcer.withdraw(progress(5, 0).0, UNANNOUNCED, now);
+        announcer.withdraw(progress(6, 0).0, Some(4), now);
+        let (task, _, quarters) = progress(3, 4);
+        let removed = EventBody::Remove { task: progress(6, 0).0 };
         assert_eq!(
-            sent(&mut announcer, now),
+            poll_all_events(&mut announcer, now),
             [EventBody::Progress { task, quarters }, removed]
         );
         assert_eq!(announcer.take_dropped_count(), 2);
@@ -289,7 +307,9 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(now);
         announcer.set_member_count(1000);
-        (0..200).for_each(|number| announcer.announce(held(number, 4), None, &mut rng, now));
-        assert!((2..=6).contains(&sent(&mut announcer, now).len()));
+        for task_number in 0..200 {
+            announcer.announce(progress(task_number, 4), UNANNOUNCED, &mut rng, now);
+        }
+        assert!((2..=6).contains(&poll_all_events(&mut announcer, now).len()));
     }
 }

@@ -1,11 +1,12 @@
-//! The channel from every retired agent to the current agent, which has the cache. A *retired*
-//! agent has been replaced in a hot restart, and only finishes its clients' transfers. The agent
-//! that has replaced it is its *successor*.
+//! The channel from every retired agent to the *current* agent, which is the newest and has the
+//! cache. A *retired* agent has been replaced in a hot restart, and only finishes its clients'
+//! transfers. The agent that has replaced it is its *successor*.
 //!
 //! The channel is an unnamed socket pair, which each agent passes to its successor. A retired agent
 //! keeps only the sending end. To open a connection, it creates another socket pair and sends one
-//! end through the channel, with a byte that says what the connection is for. Connections wait in
-//! the kernel during a hot restart, and fail once no agent has the receiving end.
+//! end through the channel, with one byte, the connection's *kind*, that says what the connection
+//! is for. Connections wait in the kernel during a hot restart, and fail once no agent has the
+//! receiving end.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -25,17 +26,17 @@ use super::fd_passing;
 
 /// A connection on which the current agent serves the rest of a blob that a retired agent is
 /// sending to a client.
-const READ: u8 = b'r';
+const KIND_READ: u8 = b'r';
 
 /// A connection that carries one fact, which the retired agent has learnt after the hot restart.
-const FACT: u8 = b'f';
+const KIND_FACT: u8 = b'f';
 
-/// The size limit for a fact, which no real one reaches.
+/// The size limit for an encoded fact. No real fact reaches it.
 const FACT_BYTES_MAX: u64 = 1 << 20;
 
 /// A connection that stays open while a retired agent has clients. When the current agent is told
 /// to stop, it writes one byte to this connection.
-const PRESENCE: u8 = b'p';
+const KIND_PRESENCE: u8 = b'p';
 
 /// The delay after a failure to accept a connection, so that the loop does not spin.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -81,14 +82,14 @@ impl BackChannel {
         let mut connections = JoinSet::new();
         loop {
             let received = fd_passing::receive(&self.receiver).await;
-            match received.and_then(|(kind, file)| Ok((kind, into_async_stream(file)?))) {
-                Ok((READ, connection)) => {
+            match received.and_then(|(kind, fd)| Ok((kind, into_async_stream(fd)?))) {
+                Ok((KIND_READ, connection)) => {
                     _ = connections.spawn(pulls.clone().serve_predecessor(connection))
                 }
-                Ok((FACT, connection)) => {
+                Ok((KIND_FACT, connection)) => {
                     _ = connections.spawn(receive_fact(connection, facts.clone()))
                 }
-                // This is `PRESENCE`. An unknown kind is treated like it.
+                // This is `KIND_PRESENCE`. An unknown kind is treated like it.
                 Ok((_, connection)) => {
                     _ = connections.spawn(count_as_transfer(connection, transfers.clone()))
                 }
@@ -104,53 +105,56 @@ impl BackChannel {
 
 /// Reads one fact from a retired agent, and records it.
 async fn receive_fact(connection: UnixStream, facts: Arc<FactStore>) {
-    let mut fact = Vec::new();
+    let mut encoded_fact = Vec::new();
     if connection
         .take(FACT_BYTES_MAX)
-        .read_to_end(&mut fact)
+        .read_to_end(&mut encoded_fact)
         .await
         .is_ok()
     {
-        facts.add_from_retired(&fact);
+        facts.add_from_retired(&encoded_fact);
     }
 }
 
 /// Counts a retired agent as one running transfer until it closes `connection`, so that this agent
 /// does not stop before the retired one.
 async fn count_as_transfer(mut connection: UnixStream, transfers: Transfers) {
-    // A purpose names a transfer's client and URL, and this transfer has neither.
+    // A `TransferPurpose` names a transfer's client and URL, and this transfer has neither.
     let _transfer = transfers.begin(TransferPurpose::default());
+    // The retired agent never writes to `connection`, so a read ends only when it closes.
     let closed = transfers
         .stopping
         .run_until_cancelled(connection.read_u8())
         .await;
-    // This agent is stopping. It tells the retired agent to stop too, and waits for it.
+    // `None` means that this agent is stopping. It tells the retired agent to stop too, and waits
+    // for it.
     if closed.is_none() && connection.write_u8(0).await.is_ok() {
         let _closed = connection.read_u8().await;
     }
 }
 
 impl BackChannelSender {
-    /// Opens a connection on which the current agent continues a read.
+    /// Opens a connection on which the current agent serves the rest of a blob.
     pub(super) async fn connect_for_read(self) -> io::Result<UnixStream> {
-        self.connect(READ).await
+        self.connect(KIND_READ).await
     }
 
-    /// Forwards a retired agent's new facts, until that agent has ended or no successor is left.
+    /// Sends this retired agent's new facts, which arrive encoded in `facts`, to the current agent.
+    /// Returns when `facts` is closed or no successor is left.
     pub(super) async fn send_facts(self, mut facts: mpsc::Receiver<Vec<u8>>) {
-        while let Some(fact) = facts.recv().await
-            && let Ok(mut connection) = self.connect(FACT).await
+        while let Some(encoded_fact) = facts.recv().await
+            && let Ok(mut connection) = self.connect(KIND_FACT).await
         {
             // If the successor is gone, the next `connect` fails and ends the loop.
-            let _ = connection.write_all(&fact).await;
+            let _ = connection.write_all(&encoded_fact).await;
         }
     }
 
-    /// Makes the current agent wait for these `transfers` before it stops, and marks the transfers
-    /// as stopping when the current agent is told to stop. Reconnects if that agent is replaced
-    /// too. Never returns.
+    /// Keeps the current agent from stopping while this retired agent runs this future. When the
+    /// current agent is told to stop, this marks the retired agent's `transfers` as stopping.
+    /// Reconnects if the current agent is replaced too. Never returns.
     pub(super) async fn keep_successor_waiting(&self, transfers: &Transfers) {
-        while let Ok(mut connection) = self.connect(PRESENCE).await {
+        while let Ok(mut connection) = self.connect(KIND_PRESENCE).await {
             while connection.read_u8().await.is_ok() {
                 transfers.stopping.cancel();
             }
@@ -158,7 +162,7 @@ impl BackChannelSender {
         std::future::pending().await
     }
 
-    /// Waits until no successor is left.
+    /// Waits until no successor is left, which means that no agent has the receiving end.
     pub(super) async fn wait_until_no_successor(&self) {
         // Nothing is ever sent to this end, so it becomes readable only when the other end closes.
         let read = || self.0.try_read(&mut [0]);
@@ -167,14 +171,14 @@ impl BackChannelSender {
 
     /// Opens a connection of this `kind` to the current agent.
     async fn connect(&self, kind: u8) -> io::Result<UnixStream> {
-        let (own, other) = std::os::unix::net::UnixStream::pair()?;
-        fd_passing::send(&self.0, kind, other.as_fd()).await?;
-        into_async_stream(own.into())
+        let (local_end, remote_end) = std::os::unix::net::UnixStream::pair()?;
+        fd_passing::send(&self.0, kind, remote_end.as_fd()).await?;
+        into_async_stream(local_end.into())
     }
 }
 
-fn into_async_stream(file: OwnedFd) -> io::Result<UnixStream> {
-    let stream = std::os::unix::net::UnixStream::from(file);
+fn into_async_stream(fd: OwnedFd) -> io::Result<UnixStream> {
+    let stream = std::os::unix::net::UnixStream::from(fd);
     stream.set_nonblocking(true)?;
     UnixStream::from_std(stream)
 }

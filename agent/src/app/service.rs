@@ -1,4 +1,5 @@
-//! The main loop of the process. It reloads its agent, hands over to another process, or stops.
+//! The main loop of the process. It replaces its agent in a reload, lets another process take over
+//! in a hot restart, or stops.
 //!
 //! The *agent* here is the set of running components, which the process can replace without
 //! exiting. In a *hot restart*, the agent of another process, the *successor*, takes over the
@@ -30,15 +31,16 @@ use super::standby::Standby;
 use super::telemetry::LogHandle;
 use crate::admin::Degradation;
 
-/// The interval between two polls of the agent's files.
+/// The interval between two checks of whether the configuration, a certificate or a secret has
+/// changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An attempt to leave pass-through mode delays clients. After a failed attempt, the next one waits
 /// this many times as long as the attempt took.
-const RETRY_DELAY_FACTOR: u32 = 10;
+const PASS_THROUGH_RETRY_DELAY_FACTOR: u32 = 10;
 
 /// How long the health checks show the failure of a successor in another container. The kubelet
-/// restarts that container within five minutes, unless its rollout was undone.
+/// restarts that container within five minutes, unless the rollout of the new version was undone.
 const CONTAINER_FAILURE_TTL: Duration = Duration::from_secs(6 * 60);
 
 /// The handlers for SIGTERM, SIGINT and SIGHUP.
@@ -74,20 +76,21 @@ pub(super) fn load_config(file: &Path) -> Result<Config, Problems> {
 /// The state of the main loop.
 pub(super) struct Service {
     pub(super) agent: RunningAgent,
-    /// The configuration file.
     pub(super) config_file: PathBuf,
     pub(super) log: LogHandle,
     pub(super) signals: Signals,
     pub(super) hot_restart_socket: HotRestartSocket,
     pub(super) credential_watch: CredentialWatch,
-    /// `None` unless the configuration file is a mounted ConfigMap.
+    /// Watches the configuration file for changes of its section `hold`. It is `None` unless the
+    /// file is a mounted ConfigMap.
     pub(super) hold_watch: Option<HoldWatch>,
-    /// The end of the drain, after a stop signal.
+    /// The latest end of the drain. It is `None` until a stop signal has arrived.
     pub(super) stop_deadline: Option<Instant>,
 }
 
 impl Service {
-    /// Runs until the agent has stopped, or has been replaced for good.
+    /// Runs until the agent has stopped, or has been replaced in a hot restart and will not be
+    /// started again.
     pub(super) async fn run(mut self) -> anyhow::Result<()> {
         let watchdog = AbortOnDropHandle::new(tokio::spawn(notify::feed_watchdog()));
         let mut next_poll = Instant::now() + POLL_INTERVAL;
@@ -108,14 +111,14 @@ impl Service {
                     None => self.begin_stop("interrupted; do that again to cut transfers"),
                 },
                 _ = self.signals.hang_up.recv(), if self.stop_deadline.is_none() => {
-                    // SIGHUP asks for a reload. The argument says how a failure would be recorded.
-                    self.replace(Degradation::Successor).await?;
+                    // SIGHUP asks for a reload. A failed reload counts as a failed successor.
+                    self.replace_agent(Degradation::Successor).await?;
                 }
                 () = sleep_until(next_poll), if self.stop_deadline.is_none() => {
-                    let began = Instant::now();
-                    let still_passes_through = self.poll_files().await?;
-                    let delay = if still_passes_through {
-                        began.elapsed() * RETRY_DELAY_FACTOR
+                    let poll_started_at = Instant::now();
+                    let is_still_pass_through = self.poll_files().await?;
+                    let delay = if is_still_pass_through {
+                        poll_started_at.elapsed() * PASS_THROUGH_RETRY_DELAY_FACTOR
                     } else {
                         Duration::ZERO
                     };
@@ -124,8 +127,8 @@ impl Service {
                 stream = self.hot_restart_socket.accept() => {
                     if let Some(successor) = self.serve_hot_restart(stream).await? {
                         // The successor's process ID is only known if it runs in the same PID
-                        // namespace. The successor then becomes the main process of the systemd
-                        // service, and feeds systemd's watchdog.
+                        // namespace. Such a successor becomes the main process of the systemd
+                        // service, and feeds systemd's watchdog from now on.
                         if successor.process.is_some() {
                             drop(watchdog);
                             self.retire(successor).await;
@@ -152,55 +155,56 @@ impl Service {
             .get_or_insert(Instant::now() + self.agent.setup.config.drain_timeout);
     }
 
-    /// Acts on files that have changed. Returns whether the agent is still in pass-through mode.
+    /// Applies changes of `hold`, of certificates and of secrets. In pass-through mode, it tries to
+    /// start with the configuration again. Returns whether the agent is still in pass-through mode.
     async fn poll_files(&mut self) -> anyhow::Result<bool> {
         self.hot_restart_socket.rebind_if_needed();
-        self.follow_hold().await;
+        self.apply_hold_changes().await;
         if self.agent.setup.is_pass_through_mode {
-            self.replace(Degradation::Configuration).await?;
+            self.replace_agent(Degradation::Configuration).await?;
         } else if self.credential_watch.poll_for_change().await {
             tracing::info!("a certificate, a key or a secret has changed");
-            self.replace(Degradation::CredentialReload).await?;
+            self.replace_agent(Degradation::CredentialReload).await?;
         }
         Ok(self.agent.setup.is_pass_through_mode)
     }
 
     /// Passes a change of the configuration's section `hold` to the running agent. That section
     /// lists the images, models and files that this node must always have.
-    async fn follow_hold(&mut self) {
+    async fn apply_hold_changes(&mut self) {
         let Some(watch) = &mut self.hold_watch else {
             return;
         };
-        let status = &self.agent.admin.hold;
+        let hold_status = &self.agent.admin.hold;
         match watch.load_if_changed().await {
             Some(Ok(file)) => {
                 // An agent that this process starts later must not go back to the earlier entries.
                 self.agent.setup.adopt_hold_entries(file);
-                status.set_wanted_list(self.agent.setup.hold_list());
+                hold_status.set_wanted_list(self.agent.setup.hold_list());
             }
-            Some(Err(problems)) => status.reject_list(&problems),
+            Some(Err(problems)) => hold_status.reject_list(&problems),
             None => {}
         }
     }
 
-    /// Replaces the agent within this process. A failure is recorded as a degradation of this
-    /// `kind`, which the health checks then show. `kind` also decides which files are read again.
-    /// Returns an error only if the old agent cannot be restarted either.
-    async fn replace(&mut self, kind: Degradation) -> anyhow::Result<()> {
-        let running = self.agent.setup.config.clone();
+    /// Replaces the agent within this process. A failure is recorded as the degradation
+    /// `kind_if_failed`, which the health checks then show. That argument also decides which files
+    /// are read again. Returns an error only if the old agent cannot be restarted either.
+    async fn replace_agent(&mut self, kind_if_failed: Degradation) -> anyhow::Result<()> {
+        let running_config = self.agent.setup.config.clone();
         let file = self.config_file.clone();
-        let read = spawn_blocking(move || match kind {
+        let read_config = spawn_blocking(move || match kind_if_failed {
             // Only the certificates and secrets are read again. An edit of the configuration takes
             // effect only when the operator reloads it.
-            Degradation::CredentialReload => running.reload_files(),
+            Degradation::CredentialReload => running_config.reload_files(),
             Degradation::Configuration | Degradation::Successor => load_config(&file),
         });
         let replaced = async {
-            let config = read.await??;
+            let config = read_config.await??;
             let credential_watch = CredentialWatch::new(config.credential_files()).await;
-            let output = LogHandle::open(&config)?;
+            let log_output = LogHandle::open(&config)?;
             self.agent.replace(config).await?;
-            self.log.set(output, &self.agent.setup.config);
+            self.log.set(log_output, &self.agent.setup.config);
             self.credential_watch = credential_watch;
             anyhow::Ok(())
         };
@@ -208,10 +212,13 @@ impl Service {
         let degradations = &self.agent.setup.degradations;
         match replaced {
             Ok(()) => {
-                degradations.clear_resolved_by(kind);
+                degradations.clear_resolved_by(kind_if_failed);
                 tracing::info!("the configuration was read again: all of it is in force");
             }
-            Err(error) => degradations.record(kind, &error, None),
+            Err(error) => {
+                let ttl = None;
+                degradations.record(kind_if_failed, &error, ttl);
+            }
         }
         self.agent.restart_if_released().await
     }
@@ -227,23 +234,23 @@ impl Service {
             return Ok(None);
         };
         // The module `hot_restart` has a table of these steps. The *inheritance* is what the
-        // successor takes over, such as the listening sockets. To *release* is to give up the cache
-        // and the place in the cluster.
+        // successor takes over, such as the listening sockets. To *release* is to unlock the cache
+        // and leave the cluster.
         let started = async {
             successor.expect_step(Step::Ask).await?;
             successor.send_inheritance(&self.agent.inheritance).await?;
             successor.expect_step(Step::Prepared).await?;
-            let start = async {
+            let successor_start = async {
                 // If the successor has ended, the wait for its next step fails.
                 let _ = successor.send_step(Step::Released).await;
                 successor.expect_step(Step::Started).await
             };
-            self.agent.release_cache_and_start(start).await
+            self.agent.release_cache_and_start(successor_start).await
         };
         let Err(error) = started.await else {
             return Ok(Some(successor));
         };
-        // Without a known process, the successor is in another container.
+        // Without a known process ID, the successor is in another container.
         let ttl = successor.process.is_none().then_some(CONTAINER_FAILURE_TTL);
         self.agent
             .setup
@@ -255,7 +262,7 @@ impl Service {
         self.agent.restart_if_released().await.map(|()| None)
     }
 
-    /// Finishes the transfers after a hot restart by a process in the same PID namespace.
+    /// Finishes the transfers after a hot restart whose successor is in the same PID namespace.
     async fn retire(mut self, mut successor: HotRestart) {
         self.hot_restart_socket.close();
         if let Some(process) = successor.process {
@@ -265,29 +272,30 @@ impl Service {
         let _ = successor.send_step(Step::Retired).await;
         // Cancelling `stopping` closes idle tunnels, so that they do not delay the exit.
         let stopping = self.agent.proxy.transfers.stopping.clone();
-        // `retired` also tracks the agents that reloads have replaced, while they have clients.
-        let retired = self.agent.setup.retired_agents.clone();
-        retired.spawn(self.agent.retire());
-        retired.close();
+        // This also tracks the agents that reloads have replaced, while they have clients. Closing
+        // it only lets `wait` return once all of them have finished.
+        let retired_agents = self.agent.setup.retired_agents.clone();
+        retired_agents.spawn(self.agent.retire());
+        retired_agents.close();
         if self.stop_deadline.is_none() {
             tokio::select! {
                 () = self.signals.wait_for_stop() => stopping.cancel(),
-                () = retired.wait() => {}
+                () = retired_agents.wait() => {}
             }
         }
-        retired.wait().await;
+        retired_agents.wait().await;
     }
 
-    /// Finishes the transfers after a hot restart by another container, and waits to be stopped.
-    /// Returns the service with a new agent if the successor ends first.
+    /// Finishes the transfers after a hot restart whose successor is in another container, and
+    /// waits to be stopped. Returns the service with a new agent if the successor ends first.
     async fn stand_by(mut self, mut successor: HotRestart) -> anyhow::Result<Option<Self>> {
         self.hot_restart_socket.close();
         // If the successor has ended since, `Standby::wait_until_no_successor` notices that.
         let _ = successor.send_step(Step::Retired).await;
         let mut standby = Standby::new(&self.agent, &successor.receive_listener_addresses().await);
         let stopping = self.agent.proxy.transfers.stopping.clone();
-        let retired = self.agent.setup.retired_agents.clone();
-        retired.spawn(self.agent.retire());
+        let retired_agents = self.agent.setup.retired_agents.clone();
+        retired_agents.spawn(self.agent.retire());
         let is_told_to_stop = self.stop_deadline.is_some()
             || tokio::select! {
                 () = self.signals.wait_for_stop() => true,
@@ -296,8 +304,8 @@ impl Service {
         if is_told_to_stop {
             drop(standby);
             stopping.cancel();
-            retired.close();
-            retired.wait().await;
+            retired_agents.close();
+            retired_agents.wait().await;
             return Ok(None);
         }
 
@@ -306,8 +314,8 @@ impl Service {
             if let Some(Ok(file)) = watch.load_if_changed().await {
                 standby.setup.adopt_hold_entries(file);
             }
-            // The next poll loads the file again, so that the new agent also learns of an invalid
-            // list.
+            // The next poll loads the file again, so that the new agent also learns of it if the
+            // file's list `hold` is invalid.
             watch.treat_file_as_changed();
         }
         self.agent = standby.restart_agent().await?;

@@ -1,6 +1,7 @@
 //! Holds a revision of a model, or a single file, as a folder of plain files.
 //!
-//! A *revision* is one version of the content of an entry of `hold`. Pods mount the folder.
+//! An *entry* is one item of the configuration's list `hold`, and a *revision* is one version of
+//! its content. Pods mount the folder.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -22,34 +23,33 @@ pub(super) async fn fetch(
     resumption: &Resumption<'_>,
 ) -> Result<Vec<HeldFile>, HoldError> {
     let context = download.context;
-    let stored_digests = context
+    let stored_sha256s = context
         .run_disk_work(|disk| Ok(disk.complete_file_sha256s()?))
         .await?;
-    let lacking = revision.files().iter().filter(|file| {
+    let lacking_files = revision.files().iter().filter(|file| {
         let is_stored = file
             .digest
-            .is_some_and(|digest| stored_digests.contains(&hex_digits(digest)));
+            .is_some_and(|digest| stored_sha256s.contains(&hex_digits(digest)));
         !is_stored && !resumption.was_complete_in_folder(file)
     });
-    let lacking_bytes = lacking
+    let lacking_bytes = lacking_files
         .filter_map(|file| file.size)
         .fold(0, u64::saturating_add);
     download
         .progress
         .total_bytes
         .store(revision.total_known_bytes(), Ordering::Relaxed);
-    let name = download.entry_name.to_owned();
+    let entry_name = download.entry_name.to_owned();
     context
-        .run_disk_work(move |disk| disk.begin_revision(&name, lacking_bytes))
+        .run_disk_work(move |disk| disk.begin_revision(&entry_name, lacking_bytes))
         .await?;
 
-    // This reuses or downloads each file.
     let files = resumption.reuse_or_fetch_all(revision, download).await?;
-    let name = download.entry_name.to_owned();
+    let entry_name = download.entry_name.to_owned();
     let is_unchanged = download.matches_previous_revision(&files);
     let publish = context.run_disk_work(move |disk| {
-        if !is_unchanged || !disk.has_complete_folder(&name, &files) {
-            disk.publish(&name, &files)?;
+        if !is_unchanged || !disk.has_complete_folder(&entry_name, &files) {
+            disk.publish(&entry_name, &files)?;
         }
         Ok(files)
     });
@@ -57,17 +57,20 @@ pub(super) async fn fetch(
 }
 
 /// Stores the hub's documents beside an entry's folder, where the cache cannot evict them. The
-/// documents are the model hub's listing and descriptions of the revision.
+/// *documents* are the responses of the model hub's API that list the revision's files and describe
+/// the revision.
 pub(super) async fn store_hub_documents(
     context: &HoldContext,
-    name: &str,
+    entry_name: &str,
     documents: BTreeMap<TaskId, Bytes>,
 ) -> Result<Vec<HeldFile>, HoldError> {
-    let name = name.to_owned();
+    let entry_name = entry_name.to_owned();
     let contents = Vec::from_iter(documents.values().cloned());
-    let keys = context.run_disk_work(move |disk| Ok(disk.replace_documents(&name, &contents)?));
+    let keys = context
+        .run_disk_work(move |disk| Ok(disk.replace_documents(&entry_name, &contents)?))
+        .await?;
     let mut stored = Vec::new();
-    for ((task, bytes), key) in documents.into_iter().zip(keys.await?) {
+    for ((task, bytes), key) in documents.into_iter().zip(keys) {
         // A document has no path, because pods do not see it. Its key is its name on the disk.
         let document = HeldFile {
             path: String::new(),
@@ -77,31 +80,32 @@ pub(super) async fn store_hub_documents(
             task: Some(task),
             has_version: true,
         };
-        // The swarm serves the document from that file, after checking it against its saved hash.
+        // The document's file is checked against the hash saved beside it, and the swarm then
+        // serves the document from that file.
         download::start_serving_from_file(context, &document, HashCheck::Needed).await?;
         stored.push(document);
     }
     Ok(stored)
 }
 
-/// Returns whether the folder has all its files, and none is known to be damaged. If the swarm has
-/// stopped serving one of the files from the folder, this hashes the file and makes the swarm serve
-/// it again. Fails if that file is damaged.
+/// Returns whether the folder has all its files, and no file is known to be damaged. If the swarm
+/// does not serve a shared file from the folder at the moment, this hashes the file and makes the
+/// swarm serve it again. Fails if that file is damaged.
 pub(super) async fn check_and_resume_sharing(
     context: &HoldContext,
-    name: &str,
+    entry_name: &str,
     record: &HoldRecord,
 ) -> Result<bool, HoldError> {
     for file in record.files_outside_cache() {
         download::start_serving_from_file(context, file, HashCheck::Needed).await?;
     }
-    let name = name.to_owned();
+    let entry_name = entry_name.to_owned();
     let record = record.clone();
     let is_intact = context.run_disk_work(move |disk| {
         let is_complete = record
             .files_outside_cache()
             .all(|file| disk.is_complete(&file.key));
-        Ok(is_complete && disk.has_complete_folder(&name, &record.files))
+        Ok(is_complete && disk.has_complete_folder(&entry_name, &record.files))
     });
     Ok(is_intact.await?)
 }

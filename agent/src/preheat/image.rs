@@ -17,13 +17,13 @@ use super::error::FetchError;
 /// The most manifests per image, including nested indexes. Real images have fewer.
 const MANIFESTS_MAX: usize = 256;
 
-/// The images to select from an index.
+/// The platforms whose images are selected from an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlatformFilter {
-    /// All of them.
+    /// All platforms.
     All,
-    /// The images for one platform. The strings are its OS, its architecture and an optional
-    /// variant, in this order.
+    /// One platform. The strings are its OS, its architecture and an optional variant, in this
+    /// order.
     One(Vec<String>),
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for PlatformFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.write_str("all"),
-            Self::One(parts) => f.write_str(&parts.join("/")),
+            Self::One(fields) => f.write_str(&fields.join("/")),
         }
     }
 }
@@ -67,60 +67,63 @@ impl FromStr for PlatformFilter {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let parts: Vec<String> = text.split('/').map(str::to_owned).collect();
-        match parts.len() {
+        let fields: Vec<String> = text.split('/').map(str::to_owned).collect();
+        match fields.len() {
             1 if text == "all" => Ok(Self::All),
-            2..=3 if parts.iter().all(|part| !part.is_empty()) => Ok(Self::One(parts)),
+            2..=3 if fields.iter().all(|field| !field.is_empty()) => Ok(Self::One(fields)),
             _ => Err(()),
         }
     }
 }
 
-/// Fetches an image through the proxy, and returns the task and length of each blob that the swarm
-/// shares. `visit` gets each manifest.
+/// Fetches the image whose manifest is at `url` through the agent's proxy. Returns the task and the
+/// length of each blob, except those that are too short for the swarm or of unknown length.
 pub(super) async fn fetch(
     client: &PreheatClient,
     url: &Uri,
     platform: &PlatformFilter,
     progress: &PreheatProgress,
-    mut visit: impl FnMut(Manifest),
+    mut on_manifest: impl FnMut(Manifest),
 ) -> Result<Vec<(TaskId, u64)>, FetchError> {
-    let path = || redact(url);
-    let invalid_manifest = || FetchError::UnsupportedManifest { path: path() };
-    let mut manifests = vec![url.clone()];
-    let mut next_index = 0;
+    let redacted_url = || redact(url);
+    let invalid_manifest = || FetchError::UnsupportedManifest {
+        path: redacted_url(),
+    };
+    let mut manifest_urls = vec![url.clone()];
+    let mut fetched_count = 0;
+    // Each blob has its digest, and its length in bytes if the manifest lists that.
     let mut blobs: BTreeSet<(Digest, Option<u64>)> = BTreeSet::new();
-    while let Some(next) = manifests.get(next_index).cloned() {
-        next_index += 1;
-        let manifest = client
-            .fetch_body(&next, manifest_accept_header(), MANIFEST_BYTES_MAX)
+    while let Some(manifest_url) = manifest_urls.get(fetched_count).cloned() {
+        fetched_count += 1;
+        let body = client
+            .fetch_body(&manifest_url, manifest_accept_header(), MANIFEST_BYTES_MAX)
             .await?;
-        let manifest = Manifest::parse(&manifest).map_err(|_| invalid_manifest())?;
-        let before = manifests.len();
+        let manifest = Manifest::parse(&body).map_err(|_| invalid_manifest())?;
+        let url_count_before = manifest_urls.len();
         let mut entries = Vec::from_iter(
             manifest
                 .manifests
                 .iter()
                 .filter(|entry| platform.matches(entry)),
         );
-        entries.sort_by_key(|entry| preference(entry));
+        entries.sort_by_key(|entry| preference_rank(entry));
         for entry in entries {
             let digest: Digest = entry.digest.parse().map_err(|_| invalid_manifest())?;
-            manifests.push(
+            manifest_urls.push(
                 sibling_url(url, Resource::ManifestByDigest(digest))
                     .ok_or_else(invalid_manifest)?,
             );
         }
-        if manifests.len() > MANIFESTS_MAX {
+        if manifest_urls.len() > MANIFESTS_MAX {
             return Err(invalid_manifest());
         }
-        if !manifest.manifests.is_empty() && manifests.len() == before {
+        if !manifest.manifests.is_empty() && manifest_urls.len() == url_count_before {
             return Err(FetchError::NoImageForPlatform {
-                path: path(),
+                path: redacted_url(),
                 platform: platform.to_string(),
             });
         }
-        // A layer with `urls` is not stored in the registry.
+        // A layer with `urls` is a foreign layer, which is not stored in the registry.
         for entry in manifest
             .config
             .iter()
@@ -139,7 +142,7 @@ pub(super) async fn fetch(
                 None,
             ));
         }
-        visit(manifest);
+        on_manifest(manifest);
     }
     let with_url = |(digest, size)| Some((sibling_url(url, Resource::Blob(digest))?, size));
     let blobs: Option<_> = blobs.into_iter().map(with_url).collect();
@@ -149,15 +152,16 @@ pub(super) async fn fetch(
 }
 
 /// Returns a sort key that orders the entries of an index as containerd prefers them. A node
-/// unpacks the first entry that suits it, so the baseline variants of an architecture, which all of
-/// its CPUs can run, come first, then other variants, then entries without a platform.
-fn preference(entry: &ManifestEntry) -> u8 {
+/// unpacks the first entry that suits it, so the order is: an architecture's basic variant, which
+/// all of its CPUs can run, then other variants, then entries without a platform.
+fn preference_rank(entry: &ManifestEntry) -> u8 {
     let Some(platform) = &entry.platform else {
         return 2;
     };
-    let is_baseline = matches!(platform.variant.as_deref(), None | Some("" | "v1" | "v8"));
-    // An `amd64` CPU can run `386` too, so that architecture ranks with the other variants.
-    u8::from(!is_baseline || platform.architecture == "386")
+    let is_basic_variant = matches!(platform.variant.as_deref(), None | Some("" | "v1" | "v8"));
+    // An `amd64` CPU can run `386` too, but should get `amd64`. So `386` ranks with the other
+    // variants.
+    u8::from(!is_basic_variant || platform.architecture == "386")
 }
 
 #[cfg(test)]
@@ -172,7 +176,7 @@ mod tests {
         };
         let arm = entry(r#","platform":{"os":"linux","architecture":"arm","variant":"v7"}"#);
         let amd = entry(r#","platform":{"os":"linux","architecture":"amd64"}"#);
-        for (wanted, matches) in [
+        for (wanted, expected_for_arm_and_amd) in [
             ("all", [true, true]),
             ("linux/arm", [true, false]),
             ("linux/arm/v7", [true, false]),
@@ -183,12 +187,13 @@ mod tests {
             let wanted: PlatformFilter = wanted.parse().unwrap();
             assert_eq!(
                 [wanted.matches(&arm), wanted.matches(&amd)],
-                matches,
+                expected_for_arm_and_amd,
                 "{wanted}"
             );
             assert!(wanted.matches(&entry("")));
         }
-        assert!(preference(&amd) < preference(&arm) && preference(&arm) < preference(&entry("")));
+        assert!(preference_rank(&amd) < preference_rank(&arm));
+        assert!(preference_rank(&arm) < preference_rank(&entry("")));
         for wrong in ["", "linux", "linux/", "a/b/c/d"] {
             assert!(wrong.parse::<PlatformFilter>().is_err(), "{wrong}");
         }

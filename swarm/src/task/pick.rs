@@ -1,12 +1,12 @@
 //! Chooses the peers to ask for turns, and the piece to take on each turn. A *turn* is a peer's
 //! permission to request one batch of pieces now. Pieces are preferred in this order:
 //!
-//! 1. From one of a few holders of the whole blob, a piece that only they have, out of that
-//!    holder's share of the pieces, its *stripe* (`stripes`). Otherwise several holders would send
-//!    the same pieces.
+//! 1. If the sender is one of a few holders of the whole blob: a piece that only those holders
+//!    have, from the sender's *stripe*, which is its share of the pieces (see the module
+//!    `stripes`). Otherwise several holders would send the same pieces.
 //! 2. The blob's first piece, if a reader is waiting for it. No client can start without it.
 //! 3. The piece that the sender suggests because no other member has it. Otherwise the sender's
-//!    uplink would carry copies while that piece waits.
+//!    uplink would carry pieces that other members could send, while that piece waits.
 //! 4. A piece that a reader has been waiting for, so that clients can stream.
 //! 5. The rarest piece, so that neighbours have something to exchange. Ties are broken at random,
 //!    or in reading order if all neighbours have the piece.
@@ -28,28 +28,31 @@ use super::neighbour::{BATCHES_PER_PEER_MAX, Neighbour};
 use super::{Downloader, WaitingReader};
 use crate::batch;
 
-/// Turns requested per free download slot. One of two peers is likely to be free soon.
-const ASKS_PER_SLOT: usize = 2;
+/// The number of peers that are asked for a turn when a download slot frees up. Of two peers, one
+/// is likely to give a turn soon.
+const TURN_REQUESTS_PER_SLOT: usize = 2;
 
 /// The task-wide state of turn requests.
 #[derive(Debug, Default)]
 pub(super) struct TurnRequests {
     /// Whether requests are suspended for lack of a download slot.
     pub(super) is_waiting_for_slot: bool,
-    /// The number of turn requests that have failed since the last `Downloader::advance`. A task
-    /// that waits for a slot asks the same number of other peers instead. Otherwise the slots that
-    /// it was offered would stay unused.
+    /// The number of turn requests that have failed since the last `Downloader::advance`, which
+    /// acts on the task's state after an event. A task that waits for a slot asks that many other
+    /// peers instead. Otherwise the free slots for which it made those requests would stay unused.
     pub(super) failed_since_advance: usize,
 }
 
 impl Downloader {
-    /// Handles a turn from a peer. Returns the piece to take, or `None` to pass. Report the result
-    /// with [`Self::handle_pieces`] or [`Self::handle_batch_failed`].
+    /// Handles a turn from a peer. Returns the piece to take, or `None` to decline the turn. The
+    /// caller reports the download's result with [`Self::handle_pieces`] or
+    /// [`Self::handle_batch_failed`].
     ///
     /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the task
     /// requests no further turns until [`Self::handle_free_download_slot`], except in place of
-    /// requests that fail. `suggested` is the peer's suggestion of a piece that only it has.
-    /// Execute all pending actions first, since one of them may cancel the same piece.
+    /// requests that fail. `suggested` is the peer's suggestion of a piece that only it has. The
+    /// caller must first execute all pending actions, since one of them may cancel an earlier
+    /// request for the piece that is returned.
     #[must_use]
     pub fn handle_turn(
         &mut self,
@@ -60,7 +63,8 @@ impl Downloader {
     ) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get_mut(&peer)?;
         let _ = neighbour.mark_alive(now);
-        if !neighbour.clear_turn_request() || self.is_complete() {
+        let was_turn_requested = neighbour.clear_turn_request();
+        if !was_turn_requested || self.is_complete() {
             return None;
         }
         let piece = self.use_turn(peer, suggested, has_slot, now);
@@ -68,8 +72,8 @@ impl Downloader {
         piece
     }
 
-    /// Extends the request that [`Self::handle_turn`] has just returned to a batch of at most
-    /// `count_max` pieces. Further pieces must be at least as rare as the first.
+    /// Extends the request for `first`, the piece that [`Self::handle_turn`] has just returned, to
+    /// a batch of at most `count_max` pieces. Further pieces must be at least as rare as the first.
     pub(crate) fn extend_to_batch(
         &mut self,
         peer: NodeId,
@@ -80,29 +84,29 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get(&peer) else {
             return batch::single(first);
         };
-        let size = self.batch_size(neighbour);
+        let group_size = self.batch_group_size(neighbour);
         // The batch ends at the end of the aligned group that `first` is in.
-        let count = (size - first.0 % size).min(count_max);
+        let count = (group_size - first.0 % group_size).min(count_max);
         if count == 1 || self.is_striped(first) {
             return batch::single(first);
         }
         let wanted = self.pieces_to_request();
-        let holders = self.pieces.offer_count(first);
+        let first_offer_count = self.pieces.offer_count(first);
         let pieces = batch::trim(&self.geometry, PieceRange { first, count }, |piece| {
             wanted.contains(piece)
                 && neighbour.has(piece)
-                && self.pieces.offer_count(piece) <= holders
+                && self.pieces.offer_count(piece) <= first_offer_count
         });
-        self.request(peer, pieces, now);
+        self.record_requested(peer, pieces, now);
         pieces
     }
 
     /// The size of the group of pieces that a batch from `neighbour` stays within. Groups are
-    /// aligned: each begins at a multiple of that size. A batch is passed on only when all of it
-    /// has arrived. So while neighbours are still downloading, groups are half as large, and shrink
-    /// towards the end of this node's download.
-    fn batch_size(&self, neighbour: &Neighbour) -> u32 {
-        let is_pulling = |offered: &Bitmap| !offered.is_empty() && !offered.is_full();
+    /// aligned: each begins at a multiple of that size. This node can offer a batch's pieces only
+    /// when the whole batch has arrived. So while neighbours are still downloading, groups are half
+    /// as large, and shrink towards the end of this node's download.
+    fn batch_group_size(&self, neighbour: &Neighbour) -> u32 {
+        let is_downloading = |offered: &Bitmap| !offered.is_empty() && !offered.is_full();
         let mut count = neighbour.batch_size();
         // A neighbour that is new, slow or has just failed sends single pieces, which keeps every
         // request within its timeouts.
@@ -111,9 +115,9 @@ impl Downloader {
         } else {
             1
         };
-        if !self.is_scattered && self.neighbours().any(|(_, offered)| is_pulling(offered)) {
-            let remaining = self.pieces.missing_and_unrequested().count();
-            count = (count / 2).min(remaining / self.tuning.downloads as u32);
+        if !self.is_scattered && self.neighbours().any(|(_, offered)| is_downloading(offered)) {
+            let remaining_pieces = self.pieces.missing_and_unrequested().count();
+            count = (count / 2).min(remaining_pieces / self.tuning.downloads as u32);
         }
         batch::allowed_piece_count(&self.geometry, count.max(count_min))
     }
@@ -125,35 +129,41 @@ impl Downloader {
     }
 
     /// Handles a free download slot and returns whether the task requested a turn for it. If it did
-    /// not, the caller offers the slot to the next waiting pull.
+    /// not, the caller gives the slot to the next waiting pull.
     pub fn handle_free_download_slot(&mut self, now: Instant) -> bool {
-        self.is_waiting_for_slot() && self.ask_for_turns(ASKS_PER_SLOT, now)
+        self.is_waiting_for_slot() && self.request_turns_by_priority(TURN_REQUESTS_PER_SLOT, now)
     }
 
-    /// Handles a request for a turn that the peer has refused, or that has failed. `kind` is `None`
-    /// if the peer was only busy.
-    pub fn handle_turn_failed(&mut self, peer: NodeId, kind: Option<ErrorKind>, now: Instant) {
+    /// Handles a request for a turn that the peer has refused, or that has failed. `error_kind` is
+    /// `None` if the peer was only busy.
+    pub fn handle_turn_failed(
+        &mut self,
+        peer: NodeId,
+        error_kind: Option<ErrorKind>,
+        now: Instant,
+    ) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
         // A failure is ignored if the turn request is no longer pending.
-        if !neighbour.record_turn_failure(kind, now, &mut self.rng) {
+        if !neighbour.record_turn_failure(error_kind, now, &mut self.rng) {
             return;
         }
         self.turn_requests.failed_since_advance += 1;
-        if let Some(kind) = kind {
-            // An unreachable peer keeps its offers, and is asked again after its backoff.
-            if kind != ErrorKind::Unreachable {
+        if let Some(error_kind) = error_kind {
+            // The offers of an unreachable peer are remembered, and the peer is asked again after
+            // its backoff.
+            if error_kind != ErrorKind::Unreachable {
                 self.forget_offers(peer);
             }
             // The complaint to the home names no pieces, since only a turn request has failed.
-            self.blame(peer, Vec::new(), kind);
+            self.blame(peer, Vec::new(), error_kind);
         }
         self.advance(now);
     }
 
-    /// Cancels expired requests. If this node has just stalled, as when its process was frozen, it
-    /// blames no peer for them.
+    /// Cancels expired requests. If this node itself has just stalled, as when its process was
+    /// frozen, it blames no peer for them.
     pub(super) fn expire_requests(&mut self, now: Instant) {
         // Each entry has the peer, the first piece of the request, and whether the peer was silent.
         // The piece is `None` for a turn request.
@@ -167,18 +177,19 @@ impl Downloader {
                 neighbour
                     .overdue_batches(now)
                     .into_iter()
-                    .map(|(piece, silent)| (*peer, Some(piece), silent)),
+                    .map(|(piece, is_silent)| (*peer, Some(piece), is_silent)),
             );
             if neighbour.is_turn_overdue(now) {
-                overdue.push((*peer, None, true));
+                let is_silent = true;
+                overdue.push((*peer, None, is_silent));
             }
         }
-        for (peer, piece, silent) in overdue {
+        for (peer, piece, is_silent) in overdue {
             // With `None`, the peer is only backed off briefly, like a busy one. `Unreachable` also
             // stands for a peer that responds but has timed out.
-            let kind = if !self.may_judge_silence(now) {
+            let error_kind = if !self.may_judge_silence(now) {
                 None
-            } else if silent {
+            } else if is_silent {
                 Some(ErrorKind::Silent)
             } else {
                 Some(ErrorKind::Unreachable)
@@ -186,19 +197,20 @@ impl Downloader {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
                 continue;
             };
-            let silent_since = if silent {
+            let silent_since = if is_silent {
                 neighbour.silent_since()
             } else {
                 None
             };
             match piece {
                 Some(piece) => {
-                    let pieces = neighbour.record_batch_failure(piece, kind, now, &mut self.rng);
+                    let pieces =
+                        neighbour.record_batch_failure(piece, error_kind, now, &mut self.rng);
                     self.actions.push_back(Action::CancelBatch { peer, piece });
                     self.requeue(pieces);
                 }
                 None => {
-                    neighbour.record_turn_failure(kind, now, &mut self.rng);
+                    neighbour.record_turn_failure(error_kind, now, &mut self.rng);
                     self.turn_requests.failed_since_advance += 1;
                     self.actions.push_back(Action::WithdrawTurnRequest { peer });
                 }
@@ -208,41 +220,41 @@ impl Downloader {
             }
             // Only silence is reported to the home. A peer that is only slow is still useful to
             // others.
-            if let Some(kind) = kind
-                && silent
+            if let Some(error_kind) = error_kind
+                && is_silent
             {
                 let pieces = piece.map(batch::single);
-                self.blame(peer, pieces.into_iter().collect(), kind);
+                self.blame(peer, pieces.into_iter().collect(), error_kind);
             }
         }
     }
 
     /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
-    /// download slot.
+    /// download slot. A waiting task only replaces the requests that have failed.
     pub(super) fn drive_turn_requests(&mut self, now: Instant) {
-        let unanswered = std::mem::take(&mut self.turn_requests.failed_since_advance);
+        let failed_count = std::mem::take(&mut self.turn_requests.failed_since_advance);
         if self.is_complete() {
             return;
         }
-        let ask = if self.is_waiting_for_slot() {
+        let peers_to_ask = if self.is_waiting_for_slot() {
             self.peers_by_priority(now)
                 .into_iter()
-                .take(unanswered)
+                .take(failed_count)
                 .collect()
         } else {
             self.eligible_peers(&self.pieces_to_request(), now)
         };
-        for peer in ask {
+        for peer in peers_to_ask {
             self.request_turn_from(peer, now);
         }
     }
 
-    /// Requests turns from up to `max` neighbours, and returns whether it has asked any. The task
-    /// keeps waiting for slots while further neighbours remain to be asked.
-    fn ask_for_turns(&mut self, max: usize, now: Instant) -> bool {
+    /// Requests turns from up to `peer_count_max` neighbours, and returns whether it has asked any.
+    /// The task keeps waiting for slots while further neighbours remain to be asked.
+    fn request_turns_by_priority(&mut self, peer_count_max: usize, now: Instant) -> bool {
         let mut eligible_peers = self.peers_by_priority(now);
-        self.turn_requests.is_waiting_for_slot = eligible_peers.len() > max;
-        eligible_peers.truncate(max);
+        self.turn_requests.is_waiting_for_slot = eligible_peers.len() > peer_count_max;
+        eligible_peers.truncate(peer_count_max);
         for peer in &eligible_peers {
             self.request_turn_from(*peer, now);
         }
@@ -250,17 +262,18 @@ impl Downloader {
     }
 
     /// Returns the eligible peers in random order, starting with those in other zones that this
-    /// node imports from (`imports`), and then those that have a piece a reader is waiting for.
+    /// node imports from (see the module `imports`), and then those that have a piece for which a
+    /// reader has waited `reader_priority_delay`.
     fn peers_by_priority(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.pieces_to_request();
-        let due = |waiting: &&WaitingReader| {
+        let has_waited_long_enough = |waiting: &&WaitingReader| {
             now.saturating_duration_since(waiting.since) >= self.tuning.reader_priority_delay
         };
         let awaited = self
             .readers
             .waiting
             .values()
-            .filter(due)
+            .filter(has_waited_long_enough)
             .map(|waiting| waiting.piece);
         let awaited: Vec<PieceIndex> = awaited.filter(|piece| wanted.contains(*piece)).collect();
         let has_awaited = |peer: &NodeId| {
@@ -268,45 +281,45 @@ impl Downloader {
                 .get(peer)
                 .is_some_and(|peer| peer.offers_unrequested(&awaited))
         };
-        let (mut order, mut others): (Vec<_>, Vec<_>) = self
+        let (mut peers, mut others): (Vec<_>, Vec<_>) = self
             .eligible_peers(&wanted, now)
             .into_iter()
             .partition(has_awaited);
-        order.shuffle(&mut self.rng);
+        peers.shuffle(&mut self.rng);
         others.shuffle(&mut self.rng);
-        order.append(&mut others);
-        order.sort_by_key(|peer| !self.imports_from(*peer));
-        order
+        peers.append(&mut others);
+        peers.sort_by_key(|peer| !self.imports_from(*peer));
+        peers
     }
 
     /// Returns the peers that offer a wanted piece and can be asked for a turn.
     fn eligible_peers(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
         // A prefetch leaves the download slots to blobs that clients are reading. Across all peers,
-        // it may have only the `BATCHES_PER_PEER_MAX` requests that other pulls may have at each
+        // it may have only `BATCHES_PER_PEER_MAX` requests, which other pulls may have at each
         // peer.
-        if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
+        if self.readers.is_prefetch && self.requested_batch_count() >= BATCHES_PER_PEER_MAX {
             return Vec::new();
         }
-        let useful =
+        let is_eligible =
             |neighbour: &Neighbour| neighbour.may_request_turn(now) && neighbour.offers_any(wanted);
         self.neighbours
             .iter()
-            .filter(|(_, neighbour)| useful(neighbour))
+            .filter(|(_, neighbour)| is_eligible(neighbour))
             .map(|(peer, _)| *peer)
             .collect()
     }
 
     /// Requests a turn from one neighbour if it offers a wanted piece.
     pub(super) fn drive_turn_request(&mut self, peer: NodeId, now: Instant) {
-        if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
+        if self.readers.is_prefetch && self.requested_batch_count() >= BATCHES_PER_PEER_MAX {
             return;
         }
-        let useful = |neighbour: &Neighbour| {
+        let is_eligible = |neighbour: &Neighbour| {
             neighbour.may_request_turn(now) && neighbour.offers_any(&self.pieces_to_request())
         };
         if !self.is_complete()
             && !self.is_waiting_for_slot()
-            && self.neighbours.get(&peer).is_some_and(useful)
+            && self.neighbours.get(&peer).is_some_and(is_eligible)
         {
             self.request_turn_from(peer, now);
         }
@@ -334,16 +347,16 @@ impl Downloader {
             self.turn_requests.is_waiting_for_slot = true;
             return None;
         }
-        if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
+        if self.readers.is_prefetch && self.requested_batch_count() >= BATCHES_PER_PEER_MAX {
             return None;
         }
-        let piece = self.choose(peer, suggested, now)?;
-        self.request(peer, batch::single(piece), now);
+        let piece = self.choose_piece(peer, suggested, now)?;
+        self.record_requested(peer, batch::single(piece), now);
         Some(piece)
     }
 
     /// Records `pieces` as requested from `peer`.
-    fn request(&mut self, peer: NodeId, pieces: PieceRange, now: Instant) {
+    fn record_requested(&mut self, peer: NodeId, pieces: PieceRange, now: Instant) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
@@ -358,8 +371,8 @@ impl Downloader {
         }
     }
 
-    /// The number of pending piece requests. A batch counts as one.
-    fn in_flight(&self) -> usize {
+    /// The number of pending requests for pieces, at all neighbours together.
+    fn requested_batch_count(&self) -> usize {
         self.neighbours
             .values()
             .map(|neighbour| neighbour.requested_batch_starts().count())
@@ -367,7 +380,7 @@ impl Downloader {
     }
 
     /// Chooses a wanted piece that `peer` has.
-    fn choose(
+    fn choose_piece(
         &mut self,
         peer: NodeId,
         suggested: Option<PieceIndex>,
@@ -376,20 +389,23 @@ impl Downloader {
         let wanted = self.pieces_to_request().into_owned();
         if self.is_scattered {
             // The readers want many short ranges, so the pieces are small, and are worth a turn
-            // only as a batch. Taking the lowest one lets the batch cover the rest of its range.
+            // only as a batch. Taking the lowest piece lets the batch cover the rest of that
+            // piece's range.
             let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
             return awaited.or_else(|| self.neighbours.get(&peer)?.offered_among(&wanted).next());
         }
-        if let Some(piece) = suggested.and_then(|at| self.next_of_stripe(peer, at, &wanted, now)) {
+        if let Some(piece) =
+            suggested.and_then(|suggested| self.next_of_stripe(peer, suggested, &wanted, now))
+        {
             return Some(piece);
         }
         let neighbour = self.neighbours.get(&peer)?;
-        let exclusive = |piece: &PieceIndex| {
+        let is_wanted_and_only_at_peer = |piece: &PieceIndex| {
             wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offer_count(*piece) == 1
         };
-        let suggested = suggested.filter(exclusive);
+        let suggested = suggested.filter(is_wanted_and_only_at_peer);
         // The suggestion beats a reader's piece, except for the blob's first piece. No client can
-        // start without the first piece, and a holder that has just received that piece has no
+        // start without the first piece, and a sender that has just received the first piece has no
         // other one to send yet.
         let awaited = self
             .first_awaited_piece(peer, &wanted, self.tuning.reader_priority_delay, now)
@@ -397,10 +413,11 @@ impl Downloader {
         if let Some(piece) = awaited.or(suggested) {
             return Some(piece);
         }
-        self.rarest(peer, &wanted)
+        self.rarest_piece(peer, &wanted)
     }
 
-    /// The pieces that this pull wants, and that are neither stored nor in flight.
+    /// The pieces that this pull wants, and that are neither stored nor on their way from a peer or
+    /// the upstream.
     pub(super) fn pieces_to_request(&self) -> Cow<'_, Bitmap> {
         if self.upstream.is_idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.missing_and_unrequested());
@@ -429,7 +446,7 @@ impl Downloader {
         }
     }
 
-    /// Whether a piece is in flight from the registry or a peer.
+    /// Whether a piece is in flight from the upstream or a peer.
     pub(super) fn is_in_flight(&self, piece: PieceIndex) -> bool {
         self.upstream.will_deliver(piece)
             || self
@@ -447,13 +464,13 @@ impl Downloader {
         now: Instant,
     ) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
-        let due =
+        let has_waited_long_enough =
             |waiting: &&WaitingReader| now.saturating_duration_since(waiting.since) >= wait_min;
         let waiting = self
             .readers
             .waiting
             .values()
-            .filter(due)
+            .filter(has_waited_long_enough)
             .map(|waiting| waiting.piece);
         waiting
             .filter(|piece| wanted.contains(*piece) && neighbour.has(*piece))
@@ -461,7 +478,7 @@ impl Downloader {
     }
 
     /// Returns the wanted piece of `peer` that the fewest neighbours offer.
-    fn rarest(&mut self, peer: NodeId, wanted: &Bitmap) -> Option<PieceIndex> {
+    fn rarest_piece(&mut self, peer: NodeId, wanted: &Bitmap) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
         let session_count = self
             .neighbours
@@ -475,36 +492,42 @@ impl Downloader {
             .map(|waiting| waiting.piece.0)
             .min()
             .unwrap_or_default();
-        // This has the best piece's number of holders, its rank among equally rare pieces, and the
-        // piece itself.
+        // The tuple has the number of neighbours that offer the best piece, that piece's rank among
+        // equally rare pieces, and the piece itself.
         let mut best: Option<(u32, u32, PieceIndex)> = None;
         for piece in neighbour.offered_among(wanted) {
-            let holders = self.pieces.offer_count(piece);
-            if best.is_some_and(|(fewest, ..)| holders > fewest) {
+            let offer_count = self.pieces.offer_count(piece);
+            if best.is_some_and(|(best_offer_count, ..)| offer_count > best_offer_count) {
                 continue;
             }
             // No neighbour needs a piece that all of them have, so take such pieces in reading
             // order.
-            let order = if holders >= session_count {
+            let rank = if offer_count >= session_count {
                 piece.0.wrapping_sub(read_position)
             } else {
                 // With a fixed order, all nodes would take the same piece and have nothing to
                 // exchange.
                 self.rng.random()
             };
-            if best.is_none_or(|(fewest, lowest, _)| (holders, order) < (fewest, lowest)) {
-                best = Some((holders, order, piece));
+            if best.is_none_or(|(best_offer_count, best_rank, _)| {
+                (offer_count, rank) < (best_offer_count, best_rank)
+            }) {
+                best = Some((offer_count, rank, piece));
             }
         }
-        let (holders, _, piece) = best?;
+        let (offer_count, _, piece) = best?;
         // Go back over the equally rare pieces that precede the chosen one in its aligned group
-        // (see `batch_size`), so that one batch takes them all.
-        let earlier = (piece.0 - piece.0 % self.batch_size(neighbour)..=piece.0).map(PieceIndex);
-        let is_alike = |other: &PieceIndex| {
+        // (see `batch_group_size`), so that one batch takes them all.
+        let group_start = piece.0 - piece.0 % self.batch_group_size(neighbour);
+        let group_up_to_piece = (group_start..=piece.0).map(PieceIndex);
+        let is_equally_rare_candidate = |other: &PieceIndex| {
             wanted.contains(*other)
                 && neighbour.has(*other)
-                && self.pieces.offer_count(*other) == holders
+                && self.pieces.offer_count(*other) == offer_count
         };
-        earlier.rev().take_while(is_alike).last()
+        group_up_to_piece
+            .rev()
+            .take_while(is_equally_rare_candidate)
+            .last()
     }
 }

@@ -12,10 +12,10 @@ use super::read::{TreeReader, join_key_path, parsed};
 use super::scalar::{self, ParseResult};
 use super::tree::{YamlEntry, YamlNode, YamlValue};
 
-/// The most discovery sources. Each runs in a tokio task of its own.
+/// The most discovery sources. Each source runs in a tokio task of its own.
 const SOURCES_MAX: usize = 16;
 
-/// The most resolvers per source, more than resolv.conf allows.
+/// The most DNS resolvers in a source's `servers`. This is more than resolv.conf allows.
 const SERVERS_MAX: usize = 8;
 
 /// The default port of a resolver.
@@ -24,25 +24,27 @@ const DNS_PORT: u16 = 53;
 /// The longest Kubernetes namespace or service name, which is a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Parses all sources. `gossip` is this agent's `gossip.listen`, or `None` if that is invalid. Its
-/// port is the default gossip port of other members.
+/// Parses all sources. `gossip_listen` is this agent's `gossip.listen`, or `None` if that is
+/// invalid. Other members are assumed to gossip on the same port, unless a source says otherwise.
 pub(super) fn read_discovery_sources(
     reader: &mut TreeReader<'_>,
-    gossip: Option<SocketAddr>,
+    gossip_listen: Option<SocketAddr>,
 ) -> Vec<SeedSource> {
-    const PATH: &str = "discovery";
-    // If this agent uses an ephemeral port, assume the default port for the others.
-    let listen = match gossip {
+    const SECTION: &str = "discovery";
+    // If this agent uses an ephemeral port (port 0), the other members are assumed to use the
+    // default port.
+    let listen = match gossip_listen {
         Some(listen) if listen.port() != 0 => Some(listen),
         _ => scalar::listen(defaults::default_value("gossip.listen")).ok(),
     };
-    let port = listen.map_or(0, |listen| listen.port());
-    let sources = reader.read_list_items(reader.yaml_node(PATH), PATH, |reader, item, path| {
-        read_source(reader, item, path, port)
+    let gossip_port = listen.map_or(0, |listen| listen.port());
+    let list = reader.yaml_node(SECTION);
+    let sources = reader.read_list_items(list, SECTION, |reader, item, key_path| {
+        read_source(reader, item, key_path, gossip_port)
     });
     if sources.len() > SOURCES_MAX {
         reader.report_problem(
-            PATH,
+            SECTION,
             format!(
                 "{} sources, at most {SOURCES_MAX} are possible",
                 sources.len()
@@ -52,45 +54,52 @@ pub(super) fn read_discovery_sources(
     sources
 }
 
-/// Parses one item of the list. `path` is its place in the configuration, for the reports of
-/// problems. `port` is the default gossip port of other members.
+/// Parses one item of the list. `key_path` is its place in the configuration, for the reports of
+/// problems. `gossip_port` is the port of other members, unless the source says otherwise.
 fn read_source(
     reader: &mut TreeReader<'_>,
     node: &YamlNode,
-    path: &str,
-    port: u16,
+    key_path: &str,
+    gossip_port: u16,
 ) -> Option<SeedSource> {
     let map = reader.mapping_with_known_keys(
         node,
-        path,
+        key_path,
         &["static", "file", "http", "dns", "kubernetes"],
     )?;
     let [entry] = map.entries() else {
         reader.report_problem_at(
             &node.location,
-            path,
+            key_path,
             "one of static, file, http, dns or kubernetes is expected",
         );
         return None;
     };
-    let path = &join_key_path(path, &entry.key);
+    let key_path = &join_key_path(key_path, &entry.key);
     match entry.key.as_str() {
-        "static" => static_source(reader, entry, path),
+        "static" => static_source(reader, entry, key_path),
         "file" => {
-            const MISSING: &str = "a file with an address per line";
+            const DESCRIPTION: &str = "a file with an address per line";
             Some(SeedSource::File {
-                path: single_field(reader, entry, path, "path", MISSING, scalar::absolute_path)?,
+                path: single_field(
+                    reader,
+                    entry,
+                    key_path,
+                    "path",
+                    DESCRIPTION,
+                    scalar::absolute_path,
+                )?,
             })
         }
         "http" => {
-            const MISSING: &str = "the URL of the member list";
+            const DESCRIPTION: &str = "the URL of the member list";
             Some(SeedSource::Web {
-                url: single_field(reader, entry, path, "url", MISSING, web_url)?,
+                url: single_field(reader, entry, key_path, "url", DESCRIPTION, web_url)?,
             })
         }
-        "dns" => dns_source(reader, entry, path, port),
-        "kubernetes" => kubernetes_source(reader, entry, path, port),
-        // Already reported as an unknown key.
+        "dns" => dns_source(reader, entry, key_path, gossip_port),
+        "kubernetes" => kubernetes_source(reader, entry, key_path, gossip_port),
+        // `mapping_with_known_keys` has reported any other key as unknown.
         _ => None,
     }
 }
@@ -103,42 +112,46 @@ pub(super) fn can_never_find_member(sources: &[SeedSource]) -> bool {
 }
 
 /// Parses a source's only field, whose key may be omitted: `file: PATH` means `file: {path: PATH}`.
-/// `missing` describes the field in the problem that reports its absence.
+/// If the field is missing, `description` tells the operator what is expected.
 fn single_field<T>(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,
-    path: &str,
+    key_path: &str,
     key: &str,
-    missing: &str,
+    description: &str,
     parse: impl Fn(&str) -> ParseResult<T>,
 ) -> Option<T> {
     if let YamlValue::Scalar(_) = entry.node.value {
-        return reader.scalar(&entry.node, path, parse);
+        return reader.scalar(&entry.node, key_path, parse);
     }
-    let map = reader.mapping_with_known_keys(&entry.node, path, &[key])?;
-    reader.required(map, &entry.location, path, key, missing, parse)
+    let map = reader.mapping_with_known_keys(&entry.node, key_path, &[key])?;
+    reader.required(map, &entry.location, key_path, key, description, parse)
 }
 
 /// Parses a `static` source: one address, a list, or a mapping with the key `addresses`.
-fn static_source(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> Option<SeedSource> {
+fn static_source(
+    reader: &mut TreeReader<'_>,
+    entry: &YamlEntry,
+    key_path: &str,
+) -> Option<SeedSource> {
     let addresses = match &entry.node.value {
-        YamlValue::List(_) => reader.scalars(Some(&entry.node), path, parsed::<SeedAddress>),
+        YamlValue::List(_) => reader.scalars(Some(&entry.node), key_path, parsed::<SeedAddress>),
         YamlValue::Scalar(_) => reader
-            .scalar(&entry.node, path, parsed::<SeedAddress>)
+            .scalar(&entry.node, key_path, parsed::<SeedAddress>)
             .into_iter()
             .collect(),
         YamlValue::Null | YamlValue::Map(_) => {
-            let map = reader.mapping_with_known_keys(&entry.node, path, &["addresses"])?;
-            let path = join_key_path(path, "addresses");
+            let map = reader.mapping_with_known_keys(&entry.node, key_path, &["addresses"])?;
+            let key_path = join_key_path(key_path, "addresses");
             let addresses = map.at_path("addresses");
             if addresses.is_none() {
                 reader.report_problem_at(
                     &entry.location,
-                    path.as_str(),
+                    key_path.as_str(),
                     "missing: a list as in [\"10.77.0.2:8002\"]",
                 );
             }
-            reader.scalars(addresses, &path, parsed::<SeedAddress>)
+            reader.scalars(addresses, &key_path, parsed::<SeedAddress>)
         }
     };
     Some(SeedSource::Fixed { addresses })
@@ -169,36 +182,38 @@ fn web_url(text: &str) -> ParseResult<http::Uri> {
 fn dns_source(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,
-    path: &str,
+    key_path: &str,
     gossip_port: u16,
 ) -> Option<SeedSource> {
     if let YamlValue::Scalar(_) = entry.node.value {
-        let name = reader.scalar(&entry.node, path, dns_name)?;
+        let name = reader.scalar(&entry.node, key_path, dns_name)?;
         return Some(SeedSource::Dns(dns::DnsQuery {
             name,
             port: gossip_port,
             servers: Vec::new(),
         }));
     }
-    let map = reader.mapping_with_known_keys(&entry.node, path, &["name", "port", "servers"])?;
+    let map = reader.mapping_with_known_keys(&entry.node, key_path, &["name", "port", "servers"])?;
     let name = reader.required(
         map,
         &entry.location,
-        path,
+        key_path,
         "name",
         "the name to look up",
         dns_name,
     );
-    let port = reader.field(map, path, "port", port).unwrap_or(gossip_port);
+    let port = reader
+        .field(map, key_path, "port", port_number)
+        .unwrap_or(gossip_port);
     let servers = reader.scalars(
         map.at_path("servers"),
-        &join_key_path(path, "servers"),
+        &join_key_path(key_path, "servers"),
         resolver_address,
     );
     if servers.len() > SERVERS_MAX {
         reader.report_field_problem(
             map,
-            path,
+            key_path,
             "servers",
             format!("more than {SERVERS_MAX} resolvers"),
         );
@@ -213,48 +228,48 @@ fn dns_source(
 fn kubernetes_source(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,
-    path: &str,
-    port: u16,
+    key_path: &str,
+    gossip_port: u16,
 ) -> Option<SeedSource> {
     let map = reader.mapping_with_known_keys(
         &entry.node,
-        path,
+        key_path,
         &["service", "namespace", "nodes", "kubeconfig"],
     )?;
-    let service = reader.field(map, path, "service", kubernetes_name);
-    let namespace = reader.field(map, path, "namespace", kubernetes_name);
-    let kubeconfig = reader.field(map, path, "kubeconfig", scalar::absolute_path);
-    let nodes = if map.non_null_at_path("nodes").is_some() {
-        reader.field(map, path, "nodes", scalar::boolean)?
+    let service = reader.field(map, key_path, "service", kubernetes_name);
+    let namespace = reader.field(map, key_path, "namespace", kubernetes_name);
+    let kubeconfig = reader.field(map, key_path, "kubeconfig", scalar::absolute_path);
+    let watches_nodes = if map.non_null_at_path("nodes").is_some() {
+        reader.field(map, key_path, "nodes", scalar::boolean)?
     } else {
         false
     };
-    match (map.non_null_at_path("service"), nodes) {
+    match (map.non_null_at_path("service"), watches_nodes) {
         (None, false) => reader.report_problem_at(
             &entry.location,
-            path,
+            key_path,
             "a service, or nodes: true, is expected",
         ),
         (Some(_), true) => {
             let message = "a service and nodes: true are two sources, each with its own entry";
-            reader.report_problem_at(&entry.location, path, message);
+            reader.report_problem_at(&entry.location, key_path, message);
         }
         (None, true) if namespace.is_some() => {
             reader.report_problem_at(
                 &entry.location,
-                join_key_path(path, "namespace"),
+                join_key_path(key_path, "namespace"),
                 "has no effect with nodes: true, because nodes have no namespace",
             );
         }
         _ => {}
     }
-    let what = match service {
+    let watched = match service {
         Some(service) => kubernetes::WatchedKind::Service { namespace, service },
         None => kubernetes::WatchedKind::Nodes,
     };
     Some(SeedSource::Kubernetes(kubernetes::KubernetesQuery {
-        what,
-        port,
+        what: watched,
+        port: gossip_port,
         kubeconfig,
     }))
 }
@@ -269,7 +284,7 @@ pub(super) fn dns_name(text: &str) -> ParseResult<String> {
     ))
 }
 
-fn port(text: &str) -> ParseResult<u16> {
+fn port_number(text: &str) -> ParseResult<u16> {
     let port = text.parse().ok().filter(|port| *port != 0);
     port.ok_or_else(|| format!("'{text}' is not a port between 1 and 65535"))
 }

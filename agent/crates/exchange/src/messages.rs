@@ -1,15 +1,16 @@
-//! Translates between the five methods of [`Tracker`] and their messages, in both directions.
+//! Translates between the five methods of [`Tracker`] and the messages `Call` and `Reply`, in both
+//! directions.
 
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{NodeId, Tracker, TrackerError};
 
-/// Dispatches a call to the matching method of `tracker`. A call that has no such method goes to
-/// `other`.
+/// Dispatches a call to the matching method of `tracker`. A call for which `Tracker` has no method
+/// goes to `send_other_call`.
 pub(crate) async fn dispatch<F: Future<Output = Result<Reply, TrackerError>>>(
     tracker: &impl Tracker,
     home: NodeId,
     call: Call,
-    other: impl FnOnce(Call) -> F,
+    send_other_call: impl FnOnce(Call) -> F,
 ) -> Result<Reply, TrackerError> {
     match call {
         Call::Register(request) => tracker.register(home, request).await.map(Reply::Registered),
@@ -30,7 +31,7 @@ pub(crate) async fn dispatch<F: Future<Output = Result<Reply, TrackerError>>>(
             .await
             .map(|()| Reply::Done),
         Call::ExchangeHomeState(_) | Call::AskTag { .. } | Call::TellTag { .. } => {
-            other(call).await
+            send_other_call(call).await
         }
     }
 }
@@ -58,8 +59,9 @@ macro_rules! tracker_by_messages {
             }
         }
     };
-    // This internal rule generates the methods. Each row has a signature, the variant of `Call` to
-    // send, and the pattern that takes the result out of the expected `Reply`.
+    // This internal rule generates the methods. Each row of the invocation above has a method's
+    // signature, the variant of `Call` to send, and the pattern that takes the result out of the
+    // expected `Reply`.
     ($($name:ident($request:ident) -> $response:ty, $call:ident, $reply:pat => $value:expr;)*) => {
         $(async fn $name(
             &self,

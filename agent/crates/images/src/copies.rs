@@ -1,6 +1,8 @@
-//! Finds and reads the copies of a blob that came from other repositories, for the proofs of
-//! possession that `darter_facts::possession` describes. Such a proof says that a repository of an
-//! untrusted registry has shown that it has a blob's bytes.
+//! Finds and reads the copies of a blob. Each repository of an untrusted registry has a task of its
+//! own for a blob, so several tasks can have the same content. A *copy* is one of those tasks.
+//!
+//! The copies are needed for proofs of possession (see `darter_facts::possession`). Such a proof
+//! says that a repository of an untrusted registry has shown that it has a blob's bytes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,16 +18,16 @@ use futures_util::TryStreamExt as _;
 use crate::content::{self, ContentStore};
 use crate::image::{ImageContent, ImageName};
 
-/// A task with the content of a blob, which another repository or the runtime has filled.
+/// A copy of a blob whose bytes come from another repository, or from the runtime's store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OtherCopy {
-    /// The task.
+    /// The task that has the bytes.
     pub task: TaskId,
-    /// Whether the task belongs to another repository of the same registry as the repository that
-    /// was passed to [`BlobCopies::outside_repository`]. Until the task's digest has matched, the
-    /// task may have any bytes that this registry has sent.
+    /// Whether the task's repository is in the same registry as the `repository` that was passed to
+    /// [`BlobCopies::outside_repository`]. That registry can have sent any bytes for the task, so
+    /// they are only known to be the blob's once their digest has matched.
     pub is_from_same_registry: bool,
-    /// Whether it is complete on this node. Otherwise a peer may have it.
+    /// Whether the task is complete on this node. Otherwise a peer may have it.
     pub is_complete_locally: bool,
 }
 
@@ -49,21 +51,23 @@ impl BlobCopies<'_> {
         self.content.is_complete(task, length)
     }
 
-    /// Returns the copies of a blob or manifest that this node has, or that the node's clients may
-    /// have pulled through the agent, from anywhere but `repository`. Those from the same registry
-    /// come first, and among them the local ones.
+    /// Returns the copies of a blob or manifest that come from anywhere but `repository`. They are
+    /// the tasks of the other repositories that have the content according to this node's facts,
+    /// and the task that the digest alone names if this node has it. The copies from the registry
+    /// of `repository` come first. Within each group, those that are complete on this node come
+    /// first.
     pub async fn outside_repository(
         &self,
         repository: &Scope,
         content: ImageContent,
     ) -> Vec<OtherCopy> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
-        let plain_task = content.digest_only_task();
-        let has_plain_task = self.content.has_all(&[content]).await;
+        let digest_only_task = content.digest_only_task();
+        let has_digest_only_task = self.content.has_all(&[content]).await;
         let mut copies = Vec::new();
         let mut add = |task: TaskId, is_from_same_registry: bool| {
-            let is_complete_locally = if task == plain_task {
-                has_plain_task
+            let is_complete_locally = if task == digest_only_task {
+                has_digest_only_task
             } else {
                 self.content.is_complete(task, content.length)
             };
@@ -76,23 +80,25 @@ impl BlobCopies<'_> {
                 copies.push(copy);
             }
         };
-        for (other, task) in self.tasks_in_repositories(content) {
-            if other != *repository {
-                add(task, is_same_registry(&other, repository));
+        for (other_repository, task) in self.tasks_in_repositories(content) {
+            if other_repository != *repository {
+                add(task, is_same_registry(&other_repository, repository));
             }
         }
-        if has_plain_task {
-            add(plain_task, false);
+        if has_digest_only_task {
+            let is_from_same_registry = false;
+            add(digest_only_task, is_from_same_registry);
         }
         copies.sort_by_key(|copy| (!copy.is_from_same_registry, !copy.is_complete_locally));
         copies
     }
 
-    /// Returns the tasks that hold some content for each repository that is known to have it.
+    /// Returns each repository that is known to have `content`, paired with each task from which
+    /// the repository's clients may read it.
     fn tasks_in_repositories(&self, content: ImageContent) -> Vec<(Scope, TaskId)> {
         let digest = content.digest;
-        // `manifest_type` is the manifest's type, and `None` for a blob.
-        let listed = match content.manifest_type {
+        // Only a manifest has a `manifest_type`.
+        let content_subject = match content.manifest_type {
             Some(_) => Subject::Manifest(digest),
             None => Subject::Blob(digest),
         };
@@ -103,20 +109,20 @@ impl BlobCopies<'_> {
             Some(FactValue::Manifest(manifest)) => manifest.length == content.length,
             _ => false,
         };
-        let proof = Subject::possession(digest);
+        let proof_subject = Subject::possession(digest);
         self.facts.read_all(|scopes| {
             let mut found = Vec::new();
             for (scope, facts) in scopes {
-                if !facts.get(&listed).is_some_and(has_same_length) {
+                if !facts.get(&content_subject).is_some_and(has_same_length) {
                     continue;
                 }
-                // Only the repository of a trusted registry has its name among its facts. All such
-                // repositories use the same task for a digest.
+                // A repository's name is recorded as a fact only if its registry is trusted. All
+                // such repositories use the same task for a digest.
                 if trusted_image_repository(facts).is_some() {
                     found.push((scope.clone(), content.digest_only_task()));
                     continue;
                 }
-                let proof = facts.get(&proof).cloned().unwrap_or_default();
+                let proof = facts.get(&proof_subject).cloned().unwrap_or_default();
                 // Without a proof, the repository's own task is the only readable one.
                 for task in possession::readable_tasks(scope, digest, &proof) {
                     found.push((scope.clone(), task));
@@ -137,28 +143,31 @@ impl BlobCopies<'_> {
             Some(digest) => Subject::Manifest(digest),
             None => Subject::Tag(name.tag().unwrap_or_default().to_owned()),
         };
-        let Some(root) = self.facts.get(repository, &subject).manifest() else {
+        let Some(top_manifest) = self.facts.get(repository, &subject).manifest() else {
             return Vec::new();
         };
-        let root = ImageContent::from(root);
-        let mut manifests = vec![root];
+        let top_manifest = ImageContent::from(top_manifest);
+        let mut manifests = vec![top_manifest];
         // Each repository of an untrusted registry has a task of its own for a SHA-256 digest.
-        if let Some(task) = possession::repository_task(repository, root.digest) {
+        if let Some(task) = possession::repository_task(repository, top_manifest.digest) {
             let entries = self
                 .content
-                .manifest_entries(task, root)
+                .manifest_entries(task, top_manifest)
                 .await
                 .into_iter()
                 .flatten();
-            let entries = entries.map(|(entry, _)| entry);
+            let entries = entries.map(|(entry, _platform)| entry);
             manifests.extend(entries.filter(|entry| entry.manifest_type.is_some()));
         }
-        let if_complete = |manifest: ImageContent| {
+        let task_and_length_if_complete = |manifest: ImageContent| {
             let task = possession::repository_task(repository, manifest.digest)?;
             self.is_complete(task, manifest.length)
                 .then_some((task, manifest.length))
         };
-        manifests.into_iter().filter_map(if_complete).collect()
+        manifests
+            .into_iter()
+            .filter_map(task_and_length_if_complete)
+            .collect()
     }
 
     /// Reads a manifest that is complete on this node.
@@ -173,8 +182,9 @@ impl BlobCopies<'_> {
             || self.pulls.fetch_from_peers(task, length).await == Ok(true)
     }
 
-    /// Reads a short range of a task from this node or its peers. No digest covers the result,
-    /// unless [`Self::fetch_and_verify`] has succeeded.
+    /// Reads a short range of a task from this node or its peers. `length` is that of the whole
+    /// task. The bytes are only known to match the digest if [`Self::fetch_and_verify`] has
+    /// succeeded.
     pub async fn read(&self, task: TaskId, length: u64, range: Range<u64>) -> Option<Vec<u8>> {
         let mut chunks = self.pulls.open_from_peers(task, length, range).await.ok()?;
         let mut bytes = Vec::new();
@@ -184,7 +194,8 @@ impl BlobCopies<'_> {
         Some(bytes)
     }
 
-    /// Opens the first of `tasks` that this node has, or else the first that its peers deliver.
+    /// Opens a range of the first of `tasks` that this node has, or else of the first that its
+    /// peers deliver. The tasks are copies of one blob of `length` bytes.
     pub async fn open_any(
         &self,
         mut tasks: Vec<TaskId>,
@@ -193,26 +204,27 @@ impl BlobCopies<'_> {
     ) -> Option<(TaskId, BlobStream)> {
         tasks.sort_by_key(|task| !self.content.is_verified(*task, length));
         let (last, others) = tasks.split_last()?;
-        // One at a time, because each pull reserves space for the whole blob.
+        // The tasks are tried one at a time, because each pull reserves space for the whole blob.
         for &task in others {
-            if let Ok(bytes) =
+            if let Ok(stream) =
                 content::open_without_upstream_once(self.pulls, task, length, range.clone()).await
             {
-                return Some((task, bytes));
+                return Some((task, stream));
             }
         }
-        // Only the last task is retried, for as long as a peer may need to import the blob.
-        let bytes = content::open_without_upstream(self.pulls, *last, length, range)
+        // Only the last task is retried, for as long as a peer may need to import the blob from its
+        // runtime into its cache.
+        let stream = content::open_without_upstream(self.pulls, *last, length, range)
             .await
             .ok()?;
-        Some((*last, bytes))
+        Some((*last, stream))
     }
 }
 
 /// Returns whether two repositories belong to one registry. A repository whose URLs have a path
-/// before `/v2/` belongs to none: it may be a folder of files that any user of its server has
-/// uploaded. Its name starts with a slash.
+/// before `/v2/` counts as belonging to no registry, because it may be a folder of files that any
+/// user of its server has uploaded. The name of such a repository starts with a slash.
 fn is_same_registry(one: &Scope, other: &Scope) -> bool {
-    let has_prefix = |scope: &Scope| scope.repository.starts_with('/');
-    one.server == other.server && !has_prefix(one) && !has_prefix(other)
+    let has_path_before_v2 = |scope: &Scope| scope.repository.starts_with('/');
+    one.server == other.server && !has_path_before_v2(one) && !has_path_before_v2(other)
 }

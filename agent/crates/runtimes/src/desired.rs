@@ -9,8 +9,8 @@ use darter_tools::atomic_file;
 pub(super) struct DesiredFile {
     pub(super) path: PathBuf,
     pub(super) text: String,
-    /// Whether `text` preserves the existing content. If not, an existing file that this command
-    /// did not write is a conflict.
+    /// Whether `text` includes what others have written to the existing file. If not, an existing
+    /// file that this command did not write is reported as a conflict.
     pub(super) preserves_existing: bool,
     /// Whether this is a symlink whose target is `text`.
     pub(super) is_symlink: bool,
@@ -37,19 +37,21 @@ impl DesiredFile {
         }
     }
 
-    /// A symlink to another path on the host.
-    pub(super) fn link(path: PathBuf, to: &Path) -> Self {
-        // The link is relative so that it also works below another root.
-        // The root and the link's own name need no `..`.
+    /// A symlink at `path` to `target`. Both are absolute paths on the node.
+    pub(super) fn link(path: PathBuf, target: &Path) -> Self {
+        // The link is relative, so that it also works where the node's file system is mounted below
+        // another directory. Two components of `path` need no `..`: the root, and the link's own
+        // name.
         let up = path.components().skip(2).map(|_| "../").collect::<String>();
-        let to = format!("{up}{}", to.display().to_string().trim_start_matches('/'));
+        let target = target.display().to_string();
+        let relative_target = format!("{up}{}", target.trim_start_matches('/'));
         Self {
             is_symlink: true,
-            ..Self::wholly_owned(path, to)
+            ..Self::wholly_owned(path, relative_target)
         }
     }
 
-    /// A file that others may edit too. `text` must preserve its existing content.
+    /// A file that others may edit too. `text` must include what they have written.
     pub(super) fn merged(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
         Self {
             preserves_existing: true,

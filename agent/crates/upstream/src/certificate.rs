@@ -1,9 +1,9 @@
 //! The node's client certificates for registries.
 //!
-//! A request that may present one has its [`CertificateId`] in its `Auth`. The ID counts as a
-//! credential like any other: requests with different IDs share no grants, facts, tokens or
-//! connections, and a redirect to another host drops the ID. Each server sees only the certificate
-//! that is configured for it.
+//! A request that may present a certificate has that certificate's [`CertificateId`] in its `Auth`.
+//! The ID counts as a credential like any other: requests with different IDs share no grants,
+//! facts, tokens or connections, and a redirect to another host drops the ID. Each server sees only
+//! the certificate that is configured for it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,9 +24,10 @@ pub struct ClientCertificate {
 /// Identifies a client certificate among the credentials of a request. `Debug` does not show it.
 ///
 /// It is a hash that includes the private key, so that no client can compute it. That matters
-/// because the ID is stored as a header (see `stored_form`), and an agent of a release without
-/// client certificates does not remove that header from a client's request. A client that knew the
-/// ID could therefore pass for the node.
+/// because the ID takes the form of a request header where it is hashed or passed to a successor
+/// (see `stored_form`). An agent of an earlier release, without client certificates, does not
+/// remove that header from a client's request. A client that knew the ID could therefore pass for
+/// the node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CertificateId(blake3::Hash);
 
@@ -47,11 +48,12 @@ impl fmt::Debug for CertificateId {
 }
 
 impl ClientCertificate {
-    /// Returns `None` unless the key belongs to the first certificate.
+    /// Returns `None` unless the key belongs to the first certificate of `chain`.
     #[must_use]
     pub fn new(chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'_>) -> Option<Self> {
         let (_, leaf) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
-        // A certificate that is reissued with the same key and names keeps its ID, and its grants.
+        // A certificate that is reissued with the same key, subject and issuer keeps its ID, and so
+        // its grants.
         let mut hasher = blake3::Hasher::new_derive_key("darter client certificate v1");
         for field in [
             key.secret_der(),
@@ -87,18 +89,18 @@ impl fmt::Debug for ClientCertificate {
 pub(crate) struct ClientCertificates(Vec<(HostPattern, ClientCertificate)>);
 
 impl ClientCertificates {
-    pub(crate) fn new(mut all: Vec<(HostPattern, ClientCertificate)>) -> Self {
+    pub(crate) fn new(mut certificates: Vec<(HostPattern, ClientCertificate)>) -> Self {
         // A pattern with a port is more specific, so it comes first.
-        all.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
-        Self(all)
+        certificates.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
+        Self(certificates)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns the certificate for `server`. A pattern without a port covers only the default
-    /// ports, and a server without TLS has no certificate.
+    /// Returns the certificate for `server`. A pattern without a port covers only the ports 443 and
+    /// 80, and a server without TLS has no certificate.
     pub(crate) fn for_server(&self, server: &Server) -> Option<&ClientCertificate> {
         let (_, found) = self
             .0

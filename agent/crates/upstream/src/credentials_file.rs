@@ -2,8 +2,8 @@
 //! registry which the agent asks in place of the one that the client has named. The setting `via`
 //! has its URL.
 //!
-//! The password replaces the client's `Authorization`, but only for GETs and HEADs under the path
-//! of `via` or of its API root (`/v2/`), and only for clients of the registry API.
+//! The password replaces the client's `Authorization`, but only in GETs and HEADs of a path below
+//! that of `via`, or of the API root (`/v2/`) itself, and only for clients of the registry API.
 
 use std::path::{Path, PathBuf};
 
@@ -24,9 +24,9 @@ use super::target::UpstreamTarget;
 pub const CREDENTIALS_BYTES_MAX: u64 = 1 << 20;
 
 /// The response headers that reach the client if the agent has signed in with the operator's or the
-/// node's credentials. Each entry is a name or the start of one. Any other, such as `Set-Cookie`,
-/// could let the client act as the agent's account.
-const FORWARDED_HEADERS: [&str; 17] = [
+/// node's credentials. Each entry is a header's name or the start of one. Any other header, such as
+/// `Set-Cookie`, could let the client act as the agent's account.
+const SAFE_HEADER_PREFIXES: [&str; 17] = [
     "accept-ranges",
     "age",
     "cache-control",
@@ -60,7 +60,9 @@ impl CredentialsFile {
 
     /// Reads the password as a Basic `Authorization`.
     pub(crate) async fn read_password(&self) -> Result<Secret, UpstreamError> {
-        let text = read(&self.path).await.map_err(|error| self.error(error))?;
+        let text = read_limited(&self.path)
+            .await
+            .map_err(|error| self.error(error))?;
         let password =
             basic_credentials(&text, &self.via.uri).map_err(|error| self.error(error))?;
         Ok(Secret::new(password))
@@ -69,7 +71,7 @@ impl CredentialsFile {
     /// Returns the hash under which the tokens for this password are cached. No client's headers
     /// have this hash, and it is known without reading the file.
     pub(crate) fn credential_hash(&self) -> CredentialHash {
-        // The path is no query. It only makes the hash unique to this `via`.
+        // `with_query` mixes any text into the hash. The path makes the hash unique to this `via`.
         CredentialHash::anonymous().with_query(Some(self.via.uri.path()))
     }
 
@@ -95,31 +97,31 @@ impl CredentialsFile {
         if path.ends_with("/v2/") && prefix.starts_with(path) {
             return Some(API_ROOT_REPOSITORY);
         }
-        // The registry may resolve dots and escapes to a path outside the prefix.
+        // The registry may resolve `..` and percent-encoding to a path outside the prefix.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);
         let is_plain = |segment: &str| {
             !segment.trim_matches('.').is_empty() && segment.bytes().all(is_allowed)
         };
-        let below = path
+        let path_below_via = path
             .strip_prefix(&prefix)
-            .filter(|below| below.split('/').all(is_plain))?;
-        let (folder, _reference) = below.rsplit_once('/')?;
-        let (repository, kind) = folder.rsplit_once('/')?;
+            .filter(|path_below_via| path_below_via.split('/').all(is_plain))?;
+        let (repository_and_kind, _reference) = path_below_via.rsplit_once('/')?;
+        let (repository, kind) = repository_and_kind.rsplit_once('/')?;
         ["manifests", "blobs", "tags", "referrers"]
             .contains(&kind)
             .then_some(repository)
     }
 }
 
-/// Returns whether a client gets this header of a response to the operator's or the node's
-/// credentials.
+/// Returns whether a client gets this response header if the agent has sent the request with the
+/// operator's or the node's credentials.
 pub(crate) fn is_header_safe_for_client(name: &HeaderName) -> bool {
-    FORWARDED_HEADERS
+    SAFE_HEADER_PREFIXES
         .iter()
-        .any(|start| name.as_str().starts_with(start))
+        .any(|prefix| name.as_str().starts_with(prefix))
 }
 
-async fn read(file: &Path) -> std::io::Result<String> {
+async fn read_limited(file: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     tokio::fs::File::open(file)
         .await?
@@ -129,32 +131,33 @@ async fn read(file: &Path) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// Returns the `Authorization` for `registry` from a credentials file, which is either one line of
-/// `USER:PASSWORD` or Docker's `config.json`.
+/// Returns the `Authorization` for the pull-through cache at `via` from a credentials file, which
+/// is either one line of `USER:PASSWORD` or Docker's `config.json`.
 ///
 /// # Errors
 /// If the text has no matching credentials. The error never quotes the text.
-pub fn basic_credentials(text: &str, registry: &Uri) -> Result<HeaderValue, &'static str> {
+pub fn basic_credentials(text: &str, via: &Uri) -> Result<HeaderValue, &'static str> {
     let text = text.trim_start_matches('\u{feff}').trim();
     if text.starts_with('{') {
-        return docker_auth(text, registry).map_err(|error| match error {
+        return docker_config_password(text, via).map_err(|error| match error {
             PullSecretError::MalformedAuth => "\"auth\" in the file is not USER:PASSWORD in base64",
             _ => "the file has no password for the host of `via` under \"auths\"",
         });
     }
-    let unknown_format = "the file is neither one line of USER:PASSWORD nor docker's config.json";
+    let unknown_format_error =
+        "the file is neither one line of USER:PASSWORD nor docker's config.json";
     if !text.contains(':') || text.contains(char::is_control) {
-        return Err(unknown_format);
+        return Err(unknown_format_error);
     }
     let basic = format!("Basic {}", STANDARD.encode(text));
-    let mut value = HeaderValue::try_from(basic).map_err(|_| unknown_format)?;
+    let mut value = HeaderValue::try_from(basic).map_err(|_| unknown_format_error)?;
     value.set_sensitive(true);
     Ok(value)
 }
 
 /// Returns the most specific password in Docker's `config.json` that covers every repository below
 /// `via`.
-fn docker_auth(text: &str, via: &Uri) -> Result<HeaderValue, PullSecretError> {
+fn docker_config_password(text: &str, via: &Uri) -> Result<HeaderValue, PullSecretError> {
     let authority = via.authority().map_or("", |authority| authority.as_str());
     let host: HostPort = authority.parse().map_err(|_| PullSecretError::NoPassword)?;
     let namespace = via.path().strip_prefix("/v2/").unwrap_or_default();
@@ -171,7 +174,7 @@ mod tests {
     fn the_password_covers_only_reads_under_the_path_of_via() {
         let target = |url: &str| UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap();
         let file = CredentialsFile::new(target("https://cache.example/v2/hub"), PathBuf::new());
-        for (url, repository) in [
+        for (url, expected_repository) in [
             ("https://cache.example/v2/", Some("")),
             (
                 "https://cache.example:443/v2/hub/library/a/manifests/1",
@@ -191,7 +194,7 @@ mod tests {
         ] {
             assert_eq!(
                 file.repository_if_password_applies(&target(url)),
-                repository,
+                expected_repository,
                 "{url}"
             );
         }
@@ -200,6 +203,7 @@ mod tests {
     #[test]
     fn credentials_are_read_in_both_formats() {
         let read = |text| basic_credentials(text, &"https://cache.example/v2/hub".parse().unwrap());
+        // `YTpi` is `a:b` in base64, and `eDp5` is `x:y`.
         for text in [
             "a:b",
             "\u{feff}a:b\r\n",

@@ -1,5 +1,5 @@
-//! Matches the argument of `darter why` with the names under which an agent records images and
-//! files.
+//! Matches the argument of `darter why` with the *recorded names*, under which an agent records its
+//! requests and pulls of images and files, such as `r.example/app:1`.
 
 use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_common::image::ImageReference;
@@ -7,7 +7,8 @@ use darter_common::model::{self, Model};
 
 use crate::admin::health::LAYER_TRAFFIC_BYTES_MIN;
 
-/// The fewest hex digits of a digest. A shorter prefix would list the pulls of other images.
+/// The fewest hex digits that a digest in a query may have. A shorter prefix would also match the
+/// pulls of other images.
 const DIGEST_DIGITS_MIN: usize = 12;
 
 /// What the user asks about.
@@ -17,7 +18,8 @@ pub(crate) enum WhyQuery<'a> {
     Item(ItemName<'a>),
     /// A model. The agent knows its files by their URLs.
     Model(Model),
-    /// The bucket and the key of an S3 object, or the start of a folder's keys.
+    /// An S3 bucket, and an object's key. A key that is empty or ends with a slash names a folder,
+    /// which is all keys that start with it.
     S3Object(&'a str, &'a str),
 }
 
@@ -58,18 +60,18 @@ impl<'a> WhyQuery<'a> {
         matches!(self, Self::Item(item) if item.host.is_none())
     }
 
-    /// Returns whether a pull or a cached task matches, by the ID of its `task` or by the `name` of
+    /// Returns whether a pull or a cached task matches, by its task ID or by the recorded `name` of
     /// its image or file.
-    pub(crate) fn matches_task_or_name(&self, task: &str, name: &str) -> bool {
-        let is_task = matches!(
+    pub(crate) fn matches_task_or_name(&self, task_id: &str, name: &str) -> bool {
+        let matches_task_id = matches!(
             self,
-            Self::Item(ItemName { digest: Some(digest), .. }) if task.starts_with(digest)
+            Self::Item(ItemName { digest: Some(digest), .. }) if task_id.starts_with(digest)
         );
-        is_task || self.matches_name(name)
+        matches_task_id || self.matches_name(name)
     }
 
-    /// Returns whether a record about `name` at `host` matches. A record without a name is about
-    /// the whole host.
+    /// Returns whether the agent's record of a request to `host` matches. `name` is the recorded
+    /// name. If it is empty, the record is about the whole host.
     pub(super) fn matches_request(&self, host: &str, name: &str) -> bool {
         if name.is_empty() {
             return self.names_host(host);
@@ -77,7 +79,7 @@ impl<'a> WhyQuery<'a> {
         self.matches_name(name)
     }
 
-    /// Returns whether one of the agent's names for an image or a file matches.
+    /// Returns whether the recorded `name` of an image or a file matches the query.
     pub(crate) fn matches_name(&self, name: &str) -> bool {
         match self {
             Self::Item(item) => item.matches_name(name),
@@ -85,7 +87,7 @@ impl<'a> WhyQuery<'a> {
             Self::S3Object(bucket, key) => {
                 let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy();
                 let (host, path) = name.split_once('/').unwrap_or_default();
-                // The bucket is either in the host name or the first segment of the path.
+                // The bucket's name is at the start of either the host or the path.
                 let requested_key = if host.starts_with(&format!("{bucket}.")) {
                     Some(path)
                 } else {
@@ -99,7 +101,7 @@ impl<'a> WhyQuery<'a> {
         }
     }
 
-    /// Returns whether the query names `host`. An image without a registry is one of Docker Hub.
+    /// Returns whether the query names `host`. An image name without a registry names Docker Hub.
     pub(super) fn names_host(&self, host: &str) -> bool {
         match self {
             Self::Item(item) if item.host.is_some() => item.matches_host(host),
@@ -108,13 +110,14 @@ impl<'a> WhyQuery<'a> {
         }
     }
 
-    /// Returns whether a tunnel to `host` that has carried `bytes` may have served what the query
-    /// names. The agent relays such a `CONNECT` tunnel without seeing the requests in it. The name
-    /// of a model or an object has no host, so any tunnel with a large download may have served it.
-    pub(super) fn matches_tunnel(&self, host: &str, bytes: u64) -> bool {
+    /// Returns whether a tunnel to `host` that has carried `tunnelled_bytes` may have served what
+    /// the query names. The agent relays such a `CONNECT` tunnel without seeing the requests in it.
+    /// A query for a model or an S3 object names no host, so any tunnel with a large download may
+    /// have served it.
+    pub(super) fn matches_tunnel(&self, host: &str, tunnelled_bytes: u64) -> bool {
         match self {
             Self::Item(_) => self.names_host(host),
-            Self::Model(_) | Self::S3Object(..) => bytes >= LAYER_TRAFFIC_BYTES_MIN,
+            Self::Model(_) | Self::S3Object(..) => tunnelled_bytes >= LAYER_TRAFFIC_BYTES_MIN,
         }
     }
 }
@@ -126,12 +129,14 @@ pub(crate) struct ItemName<'a> {
     /// The name without host, tag and digest. It is empty if the name is only a digest.
     path: String,
     tag: Option<String>,
-    /// The digest. An abbreviated one matches the ID of a task, but not the digest in a name.
+    /// The digest, which may be abbreviated. It matches any task ID that starts with it, but the
+    /// digest in a recorded name must be equal to it.
     digest: Option<&'a str>,
 }
 
 impl<'a> ItemName<'a> {
-    /// Splits a name into its parts. Any text is accepted, and a scheme and a query are dropped.
+    /// Splits a name into its fields. Any text is accepted. A URL's scheme and query string are
+    /// dropped.
     fn parse(text: &'a str) -> Self {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         let text = text.split_once('?').map_or(text, |(file, _)| file);
@@ -158,26 +163,27 @@ impl<'a> ItemName<'a> {
         }
     }
 
-    /// Returns whether one of the agent's names matches. A part that either side omits matches
-    /// anything.
+    /// Returns whether the recorded `name` matches this one. A host, tag or digest that either name
+    /// omits matches anything.
     fn matches_name(&self, name: &str) -> bool {
-        let other = ItemName::parse(name);
+        let recorded = ItemName::parse(name);
         let is_compatible = |one: Option<&str>, other: Option<&str>| {
             one.is_none() || other.is_none() || one == other
         };
-        let is_official_image = || other.path.strip_prefix("library/") == Some(&self.path);
+        // Docker Hub's official images are in `library/`, which users leave out.
+        let is_official_image = || recorded.path.strip_prefix("library/") == Some(&self.path);
         !self.path.is_empty()
-            && (self.path == other.path || is_official_image())
-            && other
+            && (self.path == recorded.path || is_official_image())
+            && recorded
                 .host
                 .as_ref()
                 .is_none_or(|host| self.matches_host(host))
-            && is_compatible(self.tag.as_deref(), other.tag.as_deref())
-            && is_compatible(self.digest, other.digest)
+            && is_compatible(self.tag.as_deref(), recorded.tag.as_deref())
+            && is_compatible(self.digest, recorded.digest)
     }
 
-    /// Returns whether `host` matches. Any host does if this name has none. Docker Hub has several
-    /// names, and either side may omit the port.
+    /// Returns whether `host` matches. Any host does if this name has none. All of Docker Hub's
+    /// host names match each other, and either host may omit its port.
     fn matches_host(&self, host: &str) -> bool {
         let Some(queried) = self.host.as_deref() else {
             return true;
@@ -263,18 +269,18 @@ mod tests {
     }
 
     #[test]
-    fn no_query_lists_unrelated_pulls_or_tunnels() {
+    fn short_digests_are_rejected_and_unrelated_tunnels_do_not_match() {
         for short in ["sha256:", "sha512:0123456789a", "a@sha256:"] {
             assert!(WhyQuery::parse(short).is_err(), "{short}");
         }
-        for (wanted, bytes, expected) in [
+        for (wanted, tunnelled_bytes, expected) in [
             ("r.example/app", 1, true),
             ("app", u64::MAX, false),
             ("sha256:0123456789ab", u64::MAX, false),
             ("hf://org/m", 1, false),
             ("hf://org/m", u64::MAX, true),
         ] {
-            let is_match = query(wanted).matches_tunnel("r.example", bytes);
+            let is_match = query(wanted).matches_tunnel("r.example", tunnelled_bytes);
             assert_eq!(is_match, expected, "{wanted}");
         }
     }

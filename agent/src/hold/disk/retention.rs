@@ -1,7 +1,9 @@
 //! Deletes the *old revisions*: those that a newer one has replaced, and those of removed entries.
 //!
-//! A *revision* is one version of the folder of an entry of `hold`. A *sweep* is one pass over all
-//! old revisions, which deletes those that are due.
+//! An *entry* is one item of the configuration's list `hold`, and a *revision* is one version of
+//! its folder. A *sweep* is one pass over all old revisions, which deletes those that are due. The
+//! module `disk` lists the files of an entry's directory, such as `retired_directory` and
+//! `removed`.
 //!
 //! A revision stays while a pod has it mounted. If the agent cannot know whether a pod has, the
 //! revision stays until the node has rebooted, which ends all mounts, or until the entry's
@@ -53,12 +55,12 @@ enum Usage {
 /// The circumstances that decide whether an old revision is deleted.
 #[derive(Clone, Copy, Debug, Default)]
 struct OldRevision {
-    /// The time since it was replaced.
+    /// The time since the revision was replaced.
     age: Duration,
     /// Whether this sweep is the first to see it as old.
     is_first_sweep: bool,
-    /// Whether its entry has no current revision yet, as after a rename or damage. The entry's next
-    /// revision may reuse this one's files.
+    /// Whether its entry has no current revision, as after the entry was renamed or one of its
+    /// files was found damaged. The entry's next revision may reuse this one's files.
     awaits_next_revision: bool,
     /// Whether the node has rebooted since the revision was replaced.
     has_rebooted: bool,
@@ -73,23 +75,23 @@ pub(crate) struct FolderSpace {
     pub(crate) bytes: u64,
     /// The bytes that only old revisions have.
     pub(crate) old_bytes: u64,
-    /// The entries that have an old revision which is mounted.
+    /// The names of the entries that have an old revision which is mounted.
     pub(crate) mounted: BTreeSet<String>,
-    /// The entries that have an old revision of which the agent cannot know whether it is in use.
+    /// The names of the entries that have an old revision whose use the agent cannot see.
     pub(crate) unknown: BTreeSet<String>,
 }
 
 impl Retention {
-    /// Returns what is known about the use of the old revision `id`. `mounts.visibility` says of
-    /// which kind of mounts the agent has seen every one: those of persistent volume claims, those
-    /// of all containers, or neither.
-    fn usage(&self, id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
+    /// Returns what is known about the use of an old revision. `mounts.coverage` says which mounts
+    /// the agent is sure to see: those of persistent volume claims, those of all containers, or
+    /// none.
+    fn usage(&self, revision_id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
         match mounts.coverage {
-            _ if mounts.revisions.contains(id) => Usage::Mounted,
+            _ if mounts.revisions.contains(revision_id) => Usage::Mounted,
             MountCoverage::Claims if self.has_claims => Usage::Unused,
             // A program outside any container reads a folder without a mount. A replaced revision
-            // may therefore be in use although nothing mounts it. The same is assumed of a removed
-            // entry only if the operator has set `keep_old`.
+            // may therefore be in use although nothing mounts it. The unmounted revisions of a
+            // removed entry count as unused nonetheless, unless the operator has set `keep_old`.
             MountCoverage::Containers if is_removed && self.keep_old.is_none() => Usage::Unused,
             _ => Usage::Unknown,
         }
@@ -102,8 +104,9 @@ impl Retention {
         match usage {
             Usage::Mounted => false,
             _ if revision.has_rebooted => true,
-            // The kubelet may have resolved the entry's link just before the link moved to the new
-            // revision. It would then be about to mount this one.
+            // The kubelet may have resolved the symlink to the entry's current revision just before
+            // that link moved to the new revision. The kubelet would then be about to mount this
+            // old one.
             Usage::Unused if revision.is_first_sweep && self.has_claims => false,
             Usage::Unused if revision.is_removed || needs_space => true,
             Usage::Unused if revision.awaits_next_revision => false,
@@ -114,7 +117,8 @@ impl Retention {
 }
 
 impl FolderSpace {
-    /// Returns the response of `/api/v1/folders`. It has a `summary` if the folders take any space.
+    /// Returns the response of `/api/v1/folders`. The response has a `summary` if the folders take
+    /// any space.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let mut json = serde_json::json!(self);
         if self.bytes > 0 {
@@ -123,8 +127,8 @@ impl FolderSpace {
         json
     }
 
-    /// Says how much the old revisions take, and why they stay. Returns `None` if they take
-    /// nothing.
+    /// Says how much disk space the old revisions take, and why they stay. Returns `None` if they
+    /// take nothing.
     pub(crate) fn describe_old(&self) -> Option<String> {
         if self.old_bytes == 0 {
             return None;
@@ -188,11 +192,10 @@ impl FolderDisk {
 
     /// Deletes the old revisions that are due, and returns the space that the folders take then.
     pub(in crate::hold) fn sweep(&self) -> io::Result<FolderSpace> {
-        // No room means that the disk has no more than `cache.min_free` left.
-        let needs_space = self.bytes_above_min_free().is_ok_and(|room| room == 0);
+        let needs_space = self.bytes_above_min_free().is_ok_and(|bytes| bytes == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
         let files = list(&self.stored_files_directory())?.into_iter();
-        // A file with an extension is only the hash of another file.
+        // A file with an extension only contains the hash of the stored file of the same name.
         let files = files.filter(|path| path.extension().is_none());
         space.bytes = files
             .filter_map(|path| Some(path.metadata().ok()?.len()))
@@ -201,13 +204,15 @@ impl FolderDisk {
         Ok(space)
     }
 
-    /// Deletes the old revisions that are due when space is needed, so that the age of an unused
-    /// one does not count.
+    /// Deletes old revisions because disk space is needed. The unused ones are then due whatever
+    /// their age.
     pub(super) fn delete_unused_revisions(&self) -> io::Result<()> {
-        self.delete_due_revisions(true).map(drop)
+        let needs_space = true;
+        self.delete_due_revisions(needs_space).map(drop)
     }
 
-    /// Deletes old revisions. Returns the reasons why the others stay, without their sizes.
+    /// Deletes the old revisions that are due. The result's `mounted` and `unknown` say why others
+    /// stay. Its sizes are left at zero.
     fn delete_due_revisions(&self, needs_space: bool) -> io::Result<FolderSpace> {
         let _revisions = lock(&self.revisions_lock);
         let mounts = LazyCell::new(|| self.mount_table.read());
@@ -236,16 +241,16 @@ impl FolderDisk {
         let trash = directory.join("trash");
         remove_tree(&trash)?;
         for path in self.old_revisions(name)? {
-            let id = path.file_name().unwrap_or_default().to_string_lossy();
-            let marker = directory.join("retired").join(&*id);
-            let usage = retention.usage(&id, is_removed, mounts);
+            let revision_id = path.file_name().unwrap_or_default().to_string_lossy();
+            let marker = directory.join("retired").join(&*revision_id);
+            let usage = retention.usage(&revision_id, is_removed, mounts);
             let revision = OldRevision {
                 is_removed,
-                awaits_next_revision: self.awaits_folder(name),
-                ..old_revision(&marker)
+                awaits_next_revision: self.awaits_next_revision(name),
+                ..read_or_create_marker(&marker)
             };
             if retention.is_due(revision, usage, needs_space) {
-                // The revision is renamed first, so that a crash leaves no partial revision
+                // The revision is renamed first, so that a crash leaves no half-deleted revision
                 // under its name.
                 fs::rename(&path, &trash)?;
                 remove_tree(&trash)?;
@@ -264,7 +269,7 @@ impl FolderDisk {
 
     /// Returns whether an entry's last fetch made a folder, and the entry has no current revision
     /// now.
-    fn awaits_folder(&self, name: &str) -> bool {
+    fn awaits_next_revision(&self, name: &str) -> bool {
         self.current_directory(name).is_none()
             && self
                 .read_record(name)
@@ -280,7 +285,8 @@ impl FolderDisk {
         let current = match self.current_revision_path(name) {
             Ok(current) => current.map(|revision| self.root.join(revision)),
             Err(super::DiskError::Io(error)) => return Err(error),
-            // Something else has the folder's name, so none of the revisions is current.
+            // The path of the entry's link is taken by something that the agent did not create, so
+            // none of the revisions is current.
             Err(_) => None,
         };
         let mut revisions = list(&self.entry_directory(name).join("revisions"))?;
@@ -288,50 +294,53 @@ impl FolderDisk {
         Ok(revisions)
     }
 
-    /// Returns the bytes of the files that old revisions have, and no current one.
+    /// Returns the bytes of the files that are in an old revision but in no current revision.
     fn old_bytes(&self) -> io::Result<u64> {
         let names = self.entry_names()?;
-        let mut old = BTreeMap::new();
+        let mut old_lengths_by_inode = BTreeMap::new();
         for name in &names {
             for revision in self.old_revisions(name)? {
-                old.extend(lengths_by_inode(&revision)?);
+                old_lengths_by_inode.extend(lengths_by_inode(&revision)?);
             }
         }
-        if old.is_empty() {
+        if old_lengths_by_inode.is_empty() {
             return Ok(0);
         }
         for current in names.iter().filter_map(|name| self.current_directory(name)) {
             for (inode, _) in lengths_by_inode(&current)? {
-                old.remove(&inode);
+                old_lengths_by_inode.remove(&inode);
             }
         }
-        Ok(old.values().sum())
+        Ok(old_lengths_by_inode.values().sum())
     }
 }
 
-/// Reads when a revision was replaced. `marker` is the revision's file in `retired`. It contains
-/// the boot ID of that moment, and its modification time is that moment. If the file is missing,
-/// the revision counts as replaced just now, and the file is written.
-fn old_revision(marker: &Path) -> OldRevision {
-    let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
+/// Returns an `OldRevision` with the fields that depend on when the revision was replaced. `marker`
+/// is the revision's file in the directory `retired_directory`. The file's modification time is
+/// that moment, and its content is the boot ID at that moment. If the file is missing, the revision
+/// counts as replaced just now, and the file is written.
+fn read_or_create_marker(marker: &Path) -> OldRevision {
+    let boot_id = fs::read(BOOT_ID_FILE).unwrap_or_default();
     let mut is_first_sweep = false;
     // A full disk or a power loss may have left the marker empty.
-    let is_marked = fs::read(marker).is_ok_and(|marked| marked.len() == boot.len());
-    if !is_marked && let Some(retired) = marker.parent() {
-        // On a full disk the write fails in every sweep. No such sweep counts as the first, because
-        // the revision would then never be deleted.
-        let written =
-            make_directory(retired, PRIVATE_DIRECTORY_MODE).and_then(|()| fs::write(marker, &boot));
+    let is_marked = fs::read(marker).is_ok_and(|marked| marked.len() == boot_id.len());
+    if !is_marked && let Some(retired_directory) = marker.parent() {
+        // On a full disk the write fails in every sweep. A sweep whose write fails does not count
+        // as the first. Otherwise every sweep would, and the revision would never be deleted.
+        let written = make_directory(retired_directory, PRIVATE_DIRECTORY_MODE)
+            .and_then(|()| fs::write(marker, &boot_id));
         is_first_sweep = written.is_ok();
     }
-    let replaced_in = fs::read(marker).unwrap_or_default();
+    let marked_boot_id = fs::read(marker).unwrap_or_default();
     let replaced_at = marker.metadata().and_then(|metadata| metadata.modified());
     OldRevision {
         age: replaced_at
             .ok()
             .and_then(|at| at.elapsed().ok())
             .unwrap_or_default(),
-        has_rebooted: !boot.is_empty() && replaced_in.len() == boot.len() && replaced_in != boot,
+        has_rebooted: !boot_id.is_empty()
+            && marked_boot_id.len() == boot_id.len()
+            && marked_boot_id != boot_id,
         is_first_sweep,
         ..OldRevision::default()
     }
@@ -394,12 +403,14 @@ mod tests {
             has_claims: false,
             keep_old: Some(GRACE_PERIOD),
         };
-        assert_eq!(retention.usage("any", true, &mounts), Usage::Unknown);
+        let is_removed = true;
+        assert_eq!(retention.usage("any", is_removed, &mounts), Usage::Unknown);
     }
 
     #[test]
     fn an_old_revision_is_deleted_when_nobody_can_need_it() {
         use Usage::{Mounted, Unknown, Unused};
+        // `age` and `keep_old` are in seconds.
         for (usage, age, keep_old, event, expected) in [
             (Mounted, 9999, Some(0), "needs space", false),
             (Mounted, 9999, None, "removed", false),

@@ -1,5 +1,8 @@
-//! The tokio task that owns the gossip socket and the [`Membership`] state machine. It waits for
-//! one input, applies it, and executes the state machine's outputs.
+//! The tokio task that owns the gossip socket and the [`Membership`] state machine, here the
+//! *gossip task*. It waits for one input, applies it, and executes the state machine's outputs.
+//!
+//! The *roster* is the list of the members. On networks that drop UDP, gossip travels through
+//! *tunnels*, which are TCP connections between two members.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -28,33 +31,36 @@ use super::{Gossip, GossipError, GossipSettings, Member};
 /// Limit on the requests that wait for the gossip task. When the queue is full, announcements are
 /// dropped and counted, and other requests wait.
 const COMMAND_QUEUE_MAX: usize = 256;
-/// Events buffered for a lagging receiver. Beyond this, the receiver gets the number of events that
-/// it has missed, and must read the roster instead.
+/// The number of membership events that are buffered for a lagging subscriber. Beyond this, the
+/// subscriber gets the number of events that it has missed, and must read the roster instead.
 const EVENT_QUEUE_MAX: usize = 1024;
-/// Datagrams read per iteration before other inputs are handled.
-const RECEIVE_BATCH: usize = 64;
-/// How long a leaving node stays to repeat that it is leaving. It must also complete the handshake
-/// that a member requires before it accepts the first datagram from this node.
+/// The most datagrams that are read in a row, before other inputs are handled.
+const DATAGRAMS_IN_A_ROW_MAX: usize = 64;
+/// How long a leaving node stays to repeat that it is leaving. The time also covers the handshake
+/// that a member requires before it accepts its first datagram from this node.
 const LEAVE_LINGER: Duration = Duration::from_millis(400);
 /// The interval between log lines about datagrams from another cluster.
 const OTHER_CLUSTER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a socket error, so that a persistent error does not spin a CPU core.
 const SOCKET_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Limit on the bootstrap addresses (those contacted to join the cluster) whose route is looked up
-/// in the kernel. The rest of a long list is assumed to be on the same networks.
+/// Limit on the bootstrap addresses (those contacted to join the cluster) that are looked up in the
+/// kernel's routing table. The rest of a long list is assumed to be on the same networks.
 const ROUTE_LOOKUPS_MAX: usize = 64;
-/// How often the reachable address families are checked. The kernel lookup takes microseconds.
-const FAMILIES_INTERVAL: Duration = Duration::from_secs(10);
+/// How often this node checks whether it can reach other hosts over IPv4 and over IPv6. The lookup
+/// in the kernel's routing table takes microseconds.
+const ADDRESS_FAMILIES_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the members that gossip over TCP are listed.
-const OVER_TCP_INTERVAL: Duration = Duration::from_secs(2);
+const MEMBERS_OVER_TCP_INTERVAL: Duration = Duration::from_secs(2);
 /// The sleep time when nothing is due, as on a node without bootstrap addresses. The value is
 /// arbitrary.
 const IDLE_SLEEP: Duration = Duration::from_secs(60);
 
 /// A request from the [`Gossip`] handle to the gossip task.
 pub(super) enum GossipCommand {
-    /// Announces this node's progress with a task, in quarters.
+    /// Announces a task. The number is how many quarters (0 to 4) of the task's pieces this node
+    /// has.
     Announce(TaskId, Geometry, u8),
+    /// Announces that this node no longer has a task.
     Withdraw(TaskId),
     /// Sets this node's zone number, which is a hash of the zone's name.
     SetZone(u16),
@@ -64,6 +70,7 @@ pub(super) enum GossipCommand {
 /// The state that the gossip task writes and the [`Gossip`] handle reads.
 #[derive(Clone, Default)]
 pub(super) struct GossipState {
+    /// Which members have how much of each task, according to their announcements.
     pub(super) holdings: watch::Sender<Holdings>,
     /// The time since which this node has known no peer. `None` while it knows one.
     pub(super) alone_since: watch::Sender<Option<Instant>>,
@@ -78,15 +85,14 @@ struct GossipLoop {
     tunnels: Option<GossipTunnels>,
     membership: Membership,
     commands: mpsc::Receiver<GossipCommand>,
-    /// The bootstrap addresses.
-    seeds: Seeds,
-    /// The address that the socket is bound to.
-    listen: SocketAddr,
-    /// Whether this node may change its advertised address, because it has detected that address.
+    bootstrap_addresses: Seeds,
+    bound_address: SocketAddr,
+    /// Whether this node may change its advertised address. It may if it has detected that address
+    /// instead of reading it from the configuration.
     may_change_address: bool,
     /// The id of the key with which this node encrypts datagrams. It is logged, so that an operator
     /// can compare it between nodes.
-    key: String,
+    sending_key_id: String,
     roster: watch::Sender<Arc<Roster>>,
     state: GossipState,
     events: broadcast::Sender<MembershipEvent>,
@@ -99,14 +105,14 @@ struct GossipLoop {
     /// When the loop ends. It is set once the node has begun to leave.
     leaves_at: Option<Instant>,
     /// The earliest time for the next check of the reachable address families.
-    families_due: Instant,
+    address_families_due_at: Instant,
     /// The earliest time at which the members that gossip over TCP are listed again. `None` until a
     /// datagram has arrived over TCP.
-    over_tcp_due: Option<Instant>,
+    members_over_tcp_due_at: Option<Instant>,
     /// The earliest time for the next warning about datagrams from another cluster.
-    other_cluster_log_due: Instant,
-    /// The number of such datagrams since the last warning.
-    other_cluster_count: u64,
+    other_cluster_log_due_at: Instant,
+    /// The number of datagrams from another cluster since the last warning.
+    other_cluster_datagram_count: u64,
 }
 
 /// Returns how far `epoch`, a start time in Unix milliseconds, is ahead of this host's clock.
@@ -122,18 +128,18 @@ fn ahead_of_clock(epoch: u64) -> Option<Duration> {
 impl Gossip {
     /// Binds the socket and starts the gossip task. Must be called within a tokio runtime.
     ///
-    /// `node` supplies the epoch, a number that grows with each start of an agent. `seeds` has the
-    /// bootstrap addresses, from a running [`darter_discovery::Discovery`] or from a list that the
-    /// caller maintains. The gossip task follows their changes, and tells discovery whether a
-    /// member has responded. It ignores this node's own address among them.
+    /// `node_key` supplies this node's ID and its epoch. `bootstrap_addresses` come from a running
+    /// [`darter_discovery::Discovery`] or from a list that the caller maintains. The gossip task
+    /// follows their changes, and tells discovery whether a member has responded. It ignores this
+    /// node's own address among them.
     ///
     /// # Errors
     /// The error names the problem with the configuration or the system.
     pub fn start(
         settings: &GossipSettings,
         keys: Arc<ClusterKeys>,
-        node: Arc<NodeKey>,
-        seeds: impl Into<Seeds>,
+        node_key: Arc<NodeKey>,
+        bootstrap_addresses: impl Into<Seeds>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, GossipError> {
         if settings.advertise.is_unspecified() || settings.advertise.is_multicast() {
@@ -144,43 +150,43 @@ impl Gossip {
             source,
         };
         let socket = GossipSocket::bind(settings.listen).map_err(bind_error)?;
-        let local = socket.local_addr().map_err(bind_error)?;
+        let bound_address = socket.local_addr().map_err(bind_error)?;
         let me = Member {
-            id: node.id(),
-            gossip_address: SocketAddr::new(settings.advertise, local.port()),
+            id: node_key.id(),
+            gossip_address: SocketAddr::new(settings.advertise, bound_address.port()),
             peer_address: SocketAddr::new(settings.advertise, settings.peer_port),
-            epoch: node.signer().epoch,
+            epoch: node_key.signer().epoch,
             role: settings.role,
             zone: settings.zone,
         };
         let rng = StdRng::try_from_rng(&mut SysRng).map_err(|_| GossipError::Randomness)?;
         let KeyId(key_id) = keys.sending_key_id();
         let key = format!("{:08x}", u32::from_be_bytes(key_id));
-        let membership = Membership::new(me, keys, node, rng)?;
+        let membership = Membership::new(me, keys, node_key, rng)?;
         tracing::info!(
-            listen = %local,
+            listen = %bound_address,
             key,
             "gossip started; all nodes of a cluster show the same key"
         );
         metrics.members.set(1);
         let (roster_sender, roster) = watch::channel(Arc::new(membership.roster()));
-        let (commands, command_rx) = mpsc::channel(COMMAND_QUEUE_MAX);
+        let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_MAX);
         let (events, _) = broadcast::channel(EVENT_QUEUE_MAX);
         let state = GossipState::default();
-        let seeds = seeds.into();
+        let bootstrap_addresses = bootstrap_addresses.into();
         let alone_warning = AloneWarning::new(now());
         state.alone_since.send_replace(alone_warning.since);
         let gossip_loop = GossipLoop {
             socket,
             tunnels: settings
                 .falls_back_to_tcp
-                .then(|| GossipTunnels::bind(local)),
+                .then(|| GossipTunnels::bind(bound_address)),
             membership,
-            commands: command_rx,
-            seeds: seeds.clone(),
-            listen: local,
+            commands: command_receiver,
+            bootstrap_addresses: bootstrap_addresses.clone(),
+            bound_address,
             may_change_address: settings.advertise_is_detected,
-            key,
+            sending_key_id: key,
             roster: roster_sender,
             state: state.clone(),
             events: events.clone(),
@@ -189,36 +195,36 @@ impl Gossip {
             alone_warning,
             buffer: Box::new([0; DATAGRAM_BYTES_MAX + 1]),
             leaves_at: None,
-            families_due: now(),
-            over_tcp_due: None,
-            other_cluster_log_due: now(),
-            other_cluster_count: 0,
+            address_families_due_at: now(),
+            members_over_tcp_due_at: None,
+            other_cluster_log_due_at: now(),
+            other_cluster_datagram_count: 0,
         };
         let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
             gossip_loop.run(),
         ))));
         Ok(Self {
-            local,
+            local: bound_address,
             commands,
             roster,
             state,
             events,
             metrics,
-            bootstrap_addresses: seeds,
+            bootstrap_addresses,
             task,
         })
     }
 }
 
 impl GossipLoop {
-    /// Runs until the node leaves or the handle is dropped.
+    /// Runs until the node leaves or the `Gossip` handle is dropped.
     async fn run(mut self) {
-        self.update_seeds();
+        self.update_bootstrap_addresses();
         loop {
-            self.update_families();
+            self.update_address_families();
             self.flush_announcements();
             self.flush_membership().await;
-            self.publish_over_tcp();
+            self.publish_members_over_tcp();
             self.warn_if_alone();
             if self.leaves_at.is_some_and(|at| at <= now()) {
                 return;
@@ -240,7 +246,7 @@ impl GossipLoop {
                     None => return,
                 },
                 // This branch is disabled once the bootstrap addresses can no longer change.
-                true = self.seeds.changed() => self.update_seeds(),
+                true = self.bootstrap_addresses.changed() => self.update_bootstrap_addresses(),
                 () = tokio::time::sleep_until(due.into()) => {}
             }
             // Timers also run while datagrams keep arriving, or a busy node would never probe
@@ -285,50 +291,53 @@ impl GossipLoop {
     }
 
     /// Passes the current bootstrap addresses to the state machine.
-    fn update_seeds(&mut self) {
-        self.choose_address();
-        let seeds = self.seeds.take();
-        // `found` leaves out the addresses that are only remembered from an earlier start.
+    fn update_bootstrap_addresses(&mut self) {
+        self.choose_advertised_address();
+        // `take` returns a copy of the addresses, and marks them as seen for `changed`.
+        let bootstrap_addresses = self.bootstrap_addresses.take();
+        // `found` counts the addresses, except those that are only remembered from an earlier
+        // start.
         self.metrics
             .seeds
-            .set(i64::try_from(self.seeds.found()).unwrap_or(i64::MAX));
-        self.membership.set_bootstrap_addresses(seeds, now());
+            .set(i64::try_from(self.bootstrap_addresses.found()).unwrap_or(i64::MAX));
+        self.membership.set_bootstrap_addresses(bootstrap_addresses, now());
     }
 
     /// Checks which address families can reach other hosts. Networks may come up late or go down.
-    fn update_families(&mut self) {
+    fn update_address_families(&mut self) {
         let now = now();
-        if now < self.families_due {
+        if now < self.address_families_due_at {
             return;
         }
-        self.families_due = now + FAMILIES_INTERVAL;
+        self.address_families_due_at = now + ADDRESS_FAMILIES_INTERVAL;
         let advertised = self.membership.me().gossip_address.ip();
         let [v4, v6] = route::has_route_out_v4_v6();
         let v4 = v4 || advertised.is_ipv4();
         // A socket that is bound to an IPv4 address cannot send to IPv6 addresses.
-        let v6 = self.listen.is_ipv6() && (v6 || advertised.is_ipv6());
+        let v6 = self.bound_address.is_ipv6() && (v6 || advertised.is_ipv6());
         self.membership.set_families(AddressFamilies { v4, v6 });
     }
 
     /// Advertises the local address from which this node reaches its bootstrap addresses. The
     /// address changes only while the node is alone, because peers keep the address that they know.
-    fn choose_address(&mut self) {
+    fn choose_advertised_address(&mut self) {
         if !self.may_change_address || self.alone_warning.since.is_none() {
             return;
         }
-        // `named` has the bootstrap addresses, preceded by this node's own if discovery returns it.
-        let named = self
-            .seeds
+        // `named` returns the bootstrap addresses, preceded by those of this node's own addresses
+        // that discovery has found.
+        let bootstrap_ips = self
+            .bootstrap_addresses
             .named()
             .into_iter()
-            .map(|seed| seed.ip().to_canonical());
-        let reachable = named
-            .filter(|ip| ip.is_ipv4() || self.listen.is_ipv6())
+            .map(|address| address.ip().to_canonical());
+        let targets = bootstrap_ips
+            .filter(|ip| ip.is_ipv4() || self.bound_address.is_ipv6())
             .take(ROUTE_LOOKUPS_MAX);
         let current = self.membership.me().gossip_address.ip();
         if let Some(ip) = join_status::better_address(
             current,
-            reachable.filter_map(route::routable_source_address),
+            targets.filter_map(route::routable_source_address),
         ) {
             tracing::info!(
                 %ip,
@@ -339,10 +348,11 @@ impl GossipLoop {
         }
     }
 
-    /// Handles the datagram in the buffer, and then a batch of those that are already queued.
+    /// Handles the datagram in the buffer, and then further ones that are already queued at the
+    /// socket.
     fn receive(&mut self, length: usize, from: SocketAddr, now: Instant) {
         self.handle_udp(length, from, now);
-        for _ in 1..RECEIVE_BATCH {
+        for _ in 1..DATAGRAMS_IN_A_ROW_MAX {
             let Some((length, from)) = self.socket.try_receive(self.buffer.as_mut_slice()) else {
                 return;
             };
@@ -360,7 +370,7 @@ impl GossipLoop {
 
     /// Handles a datagram that has arrived through a TCP tunnel.
     fn handle_tcp(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
-        self.over_tcp_due.get_or_insert(now);
+        self.members_over_tcp_due_at.get_or_insert(now);
         let membership = &mut self.membership;
         if let Err(reason) = membership.handle_tcp_datagram(from, datagram, now) {
             self.record_drop(from, reason, now);
@@ -379,11 +389,11 @@ impl GossipLoop {
             DropReason::Full => metrics::DatagramDropReason::Full,
         });
         if let DropReason::OtherCluster(_) = reason {
-            self.other_cluster_count += 1;
-            if now >= self.other_cluster_log_due {
-                let count = std::mem::take(&mut self.other_cluster_count);
-                self.other_cluster_log_due = now + OTHER_CLUSTER_LOG_INTERVAL;
-                let own = &self.key;
+            self.other_cluster_datagram_count += 1;
+            if now >= self.other_cluster_log_due_at {
+                let count = std::mem::take(&mut self.other_cluster_datagram_count);
+                self.other_cluster_log_due_at = now + OTHER_CLUSTER_LOG_INTERVAL;
+                let own = &self.sending_key_id;
                 tracing::warn!(
                     %from,
                     count,
@@ -401,7 +411,7 @@ impl GossipLoop {
         holdings.quarters_announced_by(self.membership.me().id, task)
     }
 
-    /// Gossips the announcements that are due, and applies them to this node's own holdings.
+    /// Gossips the announcements that are due, and records them in `holdings` too.
     fn flush_announcements(&mut self) {
         let holdings = &self.state.holdings;
         while let Some(body) = self.announcer.poll_event(now()) {
@@ -420,15 +430,14 @@ impl GossipLoop {
         let mut roster_changed = false;
         while let Some(event) = self.membership.poll_event() {
             roster_changed |= self.apply_event(&event);
-            // Having no receiver is not an error.
+            // Having no subscriber is not an error.
             let _ = self.events.send(event);
         }
         if roster_changed {
             let roster = self.membership.roster();
-            // `roster.other_members` does not include this node.
-            let count = roster.other_members.len() + 1;
-            self.announcer.set_member_count(count);
-            self.metrics.members.set(count as i64);
+            let member_count = roster.other_members.len() + 1;
+            self.announcer.set_member_count(member_count);
+            self.metrics.members.set(member_count as i64);
             self.roster.send_replace(Arc::new(roster));
         }
         while let Some((to, datagram)) = self.membership.poll_transmit() {
@@ -442,12 +451,12 @@ impl GossipLoop {
     }
 
     /// Publishes the members that gossip over TCP, if that is due.
-    fn publish_over_tcp(&mut self) {
+    fn publish_members_over_tcp(&mut self) {
         let now = now();
-        if self.over_tcp_due.is_none_or(|due| now < due) {
+        if self.members_over_tcp_due_at.is_none_or(|due| now < due) {
             return;
         }
-        self.over_tcp_due = Some(now + OVER_TCP_INTERVAL);
+        self.members_over_tcp_due_at = Some(now + MEMBERS_OVER_TCP_INTERVAL);
         let members: BTreeSet<_> = self.membership.members_over_tcp().collect();
         let count = i64::try_from(members.len()).unwrap_or(i64::MAX);
         self.metrics.members_over_tcp.set(count);
@@ -467,19 +476,19 @@ impl GossipLoop {
                 self.metrics.members_lost.inc();
                 tracing::debug!(member = %node, "a member is down");
             }
+            // This is another member's announcement about one of its tasks.
             MembershipEvent::Event(signed) => {
                 holdings.send_modify(|holdings| _ = holdings.apply(&signed.event));
-                // Other members' announcements count against the budget of `announcer`, which
-                // applies to the whole cluster.
+                // The budget of `announcer` is that of the whole cluster.
                 self.announcer.charge_peer_event(now());
                 return false;
             }
             MembershipEvent::Joined => {
                 // The time spent alone is returned only if a warning was logged about it.
                 match self.alone_warning.record_joined(now()) {
-                    Some(alone) => {
+                    Some(time_alone) => {
                         tracing::info!(
-                            alone_s = alone.as_secs(),
+                            alone_s = time_alone.as_secs(),
                             "joined the cluster: a member has answered"
                         )
                     }
@@ -517,19 +526,20 @@ impl GossipLoop {
     fn publish_alone_state(&self) {
         let since = self.alone_warning.since;
         self.state.alone_since.send_replace(since);
-        self.seeds.set_joined(since.is_none());
+        self.bootstrap_addresses.set_joined(since.is_none());
     }
 
-    /// If this node is alone and the warning is due, chooses the advertised address again. It then
-    /// warns that no member responds, if members were expected.
+    /// If this node is alone and the warning is due, chooses the advertised address again. If other
+    /// members are expected, this then logs the warning that none responds.
     fn warn_if_alone(&mut self) {
         let now = now();
         let since = match self.alone_warning.since {
             Some(since) if self.alone_warning.is_due(now) => since,
             _ => return,
         };
-        self.choose_address();
-        let alone = AloneStatus::new(since, &self.seeds, self.membership.me().gossip_address);
+        self.choose_advertised_address();
+        let own_address = self.membership.me().gossip_address;
+        let alone = AloneStatus::new(since, &self.bootstrap_addresses, own_address);
         if alone.expects_members() {
             tracing::warn!("{alone}");
         }

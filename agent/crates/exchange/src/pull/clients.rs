@@ -2,9 +2,9 @@
 //!
 //! An upstream may fail for one user or repository and serve the next. A pull therefore keeps to
 //! one client until a request fails, and then turns to the client that has been ready for longest.
-//! A client is *ready* from its arrival or its last failure on, or from the end of its *pause*. A
-//! pause is a backoff that the upstream has asked for, or that a fetcher asks the home for while
-//! the upstream is slow to begin a response.
+//! A client becomes *ready* when it arrives. After a failure, it becomes ready anew at once, or at
+//! the end of its *pause*. A pause is a backoff that the upstream has asked for, or that a fetcher
+//! asks the home for while the upstream is slow to begin a response.
 //!
 //! A *probe* is an extra request with a client's URL and credentials. It tests whether the upstream
 //! responds to that client while one of the pull's requests gets no response.
@@ -21,16 +21,17 @@ use darter_upstream::claims;
 use darter_upstream::{CredentialHash, FileVersion, UpstreamRequest};
 
 /// The limit on the clients whose URL and headers are kept. A further client replaces one that has
-/// failed, or else one with the same URL and user, or else the newest client of the URL that most
-/// clients have.
+/// failed, or else one with its own URL and user, or else the newest client with the most common
+/// URL.
 const CLIENTS_MAX: usize = 16;
 
-/// If credentials expire within this time, the next request may be the last and should fetch as
-/// much as possible. A typical run takes less.
+/// If credentials expire within this time, the next request may be the last that succeeds, and
+/// should fetch as much as possible. A typical run takes less time.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 
-/// The delay from which a response counts as slow. A busy registry takes a few seconds.
-const SLOW_RESPONSE: Duration = Duration::from_secs(10);
+/// A response that takes at least this long to begin counts as slow. A busy registry takes a few
+/// seconds.
+const SLOW_RESPONSE_DELAY: Duration = Duration::from_secs(10);
 
 /// A client's repeated request causes a probe only if it comes more than this long after the
 /// request that the upstream has not responded to.
@@ -41,18 +42,18 @@ const REPEAT_GAP_MIN: Duration = times::BACKOFF;
 pub(crate) struct PullClient {
     /// The client's URL and headers.
     pub(super) request: UpstreamRequest,
-    /// An opaque hash of the URL and the user, which is sent to the home. When
-    /// an upstream rate-limits one member, the home pauses all members with the same key.
+    /// An opaque hash of the URL and the user, which is sent to the home. When an upstream
+    /// rate-limits one member, the home pauses all members with the same key.
     pub(super) pause_key: UpstreamKey,
-    credential: CredentialHash,
+    credential_hash: CredentialHash,
 }
 
 impl PullClient {
     pub(super) fn new(request: UpstreamRequest) -> Self {
-        let credential = request.credential_hash();
+        let credential_hash = request.credential_hash();
         Self {
-            pause_key: key(&request, credential),
-            credential,
+            pause_key: pause_key(&request, credential_hash),
+            credential_hash,
             request,
         }
     }
@@ -65,19 +66,19 @@ impl PullClient {
     /// Returns a hash that identifies the client's upstream and user. Without a readable user name,
     /// the hash depends on the credentials, so it must not leave this node.
     pub(super) fn account_key(&self) -> UpstreamKey {
-        let user = claims::user_name(&self.request.headers).ok_or(self.credential);
+        let user = claims::user_name(&self.request.headers).ok_or(self.credential_hash);
         let UpstreamKey(server) = self.server_key();
         UpstreamKey(BuildHasherDefault::<DefaultHasher>::new().hash_one((server, user)))
     }
 
     /// Returns whether the upstream sees the same URL and credentials from both clients.
     pub(super) fn has_same_url_and_credentials(&self, other: &Self) -> bool {
-        self.credential == other.credential && self.request.url == other.request.url
+        self.credential_hash == other.credential_hash && self.request.url == other.request.url
     }
 }
 
-/// Returns a short and a full name for people: the repository without and with its registry. A file
-/// has one name for both.
+/// Returns a short and a full name to show to the operator: the repository without and with its
+/// registry. A file has one name for both.
 pub(super) fn short_and_full_name(request: &UpstreamRequest) -> [String; 2] {
     match RegistryPath::parse(request.url.path()) {
         // Only a file has a `version`, and its path may look like a registry's.
@@ -90,7 +91,7 @@ pub(super) fn short_and_full_name(request: &UpstreamRequest) -> [String; 2] {
     }
 }
 
-/// Returns the authority of a URL.
+/// Returns the authority of the request's URL.
 pub(super) fn authority(request: &UpstreamRequest) -> &str {
     request
         .url
@@ -105,14 +106,14 @@ pub(super) fn file_name(request: &UpstreamRequest) -> String {
 }
 
 /// Returns the [`PullClient::pause_key`] of a URL and its user. No secret goes into it, because a
-/// member could test guesses against the hash. A user without a readable name thus gets a random
-/// key, which no other client shares.
-fn key(request: &UpstreamRequest, credential: CredentialHash) -> UpstreamKey {
+/// member could test guesses against the hash. A URL with a secret, or a user without a readable
+/// name, thus gets a random key, which no other client shares.
+fn pause_key(request: &UpstreamRequest, credential_hash: CredentialHash) -> UpstreamKey {
     let url = &request.url;
     let user = if redact(url) != url.to_string() {
         // The URL has a secret in it.
         None
-    } else if credential == CredentialHash::anonymous() {
+    } else if credential_hash == CredentialHash::anonymous() {
         Some(String::new())
     } else {
         claims::user_name(&request.headers).map(|name| format!("{name}@"))
@@ -130,7 +131,7 @@ struct QueuedClient {
     ready_at: Instant,
     has_failed: bool,
     /// Whether a request is testing if the upstream answers this client.
-    is_probed: bool,
+    is_being_probed: bool,
     /// The time at which the client last repeated its request to this agent. The pull also sets
     /// this, to cause a probe, if neighbours wait for a run that gets no response. Sending a probe
     /// for the client clears this field.
@@ -142,13 +143,14 @@ struct QueuedClient {
 pub(super) struct PullClients {
     /// The clients that the upstream has not rejected, ordered by `ready_at`.
     queue: Vec<QueuedClient>,
-    /// Whether the registry has rejected a client.
+    /// Whether the upstream has rejected a client.
     has_refusal: bool,
-    /// The number of consecutive responses, up to the last, that were slow to begin.
-    slow_responses: u32,
+    /// How many of the latest responses in a row were slow to begin.
+    consecutive_slow_responses: u32,
     /// The [`PullClient::pause_key`] of the client whose request last failed with no other client
-    /// to replace it. A pause that this node reports to the home names this key, unless it concerns
-    /// a run that still waits for its response.
+    /// to replace it. When this node reports a pause to the home, it names this key. The exception
+    /// is a pause for a run that still waits for its response, which names the key of that run's
+    /// client.
     pub(super) last_paused_key: UpstreamKey,
 }
 
@@ -161,33 +163,33 @@ impl PullClients {
         if self.queue.len() >= CLIENTS_MAX {
             self.queue.remove(self.index_to_replace(&client));
         }
-        let at = self.queue.partition_point(|known| known.ready_at <= now);
+        let index = self.queue.partition_point(|queued| queued.ready_at <= now);
         let queued = QueuedClient {
             client,
             ready_at: now,
             has_failed: false,
-            is_probed: false,
+            is_being_probed: false,
             asked_again_at: None,
         };
-        self.queue.insert(at, queued);
-        at == 0
+        self.queue.insert(index, queued);
+        index == 0
     }
 
-    /// Returns the client that makes room for `new`, by the rule at [`CLIENTS_MAX`]. That is never
-    /// the first, which the pull is using.
+    /// Returns the index of the client that makes room for `new`, by the rule at [`CLIENTS_MAX`].
+    /// That is never the first client, which the pull is using.
     fn index_to_replace(&self, new: &PullClient) -> usize {
         let newest_first = || self.queue.iter().enumerate().skip(1).rev();
-        let count_with_same_url = |known: &QueuedClient| {
-            let url = file_name(&known.client.request);
+        let count_with_same_url = |queued: &QueuedClient| {
+            let url = file_name(&queued.client.request);
             let all = self.queue.iter().map(|queued| &queued.client).chain([new]);
             all.filter(|client| file_name(&client.request) == url)
                 .count()
         };
         let replaced = newest_first()
-            .find(|(_, known)| known.has_failed)
-            .or_else(|| newest_first().find(|(_, known)| known.client.pause_key == new.pause_key))
+            .find(|(_, queued)| queued.has_failed)
+            .or_else(|| newest_first().find(|(_, queued)| queued.client.pause_key == new.pause_key))
             .or_else(|| {
-                newest_first().min_by_key(|(_, known)| Reverse(count_with_same_url(known)))
+                newest_first().min_by_key(|(_, queued)| Reverse(count_with_same_url(queued)))
             });
         replaced.map_or(CLIENTS_MAX - 1, |(index, _)| index)
     }
@@ -204,7 +206,7 @@ impl PullClients {
     fn position(&self, client: &PullClient) -> Option<usize> {
         self.queue
             .iter()
-            .position(|known| known.client.has_same_url_and_credentials(client))
+            .position(|queued| queued.client.has_same_url_and_credentials(client))
     }
 
     /// Returns whether the pull has no client, and has lost none to a refusal.
@@ -214,71 +216,72 @@ impl PullClients {
 
     /// Returns the client for the next request.
     pub(super) fn next_client(&self) -> Option<&PullClient> {
-        self.queue.first().map(|known| &known.client)
+        self.queue.first().map(|queued| &queued.client)
     }
 
     /// Returns whether the next request is made for a client that has not failed.
     pub(super) fn is_next_client_without_failure(&self) -> bool {
-        self.queue.first().is_some_and(|known| !known.has_failed)
+        self.queue.first().is_some_and(|queued| !queued.has_failed)
     }
 
     /// Returns whether the next request is made for another client than this one.
     pub(super) fn is_next_client_other_than(&self, client: &PullClient) -> bool {
         self.next_client()
-            .is_some_and(|best| !best.has_same_url_and_credentials(client))
+            .is_some_and(|next| !next.has_same_url_and_credentials(client))
     }
 
-    /// Records a failed request. Clients that are ready before `until` go first.
-    pub(super) fn record_failure(&mut self, client: &PullClient, until: Instant) {
-        if let Some(at) = self.position(client) {
-            let mut known = self.queue.remove(at);
-            let until = until.max(known.ready_at);
-            known.ready_at = until;
-            known.has_failed = true;
-            known.is_probed = false;
-            let at = self.queue.partition_point(|other| other.ready_at <= until);
-            self.queue.insert(at, known);
+    /// Records a failed request. The client becomes ready again at `ready_at`, unless it has a
+    /// pause that ends later. It queues behind the clients that are ready by then.
+    pub(super) fn record_failure(&mut self, client: &PullClient, ready_at: Instant) {
+        if let Some(index) = self.position(client) {
+            let mut queued = self.queue.remove(index);
+            let ready_at = ready_at.max(queued.ready_at);
+            queued.ready_at = ready_at;
+            queued.has_failed = true;
+            queued.is_being_probed = false;
+            let index = self.queue.partition_point(|other| other.ready_at <= ready_at);
+            self.queue.insert(index, queued);
         }
     }
 
     /// Records a pause that the home has announced for the clients with this
     /// [`PullClient::pause_key`].
     pub(super) fn pause(&mut self, key: UpstreamKey, until: Instant) {
-        for known in self
+        for queued in self
             .queue
             .iter_mut()
-            .filter(|known| known.client.pause_key == key)
+            .filter(|queued| queued.client.pause_key == key)
         {
-            known.ready_at = known.ready_at.max(until);
+            queued.ready_at = queued.ready_at.max(until);
         }
-        self.queue.sort_by_key(|known| known.ready_at);
+        self.queue.sort_by_key(|queued| queued.ready_at);
     }
 
-    /// Returns the clients to probe, because the upstream has not responded to the request for
-    /// `silent` that was sent at `since`. A client is returned again only after its probe has
+    /// Returns the clients to probe, because the upstream has not responded to the request that was
+    /// sent for `waiting_client` at `sent_at`. A client is returned again only after its probe has
     /// ended.
     ///
-    /// `silent` itself is probed once each time that it repeats its request to this agent. Without
-    /// the agent, the repeated request would have reached the upstream.
+    /// `waiting_client` itself is probed once each time that it repeats its request to this agent.
+    /// Without the agent, the repeated request would have reached the upstream.
     pub(super) fn start_probes(
         &mut self,
-        silent: &PullClient,
-        since: Instant,
+        waiting_client: &PullClient,
+        sent_at: Instant,
         now: Instant,
     ) -> Vec<PullClient> {
         let mut probed = Vec::new();
-        for known in &mut self.queue {
-            let is_due = if known.client.has_same_url_and_credentials(silent) {
-                // The home pauses this client while its request gets no response, so `ready_at`
-                // does not count.
-                known.asked_again_at > Some(since + REPEAT_GAP_MIN)
+        for queued in &mut self.queue {
+            let is_due = if queued.client.has_same_url_and_credentials(waiting_client) {
+                // The home pauses this client while its request gets no response, so the probe does
+                // not wait for its `ready_at`.
+                queued.asked_again_at > Some(sent_at + REPEAT_GAP_MIN)
             } else {
-                known.ready_at <= now
+                queued.ready_at <= now
             };
-            if is_due && !known.is_probed {
-                known.is_probed = true;
-                known.asked_again_at = None;
-                probed.push(known.client.clone());
+            if is_due && !queued.is_being_probed {
+                queued.is_being_probed = true;
+                queued.asked_again_at = None;
+                probed.push(queued.client.clone());
             }
         }
         probed
@@ -286,22 +289,23 @@ impl PullClients {
 
     /// Moves a client to the front of the queue, because the upstream has answered its probe.
     pub(super) fn record_probe_response(&mut self, client: &PullClient) {
-        if let Some(at) = self.position(client) {
+        if let Some(index) = self.position(client) {
             let ready_at = self.queue[0].ready_at;
-            self.queue[..=at].rotate_right(1);
-            // The client takes the time of the previous first, so the queue stays ordered.
+            self.queue[..=index].rotate_right(1);
+            // The client takes the `ready_at` of the client that was first, so the queue stays
+            // ordered.
             self.queue[0].ready_at = ready_at;
-            self.queue[0].is_probed = false;
+            self.queue[0].is_being_probed = false;
         }
     }
 
     /// Removes a client whose upstream cannot serve this pull.
     pub(super) fn remove(&mut self, client: &PullClient) {
         self.queue
-            .retain(|known| !known.client.has_same_url_and_credentials(client));
+            .retain(|queued| !queued.client.has_same_url_and_credentials(client));
     }
 
-    /// Records that the registry rejected this client.
+    /// Records that the upstream has rejected this client.
     pub(super) fn record_refusal(&mut self, client: &PullClient) {
         self.has_refusal = true;
         self.remove(client);
@@ -309,19 +313,19 @@ impl PullClients {
 
     /// Records how long a response took to begin.
     pub(super) fn record_response_latency(&mut self, delay: Duration) {
-        self.slow_responses = if delay < SLOW_RESPONSE {
+        self.consecutive_slow_responses = if delay < SLOW_RESPONSE_DELAY {
             0
         } else {
-            self.slow_responses + 1
+            self.consecutive_slow_responses + 1
         };
     }
 
     /// Returns the URL and headers with which the rest of the blob can be fetched much later, in
     /// parts. Returns `None` if any client's credentials expire and cannot be refreshed, if any
-    /// request is itself for a part of a file, or if [`Self::next_request_may_be_last`] holds.
+    /// request is itself for a part of a file, or if [`Self::next_request_may_be_last`] is true.
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
-        for known in &self.queue {
-            let request = &known.client.request;
+        for queued in &self.queue {
+            let request = &queued.client.request;
             let expires = request.auth.delegation_for_token_refresh().is_none()
                 && claims::token_expires_in(&request.headers, now).is_some();
             if expires || request.part.is_some() {
@@ -336,25 +340,26 @@ impl PullClients {
 
     /// Returns whether the next request may be the last that succeeds, so that it should fetch all
     /// that is missing. Credentials expire, and a file can be replaced at any time. Neither affects
-    /// a response that has already begun. One request is also best if the upstream is slow to begin
-    /// each response.
+    /// a response that has already begun. This also returns `true` if the upstream is slow to begin
+    /// each response, because a single request is then best too.
     pub(super) fn next_request_may_be_last(&self, now: SystemTime) -> bool {
-        let is_last = |request: &UpstreamRequest| {
-            // A registry's token may end at any time, unless it says when or can be refreshed.
-            let may_expire = claims::bearer_token(&request.headers).is_some()
+        let may_be_last = |request: &UpstreamRequest| {
+            // A registry's token that states no expiry may expire at any time. That does not matter
+            // if the agent can refresh the token.
+            let may_expire_any_time = claims::bearer_token(&request.headers).is_some()
                 && request.auth.delegation_for_token_refresh().is_none()
                 && RegistryPath::parse(request.url.path()).is_some();
             let expires_in = claims::token_expires_in(&request.headers, now);
             is_replaceable(request)
-                || expires_in.map_or(may_expire, |remaining| remaining < EXPIRY_MARGIN)
+                || expires_in.map_or(may_expire_any_time, |remaining| remaining < EXPIRY_MARGIN)
         };
         // Once the upstream has rejected one client, the other clients' credentials are expected to
         // expire soon too.
         self.has_refusal
-            || self.slow_responses > 1
+            || self.consecutive_slow_responses > 1
             || self
                 .next_client()
-                .is_some_and(|best| is_last(&best.request))
+                .is_some_and(|next| may_be_last(&next.request))
     }
 
     /// Returns whether the pull may start *tail runs*. A file that can be replaced is fetched with
@@ -362,18 +367,17 @@ impl PullClients {
     /// pieces. A request whose headers are signed (`verbatim`) gets no tail runs. Its response may
     /// have a checksum header, which is verified only if that response is read to its end.
     pub(super) fn may_fetch_tails(&self) -> bool {
-        let allows_tails =
+        let allows_tail_runs =
             |request: &UpstreamRequest| is_replaceable(request) && request.verbatim.is_none();
-        self.slow_responses == 0
+        self.consecutive_slow_responses == 0
             && self
                 .next_client()
-                .is_some_and(|best| allows_tails(&best.request))
+                .is_some_and(|next| allows_tail_runs(&next.request))
     }
 }
 
 /// Returns whether the request is for a whole file that the upstream may replace. Content that is
-/// named by its digest has no `version`, and a `FileVersion::ImmutableUrl` never changes. The other
-/// versions are an `ETag` and a `Last-Modified`.
+/// named by its digest has no `version`, and a `FileVersion::ImmutableUrl` never changes.
 fn is_replaceable(request: &UpstreamRequest) -> bool {
     let may_change = matches!(
         request.version,
@@ -395,11 +399,12 @@ mod tests {
         UpstreamRequest::new(url, HeaderMap::new())
     }
 
+    /// Returns an anonymous client. The tests tell their clients apart by the `host` in the URL.
     fn pull_client(host: &str) -> PullClient {
         PullClient::new(upstream_request(host))
     }
 
-    fn best(clients: &PullClients) -> &str {
+    fn next_host(clients: &PullClients) -> &str {
         clients.next_client().unwrap().request.url.host().unwrap()
     }
 
@@ -411,15 +416,15 @@ mod tests {
         assert!(clients.add(pull_client("alice"), at(0)));
         assert!(!clients.add(pull_client("bob"), at(1)));
         clients.record_failure(&pull_client("alice"), at(2));
-        assert_eq!(best(&clients), "bob");
+        assert_eq!(next_host(&clients), "bob");
         clients.record_failure(&pull_client("bob"), at(300));
         clients.record_failure(&pull_client("alice"), at(4));
         assert!(!clients.add(pull_client("bob"), at(5)));
-        assert_eq!(best(&clients), "alice");
+        assert_eq!(next_host(&clients), "alice");
         clients.pause(pull_client("alice").pause_key, at(20));
         assert!(clients.add(pull_client("carol"), at(6)));
         clients.record_refusal(&pull_client("carol"));
-        assert_eq!(best(&clients), "alice");
+        assert_eq!(next_host(&clients), "alice");
         assert!(
             clients.next_request_may_be_last(SystemTime::now()),
             "after one refusal, the other credentials are expected to expire too"
@@ -427,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_with_opaque_tokens_does_not_push_out_another_repository() {
+    fn many_clients_with_opaque_tokens_do_not_push_out_the_client_of_another_url() {
         let mut clients = PullClients::default();
         let now = Instant::now();
         for number in 0..2 * CLIENTS_MAX {
@@ -442,13 +447,13 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_does_not_push_out_the_clients_before_it() {
+    fn clients_beyond_the_limit_do_not_push_out_the_earliest_ones() {
         let mut clients = PullClients::default();
         let now = Instant::now();
         for n in 0..3 * CLIENTS_MAX {
             clients.add(pull_client(&format!("r{n}")), now);
         }
-        assert_eq!((clients.queue.len(), best(&clients)), (CLIENTS_MAX, "r0"));
+        assert_eq!((clients.queue.len(), next_host(&clients)), (CLIENTS_MAX, "r0"));
         let probed = clients.start_probes(&pull_client("r0"), now, now);
         assert_eq!(probed.len(), CLIENTS_MAX - 1);
         assert!(
@@ -457,12 +462,12 @@ mod tests {
                 .is_empty()
         );
         clients.record_probe_response(&pull_client("r5"));
-        assert_eq!(best(&clients), "r5");
+        assert_eq!(next_host(&clients), "r5");
     }
 
     #[test]
-    fn a_key_names_the_url_and_the_user_but_no_secret() {
-        let key = |host, authorization: &str| {
+    fn a_pause_key_depends_on_the_url_and_the_user_but_on_no_secret() {
+        let pause_key_of = |host, authorization: &str| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
             let upstream_request = UpstreamRequest {
                 headers,
@@ -472,12 +477,12 @@ mod tests {
         };
         // These encode the user names and passwords `a:1`, `a:2` and `b:1`.
         let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];
-        assert_eq!(key("r", one), key("r", other_password));
-        assert_ne!(key("r", one), key("r", other_user));
-        assert_ne!(key("r", one), key("s", one));
-        assert_ne!(key("r", one), pull_client("r").pause_key);
+        assert_eq!(pause_key_of("r", one), pause_key_of("r", other_password));
+        assert_ne!(pause_key_of("r", one), pause_key_of("r", other_user));
+        assert_ne!(pause_key_of("r", one), pause_key_of("s", one));
+        assert_ne!(pause_key_of("r", one), pull_client("r").pause_key);
         assert_eq!(pull_client("r").pause_key, pull_client("r").pause_key);
-        assert_ne!(key("r", "Bearer opaque"), key("r", "Bearer opaque"));
+        assert_ne!(pause_key_of("r", "Bearer opaque"), pause_key_of("r", "Bearer opaque"));
     }
 
     #[test]

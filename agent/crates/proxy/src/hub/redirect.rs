@@ -1,4 +1,4 @@
-//! The hub's redirects to itself.
+//! Follows the model hub's redirects to other URLs of the same hub.
 
 use darter_upstream::UpstreamRequest;
 use http::{Method, Uri};
@@ -9,8 +9,8 @@ use crate::endpoint::Endpoint;
 use crate::forward::UpstreamResponse;
 use crate::outcome::Failure;
 
-/// Maximum number of redirects within the hub. A renamed repository needs one. So does a file whose
-/// bytes the hub serves itself, and not from another server.
+/// Maximum number of redirects within the hub. A renamed repository needs one. A file needs one too
+/// if the hub serves its bytes itself, instead of redirecting to another server.
 pub(super) const REDIRECTS_MAX: usize = 5;
 
 /// Follows the redirects of a GET for `resource` to a renamed repository's new name. `request` is

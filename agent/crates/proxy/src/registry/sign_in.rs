@@ -1,13 +1,14 @@
 //! Leads clients to sign in, also while their registry is down.
 //!
 //! A token changes with each pull, but the password behind it does not. To recognise a client in an
-//! outage, the agent must see that password. So a Bearer challenge names the agent's own realm
-//! (token service, see `token`) in place of the registry's. That is done only if the client can use
-//! the agent's realm, and the agent can use the registry's.
+//! outage, the agent must see that password. So a Bearer challenge names the agent's own realm (a
+//! token service, see `registry::token`) in place of the registry's. That is done only if the
+//! client can use the agent's realm, and the agent can use the registry's.
 //!
-//! Runtimes send credentials only after a challenge, and some request `/v2/` before anything else.
-//! In an outage the agent therefore challenges them itself, but only if credentials could get the
-//! client served. Every other client gets the registry's failure, which it may retry.
+//! Runtimes send credentials only after a challenge, and some of them ask for the registry's
+//! *root*, `/v2/`, before anything else. In an outage the agent therefore challenges them itself,
+//! but only if it might serve the client once it has seen the client's credentials. Every other
+//! client gets the registry's failure, which it may retry.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -34,25 +35,26 @@ use crate::outage::probe::ProbeTarget;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::realm::{REALM_PATH, RealmTarget};
 
-/// How long a challenge waits for the probe that shows whether the agent can reach the token
-/// service that the challenge names.
-const REACH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the agent holds back a challenge while it probes whether it can reach the token service
+/// that the challenge names.
+const REALM_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a token service counts as reachable after a response.
 const REACHABLE_TTL: Duration = Duration::from_secs(3600);
 
-/// How much longer than the probe of a token service the following probe of the registry's root
-/// (`/v2/`) may take.
+/// The probe of a token service is followed by a probe of the registry's root. The second probe may
+/// take as long as the first, plus this margin.
 const ROOT_PROBE_MARGIN: Duration = Duration::from_millis(100);
 
 /// How long a token service is not probed again after it has failed promptly.
-const FAILED_TTL: Duration = Duration::from_secs(10);
+const PROMPT_FAILURE_TTL: Duration = Duration::from_secs(10);
 
-/// The same after a timeout, or after a response that shows that the agent cannot use the service.
-const SILENT_TTL: Duration = Duration::from_secs(300);
+/// How long a token service is not probed again after a timeout, or after a response that shows
+/// that the agent cannot use the service.
+const SILENT_OR_UNUSABLE_TTL: Duration = Duration::from_secs(300);
 
-/// A token service that the agent cannot reach is down if any agent has reached it within this
-/// time. Otherwise it may be reachable only for clients.
+/// A token service that the agent cannot reach counts as down if any agent has reached it within
+/// this time. Otherwise it may be reachable only for clients.
 const KNOWN_REALM_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The ways in which a client may have signed in. `NoSignIn` means that the registry has served it
@@ -64,7 +66,7 @@ const SCHEMES: [SignInScheme; 3] = [
 ];
 
 /// Matches the `realm` parameter of a Bearer challenge (RFC 9110, 11.2).
-static REALM: LazyLock<Option<Regex>> =
+static REALM_PARAMETER: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r#"(?i)^(bearer.*?)\brealm=("[^"]*"|[^,]*)"#).ok());
 
 /// Makes the Bearer challenge of a failure name the agent's realm.
@@ -80,10 +82,10 @@ pub(super) async fn point_challenge_at_agent(request: &RegistryRequest<'_>, fail
     let Some(new_realm) = replacement_realm(request, headers).await else {
         return;
     };
-    // `$` is special in the replacement, and `${1}` is the text before the parameter.
+    // In a regex's replacement, `$$` is a literal `$`, and `${1}` is the text before the parameter.
     let parameter = format!("${{1}}realm=\"{}\"", new_realm.replace('$', "$$"));
-    let edited = |challenge: &HeaderValue| {
-        let text = REALM
+    let with_new_realm = |challenge: &HeaderValue| {
+        let text = REALM_PARAMETER
             .as_ref()?
             .replace(challenge.to_str().ok()?, &parameter);
         HeaderValue::try_from(text.as_ref()).ok()
@@ -92,13 +94,13 @@ pub(super) async fn point_challenge_at_agent(request: &RegistryRequest<'_>, fail
         .iter_mut()
         .filter(|(name, _)| *name == WWW_AUTHENTICATE)
     {
-        *value = edited(value).unwrap_or_else(|| value.clone());
+        *value = with_new_realm(value).unwrap_or_else(|| value.clone());
     }
 }
 
-/// Returns the agent's realm, if it takes the place of the one in a challenge.
-async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap) -> Option<String> {
-    let realm: Uri = token::challenge_parameters(challenge)?
+/// Returns the agent's realm, if it is to replace the realm of the challenge in `headers`.
+async fn replacement_realm(request: &RegistryRequest<'_>, headers: &HeaderMap) -> Option<String> {
+    let realm: Uri = token::challenge_parameters(headers)?
         .get("realm")?
         .parse()
         .ok()?;
@@ -117,23 +119,25 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
     // In an outage, the agent would not recognise a token that the client has fetched directly. So
     // a challenge that the agent itself sends in an outage names the agent's realm without a probe,
     // if any agent has reached the registry's realm.
-    let is_replaced = challenge.contains_key(STALE_RESPONSE_HEADER)
-        && was_reached(request, &Server::from_url(&realm).ok()?).await
-        || fetches_through_agent(request, token::url_without_scope(challenge)?).await?;
+    let is_sent_in_outage = headers.contains_key(STALE_RESPONSE_HEADER);
+    let is_replaced = is_sent_in_outage
+        && has_any_agent_reached(request, &Server::from_url(&realm).ok()?).await
+        || fetches_through_agent(request, token::url_without_scope(headers)?).await?;
     is_replaced.then_some(replacement)
 }
 
-/// Returns the URL at which this client fetches its tokens from `realm` through the agent, or
-/// `None` if the client must not do so. Without a `realm`, the agent issues only substitute tokens
-/// at that URL.
-fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String> {
+/// Returns the URL at which this client fetches its tokens through the agent, or `None` if the
+/// client must not do so. `registry_realm` is the registry's own realm. If it is `None`, the agent
+/// issues only substitute tokens at that URL.
+fn agent_realm(request: &RegistryRequest<'_>, registry_realm: Option<Uri>) -> Option<String> {
     let client_request = request.client_request;
     let keys = &request.services.realm_keys;
     let path = keys.signed_path(&RealmTarget {
         registry: client_request.contacted_server.clone(),
         path_before_v2: request.path.prefix.clone(),
         // `link_map` maps the registry's URLs to the agent's, and is `None` if the client uses the
-        // registry's own. The suffix tells apart two registries behind one pull-through cache.
+        // registry's own. `repository_name_suffix` tells apart two registries behind one
+        // pull-through cache.
         base_path: client_request
             .link_map
             .as_ref()
@@ -143,7 +147,7 @@ fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<Stri
             })
             .unwrap_or_default(),
         repository_name: request.path.name.clone(),
-        realm,
+        realm: registry_realm,
         client_signature: keys.client_signature(&client_request.upstream_request),
     });
     Some(format!("{}{path}", client_request.realm_origin.as_ref()?))
@@ -164,7 +168,8 @@ async fn fetches_through_agent(request: &RegistryRequest<'_>, url: Uri) -> Optio
     challenges.realm_probes.run_or_join_shared(key, probe).await
 }
 
-/// Probes a token service, and records whether clients fetch its tokens through the agent.
+/// Probes a token service at `url`. Records and returns whether clients fetch its tokens through
+/// the agent.
 async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> Option<bool> {
     let client_request = request.client_request;
     let challenges = &request.state.challenges;
@@ -172,16 +177,18 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
     let started_at = Instant::now();
     let key = (client_request.contacted_server.clone(), realm.clone());
     let probe_target = ProbeTarget::token_service(&client_request.contacted_server, url);
-    let (is_down, lifetime) =
-        match timeout(REACH_TIMEOUT, monitor.prober.probe_raw(&probe_target)).await {
-            Ok(Ok(response)) if is_unusable_for_agent(&response) => (false, SILENT_TTL),
-            Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, FAILED_TTL),
+    let (is_down, ttl) =
+        match timeout(REALM_PROBE_TIMEOUT, monitor.prober.probe_raw(&probe_target)).await {
+            Ok(Ok(response)) if is_unusable_for_agent(&response) => (false, SILENT_OR_UNUSABLE_TTL),
+            Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, PROMPT_FAILURE_TTL),
             Ok(Ok(response)) => {
-                challenges.record_tokens_through_agent(key, true, REACHABLE_TTL);
-                let root = request.repository.fact_scope().server_scope();
+                let through_agent = true;
+                challenges.record_tokens_through_agent(key, through_agent, REACHABLE_TTL);
+                let server_scope = request.repository.fact_scope().server_scope();
+                // With a realm as its text, this subject says that an agent has reached the realm.
                 let subject = Subject::RealmOrBaselineOrManifestGet(realm.to_string());
                 let facts = &request.outage_grants().facts;
-                facts.record(&root, subject, FactValue::Yes, WallTime::now());
+                facts.record(&server_scope, subject, FactValue::Yes, WallTime::now());
                 // If the registry's challenges name this token service, the response can be the
                 // baseline for later probes of that service.
                 if challenges
@@ -191,23 +198,24 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
                 {
                     monitor.record_baseline_if_due(&probe_target, &response);
                 }
-                // To recognise an outage, the agent needs a baseline of the registry's root too (see
-                // `outage::probe`). The probe for it is sent now. Later, that probe would occupy the
-                // connection that the client's pull needs.
+                // To recognise an outage, the agent needs a baseline of the registry's root too
+                // (see `outage::probe`). That probe is sent now, because a later one would occupy
+                // the connection that the client's pull needs.
                 if let Some(route_info) = request.route_info() {
-                    let limit = started_at.elapsed() + ROOT_PROBE_MARGIN;
-                    let _ = timeout(limit, monitor.refresh_baseline(&route_info.upstream)).await;
+                    let root_probe_timeout = started_at.elapsed() + ROOT_PROBE_MARGIN;
+                    let root_probe = monitor.refresh_baseline(&route_info.upstream);
+                    let _ = timeout(root_probe_timeout, root_probe).await;
                 }
                 return Some(true);
             }
-            Ok(Err(error)) => (error.is_outage(), FAILED_TTL),
-            Err(_) => (true, SILENT_TTL),
+            Ok(Err(error)) => (error.is_outage(), PROMPT_FAILURE_TTL),
+            Err(_) => (true, SILENT_OR_UNUSABLE_TTL),
         };
-    let through_agent = is_down && was_reached(request, &realm).await;
+    let through_agent = is_down && has_any_agent_reached(request, &realm).await;
     if !through_agent {
         tracing::debug!(%realm, "a token service is out of reach, so clients go there directly");
     }
-    challenges.record_tokens_through_agent(key, through_agent, lifetime);
+    challenges.record_tokens_through_agent(key, through_agent, ttl);
     Some(through_agent)
 }
 
@@ -220,9 +228,10 @@ fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
 }
 
 /// Returns whether any agent has reached a token service within [`KNOWN_REALM_TTL`].
-async fn was_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
+async fn has_any_agent_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
     let outage_grants = request.outage_grants();
     let registry = request.repository.registry_root();
+    // With a realm as its text, this subject says that an agent has reached the realm.
     let reached = outage_grants.fetch_fact_from_members(
         &registry,
         Subject::RealmOrBaselineOrManifestGet(realm.to_string()),
@@ -230,13 +239,14 @@ async fn was_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
     reached.await.confirmed_at.age() < KNOWN_REALM_TTL
 }
 
-/// Returns whether a response shows that the agent cannot use a token service. It may come from a
-/// firewall or a proxy, or it may be a redirect. A client keeps its password on a redirect only
-/// within one host, so the client would drop the password if the redirect came from the agent's
-/// realm.
+/// Returns whether a response shows that the agent cannot use a token service. Such a response is
+/// the refusal of a firewall or a proxy, or a redirect. A client sends its password on after a
+/// redirect only within one host, so the client would drop the password if the redirect came from
+/// the agent's realm.
 fn is_unusable_for_agent<B>(response: &Response<B>) -> bool {
-    let kind = response.headers().get(CONTENT_TYPE);
-    let is_json = kind.is_some_and(|value| value.to_str().is_ok_and(|text| text.contains("json")));
+    let content_type = response.headers().get(CONTENT_TYPE);
+    let is_json =
+        content_type.is_some_and(|value| value.to_str().is_ok_and(|text| text.contains("json")));
     match response.status() {
         // A token service's own refusal is JSON.
         StatusCode::FORBIDDEN => !is_json,
@@ -251,6 +261,7 @@ pub(super) async fn respond_in_outage(
     request: &RegistryRequest<'_>,
     policy: WhenRegistryDown,
 ) -> Option<Outcome> {
+    // An empty list of challenges leads to a 200.
     let challenges = match request.path.resource {
         Resource::Root => challenges_for_root(request, policy)
             .await
@@ -280,17 +291,17 @@ pub(super) async fn respond_in_outage(
 /// the registry lacks them.
 fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
     let client_request = request.client_request;
-    let shares_any = |images: &Arc<Images>| {
+    let has_shared_repository = |images: &Arc<Images>| {
         let registry = client_request.named_server.authority().parse();
         registry.is_ok_and(|registry| images.repositories().has_shared_repository(&registry))
     };
     client_request.pull_through_cache_request.is_some()
         || client_request.is_upstream_trusted
-            && request.state.images.as_ref().is_some_and(shares_any)
+            && request.state.images.as_ref().is_some_and(has_shared_repository)
 }
 
-/// Returns the challenges for the root (`/v2/`), if this node has seen the registry's, or the facts
-/// say how clients have signed in there. An empty list means a 200.
+/// Returns the challenges for the root (`/v2/`), if this node has seen the registry's challenges,
+/// or if the facts say how clients have signed in there. An empty list means a 200.
 async fn challenges_for_root(
     request: &RegistryRequest<'_>,
     policy: WhenRegistryDown,
@@ -300,27 +311,31 @@ async fn challenges_for_root(
         return None;
     }
     let challenges = match request.state.challenges.last(client_request, request.path) {
-        Some(last) => last,
+        Some(last_challenges) => last_challenges,
         None => {
-            let root = request.repository.fact_scope().server_scope();
+            let server_scope = request.repository.fact_scope().server_scope();
             let facts = request
-                .fetch_facts(&root, SCHEMES.map(Subject::SignIn))
+                .fetch_facts(&server_scope, SCHEMES.map(Subject::SignIn))
                 .await;
-            let [has_open, has_basic, has_bearer] = facts.map(|fact| fact.value().is_some());
-            let basic = || generate_challenge(request, SignInScheme::Basic).filter(|_| has_basic);
+            // Each flag says whether a client has been served after signing in that way.
+            let [has_no_sign_in, has_basic, has_bearer] = facts.map(|fact| fact.value().is_some());
+            let basic_challenge =
+                || generate_challenge(request, SignInScheme::Basic).filter(|_| has_basic);
             // An arm that yields `None` makes the list empty, so the client gets a 200.
-            Vec::from_iter(match (has_open, has_basic, has_bearer) {
+            Vec::from_iter(match (has_no_sign_in, has_basic, has_bearer) {
                 (false, false, false) => return None,
                 (true, false, false) => None,
-                (false, true, false) => basic(),
-                (true, ..) if is_signed_in(request).await => None,
+                (false, true, false) => basic_challenge(),
+                (true, ..) if has_other_accepted_credentials(request).await => None,
                 // A Bearer challenge leads the client to a substitute token, which the agent issues
-                // itself (see `crate::realm`). That suits every other combination of schemes.
-                _ => generate_challenge(request, SignInScheme::Bearer).or_else(basic),
+                // itself (see `crate::realm`). That challenge suits every other combination of
+                // schemes.
+                _ => generate_challenge(request, SignInScheme::Bearer).or_else(basic_challenge),
             })
         }
     };
-    // Any client can get a substitute token, and that still works once the registry is back.
+    // The policy `allow` serves any client. Any client can get a substitute token, which still
+    // works once the registry is back.
     if policy == WhenRegistryDown::Allow && !challenges.is_empty() {
         return Some(Vec::from_iter(generate_challenge(
             request,
@@ -330,9 +345,9 @@ async fn challenges_for_root(
     Some(challenges)
 }
 
-/// Returns whether the registry has accepted the request's credentials other than `Authorization`,
-/// such as a cookie.
-async fn is_signed_in(request: &RegistryRequest<'_>) -> bool {
+/// Returns whether the registry has accepted credentials that the request has outside
+/// `Authorization`, such as a cookie.
+async fn has_other_accepted_credentials(request: &RegistryRequest<'_>) -> bool {
     let identity = request.principal().identity;
     let registry = request.repository.registry_root();
     !identity.is_anonymous()
@@ -358,6 +373,7 @@ async fn challenges_for_repository(
     let schemes = [SignInScheme::Bearer, SignInScheme::Basic];
     let [bearer, basic] = schemes.map(Subject::SignIn);
     let subjects = [bearer, basic, Subject::Access(Grantee::NoCredentials)];
+    // The first two facts are fetched so that `local_fact` finds them below.
     let [.., public_access] = request
         .fetch_facts(&request.repository.fact_scope(), subjects)
         .await;
@@ -368,26 +384,28 @@ async fn challenges_for_repository(
     if schemes.peek().is_none() || public_access.value().is_some() {
         return None;
     }
-    let last = request.state.challenges.last(client_request, request.path);
+    let last_challenges = request.state.challenges.last(client_request, request.path);
     let generated = || {
         Some(vec![
             schemes.find_map(|scheme| generate_challenge(request, scheme))?,
         ])
     };
-    last.filter(|challenges| !challenges.is_empty())
+    last_challenges
+        .filter(|challenges| !challenges.is_empty())
         .or_else(generated)
 }
 
-/// Generates a challenge, for a node that has not seen the registry's.
+/// Generates a challenge, for a node that has not seen the registry's own challenges.
 fn generate_challenge(request: &RegistryRequest<'_>, scheme: SignInScheme) -> Option<HeaderValue> {
     let service = request.client_request.named_server.authority();
     let text = match scheme {
         SignInScheme::NoSignIn => return None,
         SignInScheme::Basic => format!("Basic realm=\"{service}\""),
         SignInScheme::Bearer => {
+            let registry_realm = None;
             format!(
                 "Bearer realm=\"{}\",service=\"{service}\"",
-                agent_realm(request, None)?
+                agent_realm(request, registry_realm)?
             )
         }
     };

@@ -1,4 +1,5 @@
-//! The direct connection to the upstream, with the user's extra CAs or without verification.
+//! Builds the client with which `darter get` asks the upstream directly, without the agent. The
+//! client trusts the user's extra CAs, or verifies no certificate.
 //!
 //! The agent always verifies certificates and never uses this module.
 
@@ -19,10 +20,10 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::options::{AgentChoice, GetOptions, SourceUrl};
 
-/// The default port of an agent's proxy.
-const AGENT_PORT: u16 = 65001;
+/// The default port on which an agent serves its clients.
+const DEFAULT_AGENT_PORT: u16 = 65001;
 
-/// Accepts any certificate. The server only proves that it has the matching key.
+/// Accepts any certificate. The server only has to prove that it has the certificate's private key.
 #[derive(Debug)]
 struct InsecureVerifier(WebPkiSupportedAlgorithms);
 
@@ -85,28 +86,30 @@ pub(super) fn build_upstream_client(
             .and_then(|(_, port)| port.parse().ok()),
         AgentChoice::None => None,
     };
-    // `Upstream` refuses to connect to the addresses in `listeners`, which keeps direct requests
-    // away from the agent. The list is empty if the URL is the agent's own endpoint `/hf`.
-    let (listeners, proxies) = if source.is_model_at_agent_endpoint(&options.agent) {
+    // `Upstream` refuses to connect to its `own_listen_addresses`. Giving it the agent's addresses
+    // there keeps direct requests away from the agent. The list is empty if the user has named the
+    // agent's endpoint `/hf` as the model's hub.
+    let (agent_addresses, proxies) = if source.is_model_at_agent_endpoint(&options.agent) {
         (Vec::new(), Proxies::none())
     } else {
         // The unspecified address stands for all addresses of this machine. With `--agent none`, an
         // agent may still listen at the default port.
-        let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent_port.unwrap_or(AGENT_PORT)).into()];
-        let proxies = Proxies::from_environment(&listeners);
-        (listeners, proxies)
+        let port = agent_port.unwrap_or(DEFAULT_AGENT_PORT);
+        let agent_addresses = vec![(Ipv6Addr::UNSPECIFIED, port).into()];
+        let proxies = Proxies::from_environment(&agent_addresses);
+        (agent_addresses, proxies)
     };
-    // `Upstream` refuses loopback and link-local addresses, except those of `local_hosts`. The
-    // URL's host is allowed there, because the user has named it.
-    let local_hosts: BTreeSet<_> = source
+    // `Upstream` refuses loopback and link-local addresses, except for the hosts that its settings
+    // allow. The URL's host is allowed, because the user has named it.
+    let url_host: BTreeSet<_> = source
         .url
         .host_str()
         .and_then(|host| host.parse().ok())
         .into_iter()
         .collect();
     let settings = UpstreamSettings {
-        own_listen_addresses: listeners,
-        hosts_allowed_local_addresses: local_hosts,
+        own_listen_addresses: agent_addresses,
+        hosts_allowed_local_addresses: url_host,
         ..UpstreamSettings::default()
     };
     Ok(Upstream::with_tls(
