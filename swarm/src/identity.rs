@@ -1,13 +1,14 @@
 //! Cluster and node keys. A single cluster secret replaces a PKI.
 //!
-//! - [`ClusterKeys`] is the *ring*: the list of shared secrets that a member accepts. It derives
-//!   the datagram keys and the membership tag key from each secret.
-//! - [`NodeKey`] is an agent's key pair, generated at each start. Its [`Signer`] carries a tag: a
-//!   MAC over the public key, the cluster's name and the epoch, keyed with the secret. The *epoch*
-//!   is a number that grows with each start of an agent. The tag lets a newcomer be accepted before
-//!   gossip has spread its id.
+//! - [`ClusterKeys`] is the *ring*: the list of shared secrets that a member accepts. The first is
+//!   the *sending secret*, which the member itself uses. From each secret the ring derives the keys
+//!   for gossip datagrams, and the key for membership tags.
+//! - [`NodeKey`] is an agent's key pair, generated at each start. Its public half, a [`Signer`],
+//!   carries a *membership tag*: a MAC over the public key, the cluster's name and the epoch, keyed
+//!   with the sending secret. The tag lets a newcomer be accepted before gossip has spread its id.
 //!
-//! The caller supplies all randomness: the seed of a node key and the salt of a datagram key.
+//! The caller supplies all randomness: the random seed of a node key and the salt of a datagram
+//! key.
 
 use std::fmt;
 
@@ -23,21 +24,22 @@ use serde::{Deserialize, Serialize};
 pub const SECRET_BYTES_MIN: usize = 32;
 
 /// The keys derived from one shared secret.
-struct Secret {
+struct DerivedKeys {
     key_id: KeyId,
-    datagrams: hkdf::Prk,
-    tags: hmac::Key,
+    /// The HKDF pseudorandom key from which the datagram key for each salt is derived.
+    datagram_prk: hkdf::Prk,
+    tag_key: hmac::Key,
     /// The seed of the key pair that signs stored proofs again after the secret has changed
     /// ([`ClusterKeys::proof_under_sending_secret`]).
-    proof_renewal_seed: [u8; 32],
+    proof_resigning_seed: [u8; 32],
 }
 
-/// Identifies a secret in cleartext, so that a receiver can pick the right one and distinguish
-/// another cluster from noise.
+/// Identifies a secret in cleartext, so that a receiver can pick the right secret from its ring,
+/// and tell another cluster's datagrams from noise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub [u8; 4]);
 
-/// An invalid key ring. This is a configuration error, and nothing has started.
+/// An invalid key ring. This is a configuration error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The ring has no secret, so anyone could join the cluster.
@@ -57,7 +59,7 @@ pub enum KeyError {
 /// allows rotation.
 pub struct ClusterKeys {
     cluster: String,
-    secrets: Vec<Secret>,
+    secrets: Vec<DerivedKeys>,
 }
 
 /// The length of an HKDF output in bytes. The crypto library takes it as a [`hkdf::KeyType`].
@@ -69,7 +71,7 @@ impl hkdf::KeyType for KeyLength {
     }
 }
 
-fn expand<const N: usize>(prk: &hkdf::Prk, info: &[&[u8]]) -> [u8; N] {
+fn hkdf_expand<const N: usize>(prk: &hkdf::Prk, info: &[&[u8]]) -> [u8; N] {
     let mut out = [0; N];
     let filled = prk
         .expand(info, KeyLength(N))
@@ -89,26 +91,26 @@ impl ClusterKeys {
             return Err(KeyError::Empty);
         }
         let mut ring = Vec::with_capacity(secrets.len());
-        for (at, secret) in secrets.iter().enumerate() {
+        for (index, secret) in secrets.iter().enumerate() {
             let secret = secret.as_ref();
             if secret.len() < SECRET_BYTES_MIN {
                 return Err(KeyError::Short {
-                    position: at + 1,
+                    position: index + 1,
                     bytes: secret.len(),
                 });
             }
-            let root = hkdf::Salt::new(hkdf::HKDF_SHA256, cluster.as_bytes()).extract(secret);
-            ring.push(Secret {
-                key_id: KeyId(expand(&root, &[b"darter key id v1"])),
-                datagrams: hkdf::Prk::new_less_safe(
+            let root_prk = hkdf::Salt::new(hkdf::HKDF_SHA256, cluster.as_bytes()).extract(secret);
+            ring.push(DerivedKeys {
+                key_id: KeyId(hkdf_expand(&root_prk, &[b"darter key id v1"])),
+                datagram_prk: hkdf::Prk::new_less_safe(
                     hkdf::HKDF_SHA256,
-                    &expand::<32>(&root, &[b"darter datagrams v1"]),
+                    &hkdf_expand::<32>(&root_prk, &[b"darter datagrams v1"]),
                 ),
-                tags: hmac::Key::new(
+                tag_key: hmac::Key::new(
                     hmac::HMAC_SHA256,
-                    &expand::<32>(&root, &[b"darter member tag v1"]),
+                    &hkdf_expand::<32>(&root_prk, &[b"darter member tag v1"]),
                 ),
-                proof_renewal_seed: expand(&root, &[b"darter renewer v1"]),
+                proof_resigning_seed: hkdf_expand(&root_prk, &[b"darter renewer v1"]),
             });
         }
         Ok(Self {
@@ -129,12 +131,12 @@ impl ClusterKeys {
         self.secrets[0].key_id
     }
 
-    /// The AEAD key for datagrams sealed under `key_id` and `salt`, or `None` if the ring has no
-    /// such secret.
+    /// The AEAD key for datagrams that are encrypted under `key_id` and `salt`, or `None` if the
+    /// ring has no such secret.
     #[must_use]
     pub fn datagram_key(&self, key_id: KeyId, salt: &[u8; 16]) -> Option<aead::LessSafeKey> {
         let secret = self.secrets.iter().find(|secret| secret.key_id == key_id)?;
-        let key: [u8; 32] = expand(&secret.datagrams, &[salt]);
+        let key: [u8; 32] = hkdf_expand(&secret.datagram_prk, &[salt]);
         aead::UnboundKey::new(&aead::AES_256_GCM, &key)
             .ok()
             .map(aead::LessSafeKey::new)
@@ -145,23 +147,24 @@ impl ClusterKeys {
     pub fn accepts(&self, signer: &Signer) -> bool {
         self.secrets
             .iter()
-            .any(|secret| self.has_tagged(secret, signer))
+            .any(|secret| self.is_tagged_with(secret, signer))
     }
 
     /// Whether `signer` was tagged with the sending secret, which alone is certain to be in every
-    /// member's ring.
+    /// member's ring during a rotation.
     #[must_use]
     pub fn is_accepted_everywhere(&self, signer: &Signer) -> bool {
-        self.has_tagged(&self.secrets[0], signer)
+        self.is_tagged_with(&self.secrets[0], signer)
     }
 
     /// Returns a stored proof in a form that every member accepts, whichever secret it was made
     /// under. A proof with a wrong signature is returned unchanged.
     ///
     /// A proof from any other secret than the sending one is signed again, with a key that is
-    /// derived from the sending secret. That key belongs to no member, so the sender takes no blame
-    /// for another member's bytes. The proof's original signer does not get a new tag instead,
-    /// because that would let it join the cluster without the sending secret.
+    /// derived from the sending secret. That key belongs to no member, so the node that uploads the
+    /// piece takes no blame for another member's bytes. The alternative would be a new tag for the
+    /// proof's original signer, but that would let the signer join the cluster without the sending
+    /// secret.
     #[must_use]
     pub fn proof_under_sending_secret(
         &self,
@@ -177,22 +180,23 @@ impl ClusterKeys {
         if verify_signature(&proof.signer, &message, &proof.signature()).is_err() {
             return proof;
         }
-        // The key belongs to no start of an agent, so its epoch is 0.
-        match NodeKey::new(self, &self.secrets[0].proof_renewal_seed, 0) {
+        // The key belongs to no start of an agent.
+        let epoch = 0;
+        match NodeKey::new(self, &self.secrets[0].proof_resigning_seed, epoch) {
             Some(key) => key.sign_piece(task, geometry, piece, proof.digest),
             None => proof,
         }
     }
 
     /// Whether the tag of `signer` was made with `secret`.
-    fn has_tagged(&self, secret: &Secret, signer: &Signer) -> bool {
+    fn is_tagged_with(&self, secret: &DerivedKeys, signer: &Signer) -> bool {
         constant_time::verify_slices_are_equal(&self.tag(secret, signer), &signer.tag).is_ok()
     }
 
     /// Computes the membership tag of `signer`: a truncated HMAC over its key, its epoch and the
     /// cluster's name.
-    fn tag(&self, secret: &Secret, signer: &Signer) -> [u8; 16] {
-        let mut context = hmac::Context::with_key(&secret.tags);
+    fn tag(&self, secret: &DerivedKeys, signer: &Signer) -> [u8; 16] {
+        let mut context = hmac::Context::with_key(&secret.tag_key);
         context.update(&signer.public_key);
         context.update(&signer.epoch.to_le_bytes());
         context.update(self.cluster.as_bytes());
@@ -213,8 +217,8 @@ impl fmt::Debug for ClusterKeys {
     }
 }
 
-/// An agent's key pair. It backs the agent's certificate and [`NodeId`], and signs pieces and
-/// events.
+/// An agent's key pair. The agent's TLS certificate and its [`NodeId`] are made from it, and it
+/// signs pieces and gossip events.
 pub struct NodeKey {
     pair: Ed25519KeyPair,
     signer: Signer,
@@ -310,6 +314,7 @@ pub struct SignedEvent {
     pub event: GossipEvent,
     /// The author's key.
     pub signer: Signer,
+    /// The first half of the Ed25519 signature. `signature_s` is the second half.
     signature_r: [u8; 32],
     signature_s: [u8; 32],
 }
@@ -318,7 +323,7 @@ pub struct SignedEvent {
 /// forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
-    /// The key's tag was not made with the cluster's secret.
+    /// The key's tag was made with none of the ring's secrets.
     #[error("the signer is not a member of the cluster")]
     NotAMember,
     /// The signature does not match the data.
@@ -327,8 +332,7 @@ pub enum ProofError {
     /// The event's author or epoch is not that of its signer.
     #[error("the event was not signed by its author")]
     Author,
-    /// A voucher (one signature for the proofs of a batch) covers more pieces than a batch can
-    /// have.
+    /// A voucher covers more pieces than a batch can have.
     #[error("the voucher is too long")]
     TooManyPieces,
 }
@@ -418,11 +422,14 @@ mod tests {
     use super::*;
     use darter_tracker::{Digest, EventBody, PieceSize};
 
-    fn keys(cluster: &str, byte: u8) -> ClusterKeys {
-        ClusterKeys::new(cluster, &[[byte; 32]]).unwrap()
+    const KEY_SEED: [u8; 32] = [9; 32];
+    const EPOCH: u64 = 5;
+
+    fn keys(cluster: &str, secret_byte: u8) -> ClusterKeys {
+        ClusterKeys::new(cluster, &[[secret_byte; 32]]).unwrap()
     }
 
-    fn piece() -> (TaskId, Geometry) {
+    fn task_and_geometry() -> (TaskId, Geometry) {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
         (TaskId::blob(Digest::Sha256([7; 32])), geometry)
     }
@@ -430,8 +437,8 @@ mod tests {
     #[test]
     fn a_proof_is_valid_only_for_its_piece() {
         let ring = keys("lab", 1);
-        let node = NodeKey::new(&ring, &[9; 32], 5).unwrap();
-        let (task, geometry) = piece();
+        let node = NodeKey::new(&ring, &KEY_SEED, EPOCH).unwrap();
+        let (task, geometry) = task_and_geometry();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
         assert_eq!(
             verify_proof_signature(&ring, &task, &geometry, PieceIndex(2), &proof),
@@ -458,7 +465,7 @@ mod tests {
     fn another_cluster_or_secret_is_rejected() {
         let ring = keys("lab", 1);
         for other in [keys("lab", 2), keys("other", 1)] {
-            let stranger = NodeKey::new(&other, &[9; 32], 5).unwrap();
+            let stranger = NodeKey::new(&other, &KEY_SEED, EPOCH).unwrap();
             assert!(!ring.accepts(&stranger.signer()));
             assert_ne!(ring.sending_key_id(), other.sending_key_id());
         }
@@ -468,11 +475,11 @@ mod tests {
     fn a_rotated_ring_accepts_old_and_new() {
         let old = keys("lab", 1);
         let new = ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap();
-        let before = NodeKey::new(&old, &[3; 32], 1).unwrap();
-        let after = NodeKey::new(&new, &[4; 32], 1).unwrap();
-        assert!(new.accepts(&before.signer()));
-        assert!(new.accepts(&after.signer()));
-        assert!(!old.accepts(&after.signer()));
+        let node_before_rotation = NodeKey::new(&old, &[3; 32], 1).unwrap();
+        let node_after_rotation = NodeKey::new(&new, &[4; 32], 1).unwrap();
+        assert!(new.accepts(&node_before_rotation.signer()));
+        assert!(new.accepts(&node_after_rotation.signer()));
+        assert!(!old.accepts(&node_after_rotation.signer()));
         assert_eq!(
             ClusterKeys::new("lab", &[[1u8; 31]]).err(),
             Some(KeyError::Short {
@@ -487,32 +494,33 @@ mod tests {
     }
 
     #[test]
-    fn only_a_valid_proof_of_another_secret_is_renewed() {
+    fn only_a_valid_proof_under_another_secret_is_signed_again() {
         let [old, new] = [1, 2].map(|byte| keys("lab", byte));
-        let swapped = ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap();
-        let node = NodeKey::new(&old, &[9; 32], 5).unwrap();
-        let (task, geometry) = piece();
+        let rotated = ClusterKeys::new("lab", &[[2; 32], [1; 32]]).unwrap();
+        let node = NodeKey::new(&old, &KEY_SEED, EPOCH).unwrap();
+        let (task, geometry) = task_and_geometry();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
-        let renew = |ring: &ClusterKeys, at| {
-            ring.proof_under_sending_secret(&task, &geometry, PieceIndex(at), proof)
+        let sign_again = |ring: &ClusterKeys, piece| {
+            ring.proof_under_sending_secret(&task, &geometry, PieceIndex(piece), proof)
         };
         let check = |proof| verify_proof_signature(&new, &task, &geometry, PieceIndex(2), &proof);
         assert_eq!(check(proof), Err(ProofError::NotAMember));
-        for ring in [&swapped, &new] {
-            assert_eq!(check(renew(ring, 2)), Ok(()));
-            assert_ne!(renew(ring, 2).signer.node(), node.id());
-            assert_eq!(renew(ring, 1), proof);
+        for ring in [&rotated, &new] {
+            assert_eq!(check(sign_again(ring, 2)), Ok(()));
+            assert_ne!(sign_again(ring, 2).signer.node(), node.id());
+            // The proof is not valid for piece 1, so it is returned unchanged.
+            assert_eq!(sign_again(ring, 1), proof);
         }
-        assert_eq!(renew(&old, 2), proof);
+        assert_eq!(sign_again(&old, 2), proof);
     }
 
     #[test]
     fn events_are_bound_to_their_author() {
         let ring = keys("lab", 1);
-        let node = NodeKey::new(&ring, &[9; 32], 5).unwrap();
+        let node = NodeKey::new(&ring, &KEY_SEED, EPOCH).unwrap();
         let event = GossipEvent {
             author: node.id(),
-            epoch: 5,
+            epoch: EPOCH,
             sequence: 1,
             body: EventBody::Start {
                 task: TaskId::blob(Digest::Sha256([7; 32])),
@@ -520,11 +528,11 @@ mod tests {
         };
         let signed = node.sign_event(event);
         assert_eq!(signed.verify(&ring), Ok(()));
-        let mut replayed = signed;
-        replayed.event.sequence = 2;
-        assert_eq!(replayed.verify(&ring), Err(ProofError::Signature));
-        let mut stolen = signed;
-        stolen.event.author = NodeId::from_bytes([1; 16]);
-        assert_eq!(stolen.verify(&ring), Err(ProofError::Author));
+        let mut renumbered = signed;
+        renumbered.event.sequence = 2;
+        assert_eq!(renumbered.verify(&ring), Err(ProofError::Signature));
+        let mut misattributed = signed;
+        misattributed.event.author = NodeId::from_bytes([1; 16]);
+        assert_eq!(misattributed.verify(&ring), Err(ProofError::Author));
     }
 }

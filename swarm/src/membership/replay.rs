@@ -1,48 +1,49 @@
-//! The replay window of one salt, which identifies one start of one sender ([`super::seal`]).
+//! The replay window for the gossip datagrams of one *salt*. That is a random value which a sender
+//! generates at each start, and puts in each datagram ([`super::seal`]).
 //!
 //! Each datagram carries a counter. A counter is accepted once, and only while it is less than
 //! [`WINDOW`] below the highest one seen.
 
-/// The window size, which bounds how far datagrams may be reordered. Older counters are rejected
-/// because they may be replays.
+/// The number of counters in the window, which bounds how far datagrams may be reordered. Older
+/// counters are rejected because they may be replays.
 pub const WINDOW: u64 = 1024;
 
+/// The number of 64-bit words in the window's bitmap.
 const WORDS: usize = (WINDOW / 64) as usize;
 
 /// The counters seen under one salt.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
-    /// The highest counter seen.
-    head: u64,
+    highest_counter: u64,
     /// One bit per counter of the window, at the counter modulo [`WINDOW`].
     seen: [u64; WORDS],
 }
 
 impl ReplayWindow {
-    /// Creates a window in which only `head` has been seen.
+    /// Creates a window in which only `highest_counter` has been seen.
     #[must_use]
-    pub fn starting_at(head: u64) -> Self {
+    pub fn starting_at(highest_counter: u64) -> Self {
         let mut window = Self {
-            head,
+            highest_counter,
             seen: [0; WORDS],
         };
-        window.set(head);
+        window.mark_seen(highest_counter);
         window
     }
 
-    /// Refuses every counter up to the highest one from now on.
+    /// From now on, refuses every counter up to the one that is now the highest.
     pub fn refuse_earlier_counters(&mut self) {
         self.seen = [u64::MAX; WORDS];
     }
 
-    /// Whether `counter` may still be accepted. This is read-only, because a forged datagram must
-    /// not move the window.
+    /// Whether `counter` may still be accepted. This changes nothing, so it may be called before a
+    /// datagram is authenticated. A forged datagram must not move the window.
     #[must_use]
     pub fn is_fresh(&self, counter: u64) -> bool {
-        if counter > self.head {
+        if counter > self.highest_counter {
             return true;
         }
-        self.head - counter < WINDOW && !self.get(counter)
+        self.highest_counter - counter < WINDOW && !self.is_seen(counter)
     }
 
     /// Marks `counter` as seen and returns whether it was fresh. Call this only for authenticated
@@ -51,38 +52,38 @@ impl ReplayWindow {
         if !self.is_fresh(counter) {
             return false;
         }
-        if counter > self.head {
-            if counter - self.head >= WINDOW {
+        if counter > self.highest_counter {
+            if counter - self.highest_counter >= WINDOW {
                 self.seen = [0; WORDS];
             } else {
-                for passed in self.head + 1..counter {
-                    self.clear(passed);
+                for skipped in self.highest_counter + 1..counter {
+                    self.mark_unseen(skipped);
                 }
             }
-            self.head = counter;
+            self.highest_counter = counter;
         }
-        self.set(counter);
+        self.mark_seen(counter);
         true
     }
 
-    fn get(&self, counter: u64) -> bool {
-        self.seen[word(counter)] & bit(counter) != 0
+    fn is_seen(&self, counter: u64) -> bool {
+        self.seen[word_index(counter)] & bit_mask(counter) != 0
     }
 
-    fn set(&mut self, counter: u64) {
-        self.seen[word(counter)] |= bit(counter);
+    fn mark_seen(&mut self, counter: u64) {
+        self.seen[word_index(counter)] |= bit_mask(counter);
     }
 
-    fn clear(&mut self, counter: u64) {
-        self.seen[word(counter)] &= !bit(counter);
+    fn mark_unseen(&mut self, counter: u64) {
+        self.seen[word_index(counter)] &= !bit_mask(counter);
     }
 }
 
-fn word(counter: u64) -> usize {
+fn word_index(counter: u64) -> usize {
     (counter % WINDOW / 64) as usize
 }
 
-fn bit(counter: u64) -> u64 {
+fn bit_mask(counter: u64) -> u64 {
     1 << (counter % 64)
 }
 
@@ -93,7 +94,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_edges_of_the_window() {
+    fn the_window_ends_at_its_size_below_the_highest_counter() {
         let mut window = ReplayWindow::starting_at(5000);
         assert!(!window.is_fresh(5000));
         assert!(window.is_fresh(5000 - WINDOW + 1));
@@ -111,19 +112,19 @@ mod tests {
         ) {
             let mut window = ReplayWindow::starting_at(3000);
             let mut seen = BTreeSet::from([3000]);
-            let mut head = 3000u64;
-            for (kind, amount) in steps {
-                let counter = match kind {
-                    0 => head + amount % 5,
-                    1 => head.saturating_sub(amount),
-                    _ => head + amount,
+            let mut highest_counter = 3000u64;
+            for (step_kind, distance) in steps {
+                let counter = match step_kind {
+                    0 => highest_counter + distance % 5,
+                    1 => highest_counter.saturating_sub(distance),
+                    _ => highest_counter + distance,
                 };
-                let expected =
-                    !seen.contains(&counter) && (counter > head || head - counter < WINDOW);
-                prop_assert_eq!(window.is_fresh(counter), expected);
-                prop_assert_eq!(window.accept_if_fresh(counter), expected);
+                let should_be_fresh = !seen.contains(&counter)
+                    && (counter > highest_counter || highest_counter - counter < WINDOW);
+                prop_assert_eq!(window.is_fresh(counter), should_be_fresh);
+                prop_assert_eq!(window.accept_if_fresh(counter), should_be_fresh);
                 seen.insert(counter);
-                head = head.max(counter);
+                highest_counter = highest_counter.max(counter);
             }
         }
     }

@@ -3,8 +3,8 @@
 //!
 //! A client resolves relative URLs against the agent's URL, and the result no longer says which
 //! upstream is meant. Its next request, with its credentials, could then go to a different server.
-//! This module therefore resolves every URL. URLs on the same server are mapped to paths of the
-//! agent where possible, others become absolute, and invalid ones are dropped.
+//! This module therefore resolves every URL. URLs on the server that was asked are mapped to paths
+//! of the agent where possible, others become absolute, and invalid ones are dropped.
 
 use darter_upstream::{Upstream, resolve_location};
 use http::Uri;
@@ -14,41 +14,40 @@ use http::header::{HeaderMap, HeaderName, HeaderValue, LINK, LOCATION};
 /// <https://github.com/containerd/containerd/blob/v2.2.0/docs/hosts.md>
 pub(crate) const NS_PARAMETER_PREFIX: &str = "ns=";
 
-/// Returns whether a URL names its registry in a parameter.
 pub(crate) fn has_ns_parameter(url: &Uri) -> bool {
     let mut parameters = url.query().unwrap_or_default().split('&');
     parameters.any(|parameter| parameter.starts_with(NS_PARAMETER_PREFIX))
 }
 
-/// Maps a server's paths to those that its client uses.
+/// Maps the paths of an upstream to the paths of the agent by which a client reaches them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LinkMap {
     /// The agent's scheme and host as the client sees them, for clients that need absolute links.
     pub(crate) agent_origin: String,
     /// The path on the agent that corresponds to `upstream_base_path`.
     pub(crate) agent_path_prefix: String,
-    /// The path on the server below which URLs can be mapped.
+    /// The path on the upstream below which URLs can be mapped.
     pub(crate) upstream_base_path: String,
     /// The registry as the client named it in the `ns` parameter. Mapped URLs repeat it.
     pub(crate) ns_parameter: Option<String>,
 }
 
 impl LinkMap {
-    /// Maps a URL of the server to a path of the agent, if possible. A URL with its own `ns`
+    /// Maps a URL of the upstream to a path of the agent, if possible. A URL with its own `ns`
     /// parameter cannot be mapped, because the agent would read it as another registry.
     pub(crate) fn to_agent_path(&self, url: &Uri) -> Option<String> {
         let rest = url.path().strip_prefix(&self.upstream_base_path)?;
         if has_ns_parameter(url) || !(rest.is_empty() || rest.starts_with('/')) {
             return None;
         }
-        let namespace = self
+        let ns_parameter = self
             .ns_parameter
             .as_ref()
             .map(|registry| format!("{NS_PARAMETER_PREFIX}{registry}"));
         let query: Vec<&str> = url
             .query()
             .into_iter()
-            .chain(namespace.as_deref())
+            .chain(ns_parameter.as_deref())
             .collect();
         let question_mark = if query.is_empty() { "" } else { "?" };
         Some(format!(
@@ -58,24 +57,32 @@ impl LinkMap {
         ))
     }
 
-    /// Rewrites the headers that contain URLs, in the response to a request for `requested`.
-    pub(crate) fn rewrite(&self, headers: &mut HeaderMap, requested: &Uri, upstream: &Upstream) {
-        let client_url = |text: &str, origin: &str| {
-            let url = resolve_location(requested, text).ok()?;
+    /// Rewrites the headers that contain URLs, in the response to a request for `requested_url`.
+    pub(crate) fn rewrite(
+        &self,
+        headers: &mut HeaderMap,
+        requested_url: &Uri,
+        http_client: &Upstream,
+    ) {
+        let url_for_client = |text: &str, origin: &str| {
+            let url = resolve_location(requested_url, text).ok()?;
             Some(match self.to_agent_path(&url) {
-                Some(path) if upstream.is_same_server(&url, requested) => format!("{origin}{path}"),
+                Some(path) if http_client.is_same_server(&url, requested_url) => {
+                    format!("{origin}{path}")
+                }
                 _ => url.to_string(),
             })
         };
-        // `Location` gets no host. The client then resolves it against its own URL, and so keeps
-        // any credentials in that URL, and any gateway in front of the agent.
-        edit_header(headers, &LOCATION, |text| client_url(text, ""));
-        edit_links(headers, |text| client_url(text, &self.agent_origin));
+        // A mapped `Location` gets no scheme or host. The client then resolves it against the URL
+        // that it has requested, and so goes on using any credentials in that URL, and any gateway
+        // in front of the agent.
+        edit_header(headers, &LOCATION, |text| url_for_client(text, ""));
+        edit_links(headers, |text| url_for_client(text, &self.agent_origin));
     }
 }
 
 /// Applies `new_url` to the URLs in angle brackets of `Link` headers (RFC 8288). A header is
-/// dropped if one of them is invalid.
+/// dropped if it is malformed, or if `new_url` returns `None` for one of its URLs.
 pub(crate) fn edit_links(headers: &mut HeaderMap, new_url: impl Fn(&str) -> Option<String>) {
     edit_header(headers, &LINK, |mut rest| {
         let mut edited = String::new();
@@ -88,14 +95,14 @@ pub(crate) fn edit_links(headers: &mut HeaderMap, new_url: impl Fn(&str) -> Opti
     });
 }
 
-/// Replaces each value of a header with `new_text`, and drops those for which that returns `None`.
+/// Applies `edit_value` to each value of a header, and drops those for which it returns `None`.
 fn edit_header(
     headers: &mut HeaderMap,
     name: &HeaderName,
-    new_text: impl Fn(&str) -> Option<String>,
+    edit_value: impl Fn(&str) -> Option<String>,
 ) {
     let values = headers.get_all(name).iter();
-    let values = values.filter_map(|value| new_text(value.to_str().ok()?)?.try_into().ok());
+    let values = values.filter_map(|value| edit_value(value.to_str().ok()?)?.try_into().ok());
     let values: Vec<HeaderValue> = values.collect();
     headers.remove(name);
     headers.extend(values.into_iter().map(|value| (name.clone(), value)));

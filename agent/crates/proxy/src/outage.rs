@@ -3,10 +3,11 @@
 //! services and pull-through caches, and model hubs. A *route* is one path to an upstream:
 //! directly, or through a pull-through cache.
 //!
-//! - `failover` is the state machine of one request, and `route` has its rules for one route. Both
-//!   are pure, as is `darter_swarm::verdict`, on which they build.
-//! - `monitor` monitors upstreams across requests. It keeps a `status` for each, from the requests
-//!   that `probe` sends. `hot_restart` passes outages on to the agent that replaces this one.
+//! - `failover` is the state machine of one request, and `route` has the part of that machine for
+//!   one route. Both are pure, as is `darter_swarm::verdict`, on which they build.
+//! - `monitor` monitors upstreams across requests. It has a `status` for each, which it updates
+//!   with the results of the probes that `probe` sends. `hot_restart` passes outages on to the
+//!   agent that replaces this one.
 //! - `gateway` recognises responses that come from a gateway in front of a dead upstream.
 //!
 //! `darter_facts::access` decides who may be served, and adapters build the responses.
@@ -32,8 +33,8 @@ use crate::outcome::Outcome;
 /// before the client gives up, and containerd waits 30 s for a response's headers.
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The same for requests whose clients give up sooner. docker waits 15 s for `/v2/` and for a
-/// token. huggingface_hub waits 10 s for a file, by `DEFAULT_ETAG_TIMEOUT` in
+/// The silence timeout for requests whose clients give up sooner. docker waits 15 s for `/v2/` and
+/// for a token. huggingface_hub waits 10 s for a file, by `DEFAULT_ETAG_TIMEOUT` in
 /// <https://github.com/huggingface/huggingface_hub/blob/0281c973/src/huggingface_hub/constants.py>
 pub(crate) const SHORT_SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -46,23 +47,24 @@ pub(crate) struct RouteInfo {
     /// The registry's token service. It is probed along with the registry, so that a pull does not
     /// have to wait for two verdicts in a row.
     pub(crate) token_service: Option<ProbeTarget>,
-    /// Whether the agent fetches a token for this request, which then needs the token service.
+    /// Whether the agent fetches a token for this request, so that the request cannot succeed
+    /// without the token service.
     pub(crate) needs_token_service: bool,
-    /// The registry behind a pull-through cache, to which the client turns by itself after an
-    /// error.
+    /// The root (`/v2/`) of the client's *fallback*. That is the registry behind a pull-through
+    /// cache, to which the client turns by itself after an error.
     pub(crate) client_fallback_registry: Option<ProbeTarget>,
-    /// The requested tag at the `client_fallback_registry` registry, where it may point to a newer
-    /// image.
+    /// The requested tag at the fallback, where it may point to a newer image.
     pub(crate) fallback_tag: Option<ProbeTarget>,
-    /// Whether the operator has listed the upstream. The name of any other may be a typing mistake,
-    /// so its outage is shown to the operator only if the cluster has a stale response for it.
+    /// Whether the operator has listed the upstream in the configuration. The name of an unlisted
+    /// upstream may be a typing mistake, so its outage is shown to the operator only if the cluster
+    /// has a stale response for the request.
     pub(crate) is_trusted: bool,
     pub(crate) repository: Repository,
     /// The identity under which the client's grants are recorded for outages.
     pub(crate) identity: OutageIdentity,
     /// The requested tag or branch. Unlike a digest or a commit, it can move to other content.
     pub(crate) mutable_ref: Option<String>,
-    /// How long the upstream may be silent.
+    /// How long the upstream may be silent before it counts as down.
     pub(crate) silence_timeout: Duration,
 }
 
@@ -70,12 +72,12 @@ impl RouteInfo {
     /// Describes a request for immutable content at a trusted upstream, with no token service and
     /// no fallback.
     pub(crate) fn new(
-        probe_target: ProbeTarget,
+        upstream: ProbeTarget,
         repository: Repository,
         identity: OutageIdentity,
     ) -> Self {
         Self {
-            upstream: probe_target,
+            upstream,
             token_service: None,
             needs_token_service: false,
             client_fallback_registry: None,
@@ -88,7 +90,7 @@ impl RouteInfo {
         }
     }
 
-    /// Returns the upstreams without which an attempt cannot succeed.
+    /// Returns the upstreams without which the request cannot succeed on this route.
     fn needed_upstreams(&self) -> impl Iterator<Item = &ProbeTarget> {
         let token_service = self
             .token_service
@@ -97,12 +99,12 @@ impl RouteInfo {
         std::iter::once(&self.upstream).chain(token_service)
     }
 
-    /// Returns the upstreams that are probed when an attempt fails.
+    /// Returns the upstreams that are probed when the request fails on this route.
     fn upstreams_to_probe(&self) -> impl Iterator<Item = &ProbeTarget> {
         std::iter::once(&self.upstream).chain(&self.token_service)
     }
 
-    /// Returns the fallback's root (`/v2/`) and then the tag there, if the request has both.
+    /// Returns the fallback's root and then the tag there, or nothing unless the request has both.
     fn fallback_root_and_tag(&self) -> impl Iterator<Item = &ProbeTarget> {
         let both = self
             .client_fallback_registry
@@ -114,7 +116,8 @@ impl RouteInfo {
 
 /// A stale response that an adapter proposes. It has no effect until `serve` is awaited.
 pub(crate) struct StaleResponse<'a> {
-    /// When the upstream last confirmed the content. A challenge or a token has no such time.
+    /// When the upstream last confirmed the content. It is `None` for a response without content
+    /// that could be out of date, such as a challenge or a token.
     pub(crate) confirmed_at: Option<WallTime>,
     /// Opens the response. It yields `None` if no node has the bytes.
     pub(crate) serve: BoxFuture<'a, Option<Outcome>>,

@@ -1,15 +1,17 @@
-//! Reads the files of a runtime and of the agent, with errors that name the file.
+//! Reads the agent's certificates and parses the configuration files of runtimes, with errors that
+//! name the file.
 
 use std::path::Path;
 
 use anyhow::Context as _;
 
-/// Reads one of the agent's certificates.
+/// Returns the PEM text of one of the agent's certificates.
 pub(super) fn read_certificate(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
-/// Parses a TOML document. A missing file counts as empty.
+/// Parses `text`, the content of the file at `path`, as TOML. `None` stands for a missing file,
+/// which counts as empty.
 pub(super) fn parse_toml(
     path: &Path,
     text: Option<&str>,
@@ -19,7 +21,8 @@ pub(super) fn parse_toml(
         .with_context(|| format!("{} is not TOML, so it was left unchanged", path.display()))
 }
 
-/// Parses a YAML document. One with only comments counts as null.
+/// Parses `text`, the content of the file at `path`, as YAML. A file with only comments and blank
+/// lines counts as null.
 pub(super) fn parse_yaml(path: &Path, text: &str) -> anyhow::Result<serde_json::Value> {
     if text
         .lines()

@@ -1,8 +1,8 @@
 //! Small files in the cache directory that carry state over a restart.
 //!
-//! A file is its body, then the line `darter NAME VERSION CHECKSUM`. The line comes last because
-//! the releases that predate it read a body from the first byte, and mostly ignore what follows the
-//! body. A file without the line is version 0, which those releases wrote.
+//! A file consists of a body, followed by the line `darter NAME VERSION CHECKSUM`. The line comes
+//! last because the releases that predate it read a body from the first byte, and mostly ignore
+//! what follows the body. A file without the line is version 0, which those releases wrote.
 //!
 //! An unreadable file is renamed to `NAME.unreadable`, with a warning.
 
@@ -13,8 +13,8 @@ use std::path::Path;
 
 use super::directory::FILE_MODE;
 
-/// A file of this length or more counts as unreadable. The largest real file, a full list of the
-/// images that the cluster keeps on its nodes, is a third of this size.
+/// A file of this length or more counts as unreadable. The largest file that the agent writes is
+/// the list of the images that the cluster keeps. At its limit, it is a third of this size.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 /// The length of the checksum in hexadecimal digits.
@@ -32,7 +32,8 @@ pub struct SavedFile {
 
 impl SavedFile {
     /// Reads the file in `directory`. `parse` receives its version and body, and must know every
-    /// version up to the present one. Returns `None` for a missing or unreadable file. Blocking.
+    /// version up to `self.version`. It returns `None` for a damaged body. The result is `None` for
+    /// a missing or unreadable file. Blocking.
     pub fn read<T>(
         self,
         directory: &Path,
@@ -53,16 +54,16 @@ impl SavedFile {
         parsed.inspect_err(|reason| quarantine(&path, reason)).ok()
     }
 
-    /// Splits a file into its version and its body, and checks the last line. The error is the
-    /// reason for the log.
+    /// Splits a file into its version and its body, and checks the last line. The error says why
+    /// the file is unreadable, for the warning in the log.
     fn split(self, bytes: &[u8]) -> Result<(u32, &[u8]), String> {
-        let start = format!("\ndarter {} ", self.name);
-        let mut windows = bytes.windows(start.len());
-        let Some(at) = windows.rposition(|window| window == start.as_bytes()) else {
+        let line_prefix = format!("\ndarter {} ", self.name);
+        let mut windows = bytes.windows(line_prefix.len());
+        let Some(line_offset) = windows.rposition(|window| window == line_prefix.as_bytes()) else {
             return Ok((0, bytes));
         };
-        let (body, line) = bytes.split_at(at);
-        let rest = String::from_utf8_lossy(&line[start.len()..]);
+        let (body, line) = bytes.split_at(line_offset);
+        let rest = String::from_utf8_lossy(&line[line_prefix.len()..]);
         match rest.split(' ').next().and_then(|word| word.parse().ok()) {
             Some(version) if version > self.version => Err(format!(
                 "a later release has written it, in version {version} of its format"
@@ -85,15 +86,15 @@ impl SavedFile {
     /// Fails if the disk does. The previous file then stays.
     pub fn write(self, directory: &Path, body: &[u8]) -> io::Result<()> {
         let path = directory.join(self.name);
-        let new = path.with_extension("new");
+        let temporary_path = path.with_extension("new");
         let write = || {
             let mut options = File::options();
             options.write(true).create(true).truncate(true);
-            let mut file = options.mode(FILE_MODE.bits()).open(&new)?;
+            let mut file = options.mode(FILE_MODE.bits()).open(&temporary_path)?;
             file.write_all(body)?;
             file.write_all(self.last_line(body).as_bytes())?;
             file.sync_all()?;
-            fs::rename(&new, &path)
+            fs::rename(&temporary_path, &path)
         };
         write().map_err(|error| {
             let message = format!("{} cannot be written: {error}", path.display());
@@ -130,6 +131,7 @@ mod tests {
         version: 2,
     };
 
+    /// Reads `FILE` with a parser that accepts any body of four bytes.
     fn read(directory: &Path) -> Option<(u32, Vec<u8>)> {
         let parse = |version, body: &[u8]| (body.len() == 4).then(|| (version, body.to_vec()));
         FILE.read(directory, parse)
@@ -155,23 +157,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let path = directory.join("kept");
-        let written = |version| {
+        let bytes_in_version = |version| {
             let file = SavedFile { version, ..FILE };
             file.write(directory, b"body").unwrap();
             fs::read(&path).unwrap()
         };
-        let good = written(2);
-        let later = written(3);
-        // The cut after the four bytes of the body is left out, because the body alone is a valid
-        // file of version 0.
-        let cuts = (0..good.len()).filter(|length| *length != 4);
-        let cut = cuts.map(|length| good[..length].to_vec());
-        let flipped = (0..good.len()).map(|at| {
-            let mut bytes = good.clone();
+        let valid = bytes_in_version(2);
+        let of_later_version = bytes_in_version(3);
+        // The file is not truncated to the four bytes of its body, because the body alone is a
+        // valid file of version 0.
+        let truncated_lengths = (0..valid.len()).filter(|length| *length != 4);
+        let truncated = truncated_lengths.map(|length| valid[..length].to_vec());
+        let with_flipped_bit = (0..valid.len()).map(|at| {
+            let mut bytes = valid.clone();
             bytes[at] ^= 0x40;
             bytes
         });
-        for bytes in cut.chain(flipped).chain([later]) {
+        for bytes in truncated.chain(with_flipped_bit).chain([of_later_version]) {
             fs::write(&path, &bytes).unwrap();
             assert_eq!(read(directory), None, "{bytes:?}");
             assert_eq!(fs::read(directory.join("kept.unreadable")).unwrap(), bytes);

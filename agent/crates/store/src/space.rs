@@ -2,7 +2,7 @@
 //!
 //! A length may come from a manifest, whose author can write any number. A new blob is therefore
 //! *provisional* at first: it evicts nothing and takes no space. Its space is reserved when an
-//! upstream's response or a member's piece has confirmed the length. The reservation covers only
+//! upstream's response or a piece from a peer has confirmed the length. The reservation covers only
 //! the pieces that are wanted, and shrinks to those that are stored once nobody uses the blob.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -26,8 +26,12 @@ use super::state::{BlobState, BlobStatus};
 use crate::context::Store;
 
 /// How long the space that a provisional blob will need counts against other new blobs. Most
-/// upstreams respond within this time. An older provisional blob may find its space taken.
+/// upstreams respond within this time. A blob that stays provisional for longer may find that other
+/// blobs have taken the space.
 const PROVISIONAL_TTL: Duration = Duration::from_secs(5);
+
+/// The argument of `Blob::mark_wanted` for a whole blob.
+const ALL_PIECES: Option<&Bitmap> = None;
 
 impl Store {
     /// Like [`Self::open_for_write`] for a length that is certain. The disk space is reserved at
@@ -36,8 +40,9 @@ impl Store {
     /// # Errors
     /// As [`Self::open_for_write`].
     pub fn create(&self, task: &TaskId, geometry: Geometry) -> Result<Arc<Blob>, StoreError> {
-        let blob = self.open_blob(task, geometry, geometry.length(), true)?;
-        blob.mark_wanted(None);
+        let is_length_certain = true;
+        let blob = self.open_blob(task, geometry, geometry.length(), is_length_certain)?;
+        blob.mark_wanted(ALL_PIECES);
         if blob.lacks_space()
             && let Err(error) = blob
                 .files()
@@ -67,12 +72,13 @@ impl Store {
         geometry: Geometry,
     ) -> Result<Arc<Blob>, StoreError> {
         let blob = self.open_sparse(task, geometry, geometry.length())?;
-        blob.mark_wanted(None);
+        blob.mark_wanted(ALL_PIECES);
         Ok(blob)
     }
 
     /// Like [`Self::open_for_write`], for a blob that gets space only for the pieces passed to
-    /// [`Blob::mark_wanted`]. The cache must have room for `bytes` more of it.
+    /// [`Blob::mark_wanted`]. `wanted_bytes` is the size of the pieces that the caller is going to
+    /// want, which must fit into the cache.
     ///
     /// # Errors
     /// As [`Self::open_for_write`].
@@ -80,9 +86,10 @@ impl Store {
         &self,
         task: &TaskId,
         geometry: Geometry,
-        bytes: u64,
+        wanted_bytes: u64,
     ) -> Result<Arc<Blob>, StoreError> {
-        self.open_blob(task, geometry, bytes, false)
+        let is_length_certain = false;
+        self.open_blob(task, geometry, wanted_bytes, is_length_certain)
     }
 
     /// Runs [`Self::open_sparse`] on a blocking thread.
@@ -93,52 +100,53 @@ impl Store {
         self: &Arc<Self>,
         task: TaskId,
         geometry: Geometry,
-        bytes: u64,
+        wanted_bytes: u64,
     ) -> Result<Arc<Blob>, StoreError> {
         let store = Arc::clone(self);
         self.context
-            .blocking_with_timeout(move || store.open_sparse(&task, geometry, bytes))
+            .blocking_with_timeout(move || store.open_sparse(&task, geometry, wanted_bytes))
             .await
     }
 
-    /// Resumes or creates a blob, and checks that `bytes` more of it would fit, without evicting
-    /// anything. `is_certain` says whether the length in `geometry` is confirmed.
+    /// Resumes or creates a blob, and checks that `wanted_bytes` more of it would fit, without
+    /// evicting anything.
     fn open_blob(
         &self,
         task: &TaskId,
         geometry: Geometry,
-        bytes: u64,
-        is_certain: bool,
+        wanted_bytes: u64,
+        is_length_certain: bool,
     ) -> Result<Arc<Blob>, StoreError> {
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_guard = lock(&self.context.disk_lock);
         match self.check_disk() {
             // Eviction may free enough space.
             Ok(()) | Err(StoreError::Full { .. }) => {}
             Err(error) => return Err(error),
         }
-        if let Some(blob) = self.resume(task, geometry, is_certain)? {
-            let reserved = blob.with_state(|state| state.reservation.bytes());
-            let additional_bytes = bytes.min(geometry.length() - reserved);
+        if let Some(blob) = self.resume(task, geometry, is_length_certain)? {
+            let reserved_bytes = blob.with_state(|state| state.reservation.bytes());
+            let additional_bytes = wanted_bytes.min(geometry.length() - reserved_bytes);
             if additional_bytes > 0 {
-                self.find_space(additional_bytes, 0, |_| Vec::new())?;
+                let provisional_bytes = 0;
+                self.check_would_fit(additional_bytes, provisional_bytes)?;
             }
             self.mark_used(&blob);
             lock(&self.opened_for_write).insert(*task);
             return Ok(blob);
         }
-        self.find_space(
-            bytes.min(geometry.length()),
+        self.check_would_fit(
+            wanted_bytes.min(geometry.length()),
             self.provisional_bytes(),
-            |_| Vec::new(),
         )?;
         drop(BlobFiles::create(&self.context.directory, *task, geometry)?);
+        let idle_for = Duration::ZERO;
         let blob = Arc::new(Blob::new(
             &self.context,
             *task,
             geometry,
             Bitmap::new(geometry.pieces()),
             CacheArea::Partial,
-            Duration::ZERO,
+            idle_for,
         ));
         blob.with_state(|state| state.provisional_since = Some(clock::now()));
         lock(&self.index).insert(*task, Arc::clone(&blob));
@@ -152,13 +160,13 @@ impl Store {
         &self,
         task: &TaskId,
         geometry: Geometry,
-        is_certain: bool,
+        is_length_certain: bool,
     ) -> Result<Option<Arc<Blob>>, StoreError> {
         let mut index = lock(&self.index);
         let Some(blob) = index.get(task) else {
             return Ok(None);
         };
-        let stored = *blob.geometry();
+        let existing_geometry = *blob.geometry();
         let status = blob.status();
         if status == BlobStatus::Poisoned {
             return Err(StoreError::Poisoned);
@@ -168,24 +176,27 @@ impl Store {
             self.remove_missing(task);
             return Ok(None);
         }
-        let same_length = stored.length() == geometry.length();
+        let has_same_length = existing_geometry.length() == geometry.length();
         // A stream-only blob that nobody uses any more is about to be dropped, so a new blob
-        // replaces it. A *transient* blob is a stream-only blob that frees its pieces as they are
-        // read, so a second pull cannot share it.
+        // replaces it. A transient blob frees its pieces as they are read, so a second pull cannot
+        // share it.
         let is_leftover_stream_only = blob.is_stream_only() && !in_use(blob);
         if blob.is_transient() && !is_leftover_stream_only {
             return Err(StoreError::BlobIsTransient);
         }
-        if (stored == geometry && !is_leftover_stream_only)
-            || (status == BlobStatus::Complete && same_length)
+        if (existing_geometry == geometry && !is_leftover_stream_only)
+            || (status == BlobStatus::Complete && has_same_length)
         {
             return Ok(Some(Arc::clone(blob)));
         }
         // Stored pieces confirm their blob's length, so an unconfirmed length must not replace that
         // blob.
-        let contradicts_pieces = !is_certain && !same_length && !blob.stored_pieces().is_empty();
+        let contradicts_pieces =
+            !is_length_certain && !has_same_length && !blob.stored_pieces().is_empty();
         if status == BlobStatus::Complete || in_use(blob) || contradicts_pieces {
-            return Err(StoreError::GeometryConflict { held: stored });
+            return Err(StoreError::GeometryConflict {
+                held: existing_geometry,
+            });
         }
         if let Some(blob) = index.remove(task) {
             drop(index);
@@ -221,24 +232,24 @@ impl Store {
         for blob in unused {
             let _no_writes = lock(&blob.write_lock);
             let Ok(files) = blob.files() else { continue };
-            let held = blob.with_state(|state| {
+            let stored_pieces = blob.with_state(|state| {
                 state.reservation =
                     Reservation::for_stored_pieces(*blob.geometry(), state.stored_pieces());
                 state.stored_pieces().clone()
             });
             // The journal's header marks a blob of which only some ranges are wanted. That mark
             // matters only to an earlier release after a rollback, so a failure is ignored.
-            let _ = files.set_journal_sparse_flag(!held.is_full());
-            files.punch_holes(held.missing());
+            let _ = files.set_journal_sparse_flag(!stored_pieces.is_full());
+            files.punch_holes(stored_pieces.missing());
         }
     }
 
-    /// Evicts blobs to free `bytes` for files in `directory`. Does nothing if that is on another
-    /// file system, or if eviction cannot free enough. Blocking.
+    /// Evicts blobs to free `bytes` for files in `directory`. Does nothing if that directory is on
+    /// another file system than the cache, or if eviction cannot free enough. Blocking.
     pub fn evict_for_directory(&self, directory: &Path, bytes: u64) {
         let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
         if device(directory) == device(self.context.directory.path()) {
-            let _disk = lock(&self.context.disk_lock);
+            let _disk_guard = lock(&self.context.disk_lock);
             self.evict(
                 |candidates| evict::select_to_free(bytes, candidates),
                 clock::now(),
@@ -257,36 +268,46 @@ impl Store {
 
     /// Evicts blobs until `bytes` fit. The caller holds the disk lock.
     pub(super) fn make_space(&self, bytes: u64) -> Result<(), StoreError> {
-        self.find_space(bytes, 0, |evicted| evicted)
+        let provisional_bytes = 0;
+        self.find_space(bytes, provisional_bytes, |selected| selected)
+    }
+
+    /// Checks that eviction could make room for `bytes` plus `provisional_bytes`, but evicts
+    /// nothing. The caller holds the disk lock.
+    fn check_would_fit(&self, bytes: u64, provisional_bytes: u64) -> Result<(), StoreError> {
+        self.find_space(bytes, provisional_bytes, |_selected| Vec::new())
     }
 
     /// Selects the blobs whose eviction would make room for `bytes` plus `provisional_bytes`, and
-    /// evicts those of them that `choose` returns. If it returns none, this only checks that the
-    /// bytes would fit. Fails if no selection makes enough room. The caller holds the disk lock.
+    /// evicts those of them that `choose_evicted` returns. Fails if no selection makes enough room.
+    /// The caller holds the disk lock.
     fn find_space(
         &self,
         bytes: u64,
         provisional_bytes: u64,
-        choose: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
+        choose_evicted: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
     ) -> Result<(), StoreError> {
         // The disk frees these bytes once the files of removed blobs are closed.
         let closing_bytes = self.context.deleted_open_file_space.bytes();
         let (limits, free_bytes) = self.limits_and_free_bytes();
         let needed_bytes = bytes.saturating_add(provisional_bytes);
-        let free_soon =
+        let expected_free_bytes =
             evict::expected_free_bytes(needed_bytes, &limits, free_bytes, closing_bytes);
         // If the bytes fit even with this upper bound on the cache's size, no scan of the blobs is
         // needed.
-        let size_bound = self.used_bytes_upper_bound.load(Ordering::Relaxed);
-        if evict::bytes_over_limits(needed_bytes, size_bound, &limits, free_soon) == 0 {
+        let used_bytes_max = self.used_bytes_upper_bound.load(Ordering::Relaxed);
+        let excess_bytes =
+            evict::bytes_over_limits(needed_bytes, used_bytes_max, &limits, expected_free_bytes);
+        if excess_bytes == 0 {
             return Ok(());
         }
         let mut fits = true;
         self.evict(
             |candidates| {
-                let evicted = evict::select_to_fit(needed_bytes, candidates, &limits, free_soon);
-                fits = evicted.is_some();
-                choose(evicted.unwrap_or_default())
+                let selected =
+                    evict::select_to_fit(needed_bytes, candidates, &limits, expected_free_bytes);
+                fits = selected.is_some();
+                choose_evicted(selected.unwrap_or_default())
             },
             clock::now(),
         );
@@ -336,30 +357,34 @@ impl Blob {
             return Ok(());
         }
         let store = self.context.store.upgrade().ok_or(StoreError::Stopped)?;
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_guard = lock(&self.context.disk_lock);
         self.with_state(|state| state.ensure_usable())?;
         // Another thread may have reserved the space while this one waited for the lock.
-        let (bytes, is_whole) = self.with_state(|state| {
+        let (missing_bytes, is_wanted_whole) = self.with_state(|state| {
             (
                 state.reservation.missing_bytes(),
                 state.reservation.is_for_whole(),
             )
         });
-        if bytes > 0 {
-            store.make_space(bytes)?;
+        if missing_bytes > 0 {
+            store.make_space(missing_bytes)?;
             // Only a blob that is wanted whole is preallocated. Any other blob stays a sparse file.
-            let allocated = if is_whole { files.allocate() } else { Ok(()) };
+            let allocated = if is_wanted_whole {
+                files.allocate()
+            } else {
+                Ok(())
+            };
             allocated
-                .and_then(|()| files.set_journal_sparse_flag(!is_whole))
+                .and_then(|()| files.set_journal_sparse_flag(!is_wanted_whole))
                 .map_err(|source| {
                     let directory = self.context.directory.path();
-                    StoreError::from_write(directory, "making the files", bytes, source)
+                    StoreError::from_write(directory, "making the files", missing_bytes, source)
                 })?;
             self.with_state(|state| {
-                state.reservation.grow(bytes);
+                state.reservation.grow(missing_bytes);
                 state.provisional_since = None;
             });
-            store.record_growth(bytes);
+            store.record_growth(missing_bytes);
         }
         Ok(())
     }

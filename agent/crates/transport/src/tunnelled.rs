@@ -1,9 +1,9 @@
 //! A QUIC endpoint whose datagrams travel through *tunnels*, which are TCP connections to peers. It
 //! serves networks that drop UDP.
 //!
-//! The endpoint's connections carry any number of streams and acknowledge every packet, so the
-//! limits on streams, and the packet counts that show whether a peer is alive, work as they do over
-//! UDP.
+//! The endpoint's connections are ordinary QUIC connections, which multiplex streams and
+//! acknowledge packets. So two things work as they do over UDP: the limits on streams, and the
+//! packet counts that show whether a peer is alive.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
@@ -28,17 +28,18 @@ pub(crate) struct TunnelledEndpoint {
 }
 
 impl TunnelledEndpoint {
-    /// Creates the counterpart of the UDP endpoint at `local`.
-    pub(crate) fn new(local: SocketAddr, server: ServerConfig) -> io::Result<Self> {
-        let (tunnels, received) = DatagramTunnels::new(local);
+    /// Creates the endpoint. It reports `local_address`, the address of this node's UDP endpoint,
+    /// as its own.
+    pub(crate) fn new(local_address: SocketAddr, server_config: ServerConfig) -> io::Result<Self> {
+        let (tunnels, received) = DatagramTunnels::new(local_address);
         let socket = TunnelSocket {
-            local,
+            local_address,
             tunnels: tunnels.clone(),
             received: Mutex::new(received),
         };
         let endpoint = Endpoint::new_with_abstract_socket(
             EndpointConfig::default(),
-            Some(server),
+            Some(server_config),
             Arc::new(socket),
             Arc::new(quinn::TokioRuntime),
         )?;
@@ -49,8 +50,9 @@ impl TunnelledEndpoint {
 /// Presents the tunnels to quinn as one UDP socket.
 #[derive(Debug)]
 struct TunnelSocket {
-    local: SocketAddr,
+    local_address: SocketAddr,
     tunnels: Arc<DatagramTunnels>,
+    /// The datagrams from all tunnels, each with its sender's address.
     received: Mutex<mpsc::Receiver<TunnelDatagram>>,
 }
 
@@ -60,7 +62,8 @@ impl AsyncUdpSocket for TunnelSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // Without a tunnel the datagram is lost, and its connection times out.
+        // If there is no tunnel to the destination, the datagram is lost, and its connection times
+        // out.
         self.tunnels
             .send(canonical(transmit.destination), transmit.contents);
         Ok(())
@@ -77,9 +80,9 @@ impl AsyncUdpSocket for TunnelSocket {
         else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        // An IPv6 endpoint knows its IPv4 peers by mapped addresses.
+        // An IPv6 endpoint knows its IPv4 peers by IPv4-mapped addresses (`::ffff:a.b.c.d`).
         if let IpAddr::V4(ip) = addr.ip()
-            && self.local.is_ipv6()
+            && self.local_address.is_ipv6()
         {
             addr.set_ip(ip.to_ipv6_mapped().into());
         }
@@ -91,11 +94,12 @@ impl AsyncUdpSocket for TunnelSocket {
             stride: len,
             ..RecvMeta::default()
         };
-        Poll::Ready(Ok(1))
+        let datagram_count = 1;
+        Poll::Ready(Ok(datagram_count))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.local)
+        Ok(self.local_address)
     }
 }
 

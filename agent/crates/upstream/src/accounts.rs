@@ -1,17 +1,16 @@
 //! Everything that the agent remembers about signing in: one record per registry and credentials.
 //!
-//! Such a record is an *account*. It has up to three parts, and its kind of credentials decides
-//! which:
+//! Such a record is an *account*. It has up to three kinds of *entries*, and its kind of
+//! credentials decides which:
 //!
-//! | part | exists for | holds |
+//! | entry | exists for | contains |
 //! |---|---|---|
-//! | a [`SignInSession`] per repository | credentials for the agent's sign-in | token or password |
+//! | a [`SignInSession`] per repository | credentials the agent signs in with | token or password |
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
-//! A *session* is the state of the agent's sign-in at one repository. A *lockout* keeps the agent
-//! from sending a password that the registry has just refused. Each part has its own bound across
-//! all accounts, because clients can create any number of sessions, and must not be able to evict a
+//! In this file, *session* means a sign-in session. Each kind of entry has its own bound across all
+//! accounts, because clients can create any number of sessions, and must not be able to evict a
 //! lockout that way.
 
 use std::sync::atomic::AtomicBool;
@@ -39,18 +38,18 @@ const SESSIONS_MAX: usize = 1024;
 /// is forgotten, and may be sent again at once.
 const LOCKOUTS_MAX: usize = 256;
 
-/// The number of expired tokens that are remembered, which allows for one per pull on a node. A
-/// forgotten one is refreshed as if for the first time.
+/// The number of expired tokens that are remembered, which is enough for one per running pull. A
+/// forgotten token is refreshed as if for the first time.
 const REFRESHES_MAX: usize = 512;
 
-/// The name of an account.
+/// Identifies an account.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct AccountKey {
     pub(crate) registry: Server,
     pub(crate) credentials: CredentialHash,
 }
 
-/// The name of a session.
+/// Identifies a session.
 #[derive(Clone)]
 pub(crate) struct SignInSessionKey {
     pub(crate) account: AccountKey,
@@ -61,10 +60,10 @@ pub(crate) struct SignInSessionKey {
 #[derive(Default)]
 pub(crate) struct TokenRefresh {
     /// Is set once the first attempt to refresh the token has ended, or has taken too long.
-    /// Concurrent attempts wait until then, because a registry may lock a user who repeats a wrong
+    /// Concurrent attempts wait until then, because a registry may block a user who repeats a wrong
     /// password.
     pub(crate) first_attempt: OnceCell<()>,
-    /// Whether the registry has refused an attempt. No further one is made then.
+    /// Whether the registry has refused an attempt. No further attempt is made then.
     pub(crate) is_refused: AtomicBool,
 }
 
@@ -80,17 +79,17 @@ struct Account {
     refresh: Option<Arc<TokenRefresh>>,
 }
 
-/// A part of an [`Account`].
+/// The kinds of entries in an [`Account`].
 #[derive(Clone, Copy)]
-enum Part {
+enum EntryKind {
     Session,
     Lockout,
     Refresh,
 }
 
 impl AccountKey {
-    /// Returns the key of the account that holds a password's lockout. The key ignores the
-    /// request's other credentials, so that a client cannot escape the lockout by adding a header.
+    /// Returns the key of the account that has a password's lockout. The key ignores the request's
+    /// other credentials, so that a client cannot escape the lockout by adding a header.
     fn of_password(registry: &Server, password: &Secret) -> Self {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, password.expose().clone())]);
         Self {
@@ -102,13 +101,13 @@ impl AccountKey {
 
 impl Accounts {
     pub(crate) fn new() -> Self {
-        // `enforce_bound` bounds the parts, and removes an account with its last part.
+        // `enforce_bound` bounds the entries, and removes an account once it has none left.
         Self(Mutex::new(LruCache::unbounded()))
     }
 
     /// Counts a request as part of the session's running image pull until the guard is dropped. If
     /// no image pull is running, a new one begins, and the session's token is forgotten. A token
-    /// outlives the revocation of its password, so it is used for only one image pull.
+    /// stays valid after its password has been revoked, so it is used for only one image pull.
     pub(crate) fn join_image_pull(&self, key: &SignInSessionKey) -> ImagePullGuard {
         self.with_session(key, |session| session.join_image_pull(Instant::now()))
     }
@@ -119,7 +118,8 @@ impl Accounts {
         key: &SignInSessionKey,
     ) -> Option<AcceptedAuthorization> {
         let mut accounts = lock(&self.0);
-        let session = accounts.get_mut(&key.account)?.session(&key.repository)?;
+        let account = accounts.get_mut(&key.account)?;
+        let session = account.use_session(&key.repository)?;
         session.accepted.clone()
     }
 
@@ -141,7 +141,7 @@ impl Accounts {
         duration: Duration,
     ) -> Arc<Lockout> {
         let key = AccountKey::of_password(registry, password);
-        self.with_account(key, Part::Lockout, |account| {
+        self.with_account(key, EntryKind::Lockout, |account| {
             let new = || Arc::new(Lockout::new(duration));
             account.lockout.get_or_insert_with(new).clone()
         })
@@ -154,14 +154,13 @@ impl Accounts {
         let lockout = accounts
             .get(&key)
             .and_then(|account| account.lockout.as_ref());
-        // `API_ROOT_REPOSITORY` is the repository name for `/v2/`. A refusal there holds for all
-        // repositories.
+        // A refusal at the API's root, `/v2/`, applies to all repositories.
         lockout.is_some_and(|lockout| lockout.applies_to(API_ROOT_REPOSITORY))
     }
 
-    /// Returns the refresh of the expired token that `key` names.
+    /// Returns the state of the refresh of an expired token, whose hash is in `key`.
     pub(crate) fn get_or_create_token_refresh(&self, key: AccountKey) -> Arc<TokenRefresh> {
-        self.with_account(key, Part::Refresh, |account| {
+        self.with_account(key, EntryKind::Refresh, |account| {
             account.refresh.get_or_insert_default().clone()
         })
     }
@@ -172,8 +171,8 @@ impl Accounts {
         key: &SignInSessionKey,
         change: impl FnOnce(&mut SignInSession) -> T,
     ) -> T {
-        self.with_account(key.account.clone(), Part::Session, |account| {
-            if let Some(session) = account.session(&key.repository) {
+        self.with_account(key.account.clone(), EntryKind::Session, |account| {
+            if let Some(session) = account.use_session(&key.repository) {
                 return change(session);
             }
             let mut session = SignInSession::default();
@@ -185,19 +184,20 @@ impl Accounts {
         })
     }
 
-    /// Calls `change` with an account, which is created if necessary. `change` may add one `part`.
+    /// Calls `change` with an account, which is created if necessary. `change` may add one entry of
+    /// `kind`.
     fn with_account<T>(
         &self,
         key: AccountKey,
-        part: Part,
+        kind: EntryKind,
         change: impl FnOnce(&mut Account) -> T,
     ) -> T {
         let mut accounts = lock(&self.0);
         let account = accounts.get_or_insert_mut(key, Account::new);
-        let count_before = account.count(part);
+        let count_before = account.count(kind);
         let result = change(account);
-        if account.count(part) > count_before {
-            enforce_bound(&mut accounts, part);
+        if account.count(kind) > count_before {
+            enforce_bound(&mut accounts, kind);
         }
         result
     }
@@ -213,31 +213,31 @@ impl Account {
     }
 
     /// Returns the session of a repository, and marks it as used.
-    fn session(&mut self, repository: &str) -> Option<&mut SignInSession> {
+    fn use_session(&mut self, repository: &str) -> Option<&mut SignInSession> {
         let (session, used_at) = self.sessions.get_mut(repository)?;
         *used_at = Instant::now();
         Some(session)
     }
 
-    fn count(&self, part: Part) -> usize {
-        match part {
-            Part::Session => self.sessions.len(),
-            Part::Lockout => usize::from(self.lockout.is_some()),
-            Part::Refresh => usize::from(self.refresh.is_some()),
+    fn count(&self, kind: EntryKind) -> usize {
+        match kind {
+            EntryKind::Session => self.sessions.len(),
+            EntryKind::Lockout => usize::from(self.lockout.is_some()),
+            EntryKind::Refresh => usize::from(self.refresh.is_some()),
         }
     }
 
     /// Returns when the account's least recently used session was last used.
-    fn oldest_use(&self) -> Option<Instant> {
+    fn oldest_session_used_at(&self) -> Option<Instant> {
         let (_, (_, used_at)) = self.sessions.peek_lru()?;
         Some(*used_at)
     }
 
-    fn evict(&mut self, part: Part) {
-        match part {
-            Part::Session => drop(self.sessions.pop_lru()),
-            Part::Lockout => self.lockout = None,
-            Part::Refresh => self.refresh = None,
+    fn evict(&mut self, kind: EntryKind) {
+        match kind {
+            EntryKind::Session => drop(self.sessions.pop_lru()),
+            EntryKind::Lockout => self.lockout = None,
+            EntryKind::Refresh => self.refresh = None,
         }
     }
 
@@ -246,33 +246,35 @@ impl Account {
     }
 }
 
-/// Evicts the least recently used `part` if there is one too many. This scans all accounts, but
-/// runs only when a part has been added.
-fn enforce_bound(accounts: &mut AccountTable, part: Part) {
-    let count_max = match part {
-        Part::Session => SESSIONS_MAX,
-        Part::Lockout => LOCKOUTS_MAX,
-        Part::Refresh => REFRESHES_MAX,
+/// Evicts the least recently used entry of `kind` if there is one too many. This scans all
+/// accounts, but runs only when an entry has been added.
+fn enforce_bound(accounts: &mut AccountTable, kind: EntryKind) {
+    let count_max = match kind {
+        EntryKind::Session => SESSIONS_MAX,
+        EntryKind::Lockout => LOCKOUTS_MAX,
+        EntryKind::Refresh => REFRESHES_MAX,
     };
     let count: usize = accounts
         .iter()
-        .map(|(_, account)| account.count(part))
+        .map(|(_, account)| account.count(kind))
         .sum();
     if count <= count_max {
         return;
     }
     let oldest_first = accounts.iter_mut().rev();
-    let mut candidates = oldest_first.filter(|(_, account)| account.count(part) > 0);
-    let victim = match part {
+    let mut candidates = oldest_first.filter(|(_, account)| account.count(kind) > 0);
+    let victim = match kind {
         // The order of the accounts is not enough here. A recently used account may have an old
         // session, which must be evicted before a newer session of another account.
-        Part::Session => candidates.min_by_key(|(_, account)| account.oldest_use()),
-        Part::Lockout | Part::Refresh => candidates.next(),
+        EntryKind::Session => {
+            candidates.min_by_key(|(_, account)| account.oldest_session_used_at())
+        }
+        EntryKind::Lockout | EntryKind::Refresh => candidates.next(),
     };
     let Some((key, account)) = victim else {
         return;
     };
-    account.evict(part);
+    account.evict(kind);
     if account.is_empty() {
         let key = key.clone();
         accounts.pop(&key);
@@ -284,7 +286,7 @@ fn enforce_bound(accounts: &mut AccountTable, part: Part) {
 mod tests {
     use super::*;
 
-    const LOCKOUT: Duration = Duration::from_secs(30);
+    const LOCKOUT_DURATION: Duration = Duration::from_secs(30);
 
     fn registry() -> Server {
         "https://r.example".parse().unwrap()
@@ -294,7 +296,7 @@ mod tests {
         Secret::new(user.into())
     }
 
-    fn session(user: usize, repository: usize) -> SignInSessionKey {
+    fn session_key(user: usize, repository: usize) -> SignInSessionKey {
         SignInSessionKey {
             account: AccountKey::of_password(&registry(), &password(user)),
             repository: repository.to_string(),
@@ -305,30 +307,33 @@ mod tests {
     async fn a_flood_of_clients_is_bounded_and_evicts_no_lockout() {
         let accounts = Accounts::new();
         accounts
-            .get_or_create_lockout(&registry(), &password(0), LOCKOUT)
+            .get_or_create_lockout(&registry(), &password(0), LOCKOUT_DURATION)
             .record_refusal(API_ROOT_REPOSITORY);
         for user in 0..SESSIONS_MAX + 10 {
-            accounts.join_image_pull(&session(user, 0));
-            accounts.get_or_create_token_refresh(session(user + 2 * SESSIONS_MAX, 0).account);
+            accounts.join_image_pull(&session_key(user, 0));
+            let user_without_session = user + 2 * SESSIONS_MAX;
+            accounts.get_or_create_token_refresh(session_key(user_without_session, 0).account);
         }
         assert!(accounts.is_locked_out(&registry(), &password(0)));
         assert!(!accounts.is_locked_out(&registry(), &password(1)));
+        // The one further account has the lockout.
         assert_eq!(lock(&accounts.0).len(), 1 + SESSIONS_MAX + REFRESHES_MAX);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_oldest_session_goes_first_even_if_its_account_is_busy() {
+    async fn the_oldest_session_is_evicted_even_if_its_account_was_just_used() {
         let accounts = Accounts::new();
         let sign_in =
             |key| accounts.record_accepted(&key, AcceptedAuthorization::Password(password(0)));
         for repository in 1..SESSIONS_MAX {
-            sign_in(session(0, repository));
+            sign_in(session_key(0, repository));
         }
         tokio::time::advance(Duration::from_secs(1)).await;
-        sign_in(session(1, 0));
-        sign_in(session(0, 0));
-        assert!(accounts.accepted_authorization(&session(1, 0)).is_some());
-        assert!(accounts.accepted_authorization(&session(0, 1)).is_none());
-        assert!(accounts.accepted_authorization(&session(0, 2)).is_some());
+        sign_in(session_key(1, 0));
+        sign_in(session_key(0, 0));
+        let is_signed_in = |key| accounts.accepted_authorization(&key).is_some();
+        assert!(is_signed_in(session_key(1, 0)));
+        assert!(!is_signed_in(session_key(0, 1)));
+        assert!(is_signed_in(session_key(0, 2)));
     }
 }

@@ -9,13 +9,17 @@
 //!
 //! | subject | modules, in reading order |
 //! |---|---|
-//! | what is sent | `request`, `auth`, `headers`, `target` (URLs), `version`, `body` |
-//! | sending | `client`, `pool`, `dial`, `error`, `refusal` |
-//! | downloads | `redirect`, `redirect_cache`, `fetch`, `limit`, `verbatim`, `checksum` |
-//! | signing in | `sign_in`, `realm`, `token`, `claims`, `token_refresh` |
-//! | what a sign-in remembers | `accounts`, `session`, `lockout` |
-//! | the operator's credentials | `credentials_file`, `certificate` |
-//! | what outlasts a process | `credential_hash`, `stored_form`, `serialized` |
+//! | what is sent | `request`, `auth`, `headers`, `target` (URLs), `version` (of a file), `body` |
+//! | sending | `client`, `pool` (of connections), `dial`, `error`, `refusal` (error responses) |
+//! | downloads | `redirect`, `redirect_cache`, `fetch` (ranges), `limit` (on concurrent fetches) |
+//! | S3 | `verbatim` (signed headers, which are sent unchanged), `checksum` (of an object) |
+//! | signing in | `sign_in`, `realm`, `token`, `claims` (a token's contents), `token_refresh` |
+//! | what a sign-in remembers | `accounts`, `session` (sign-in sessions), `lockout` |
+//! | the operator's credentials | `credentials_file`, `certificate` (TLS client certificates) |
+//!
+//! Three modules have formats that a later agent must be able to read. `credential_hash` tells
+//! clients apart by their credentials, `stored_form` writes an `Auth` as headers, and `serialized`
+//! has the serde forms of HTTP types for a hot restart.
 
 pub mod claims;
 pub mod dial;

@@ -1,4 +1,5 @@
-//! The downloader's inputs from the upstream, and what it can tell about the upstream's health.
+//! The downloader's inputs from the upstream, and the queries that tell its callers how the pull's
+//! requests to the upstream are going.
 
 use std::time::Instant;
 
@@ -11,12 +12,12 @@ use crate::task::trial_state::TrialState;
 use crate::times;
 
 impl Downloader {
-    /// Handles a piece from the registry, after it has been stored.
+    /// Handles a piece from the upstream, after it has been stored.
     pub fn handle_upstream_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.handle_upstream_pieces(run, crate::batch::single(piece), now);
     }
 
-    /// Like [`Self::handle_upstream_piece`] for several.
+    /// Like [`Self::handle_upstream_piece`] for several pieces.
     pub fn handle_upstream_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.upstream.record_piece(run, piece, now);
@@ -24,8 +25,8 @@ impl Downloader {
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
         }
-        // Pieces from the upstream are usually new to the swarm, so they are announced without the
-        // delay that collects pieces from peers.
+        // Pieces from the upstream are usually new to the swarm, so they are announced at once. The
+        // announcement of a piece from a peer may wait, so that it can cover further pieces.
         self.unannounced.announce_by(now);
         self.advance(now);
     }
@@ -36,7 +37,7 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Records that the registry has not started to respond to a run's request. While that lasts,
+    /// Records that the upstream has not started to respond to a run's request. While that lasts,
     /// call this again within [`super::FIRST_BYTE_TIMEOUT`], or the run times out.
     pub fn handle_upstream_preparing(&mut self, run: RunId, now: Instant) {
         self.upstream.record_preparing(run, now);
@@ -45,29 +46,29 @@ impl Downloader {
 
     /// Handles a run that ended before its last piece.
     pub fn handle_upstream_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
-        let has_other_client = false;
+        let has_other_credentials = false;
         // A hedge or a tail run fetches pieces that another run covers as well.
         if self.upstream.is_redundant(run) {
             self.upstream
-                .record_failure(run, error_class, has_other_client, now);
+                .record_failure(run, error_class, has_other_credentials, now);
             return self.advance(now);
         }
         // A trial run only measures whether the upstream is faster than the peers
         // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
-        // giving up. During a trial, any run is taken for the trial's. The other optional runs,
-        // which are the redundant ones, were handled above.
+        // giving up. `is_optional_run` holds for the redundant runs that were handled above, and
+        // for every run during a trial. So here it means that a trial is running, and the failure
+        // ends that trial.
         if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_upstream_won_trial = Some(false);
-            // The node still learns of a pause that the upstream has asked for.
+            // The sample passes on to the node any pause that the upstream has asked for.
             self.upstream.sample.record_failure(error_class);
             self.upstream.abandon(run);
             return self.advance(now);
         }
         self.upstream
-            .record_failure(run, error_class, has_other_client, now);
+            .record_failure(run, error_class, has_other_credentials, now);
         if error_class == ErrorClass::IgnoresRanges {
-            // The upstream ignores ranges, so this asks the home for a lease of the whole blob.
             self.request_whole_blob_lease();
         }
         self.advance(now);
@@ -81,15 +82,15 @@ impl Downloader {
         error_class: ErrorClass,
         now: Instant,
     ) {
-        let has_other_client = true;
+        let has_other_credentials = true;
         self.upstream
-            .record_failure(run, error_class, has_other_client, now);
+            .record_failure(run, error_class, has_other_credentials, now);
         self.advance(now);
     }
 
-    /// Handles a pause (a backoff that the upstream has asked for) that another member has reported
-    /// for the credentials of this node's client. This only lets a long pause count as a failure of
-    /// the upstream. The home's reply, which carries the pause, is what delays the requests.
+    /// Handles a pause that another member has reported for the credentials of this node's client.
+    /// This only lets a long pause count as a failure of the upstream. The home's reply, which
+    /// carries the pause, is what delays the requests.
     pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
         self.upstream.policy.mark_failing_if_long_pause(pause, now);
     }
@@ -100,7 +101,8 @@ impl Downloader {
         conditions: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
-        // The policy is copied, because `is_wanted_piece_offered` below borrows all of `self`.
+        // The retry policy is copied, because `is_wanted_piece_offered` below borrows all of
+        // `self`.
         let mut policy = self.upstream.policy;
         let pull = PullState {
             conditions,
@@ -120,7 +122,7 @@ impl Downloader {
         };
         let reason = policy.poll_give_up(&pull, now);
         self.upstream.policy = policy;
-        // With all pieces present, only the digest of the whole blob is pending.
+        // A pull that has all pieces does not give up. It only awaits the check of the digest.
         if self.is_complete() { None } else { reason }
     }
 
@@ -137,15 +139,15 @@ impl Downloader {
         self.upstream.policy.retry_at().is_some_and(|at| now < at)
     }
 
-    /// Whether a request to the upstream has failed since its last piece.
+    /// Whether a request to the upstream has failed since the upstream last delivered a piece.
     #[must_use]
     pub fn is_retrying_upstream(&self) -> bool {
         self.upstream.policy.is_retrying()
     }
 
-    /// Whether this node has a request open at the upstream, for this task or for another. Only
-    /// runs that count towards the node's limit on runs are considered, which a run that is about
-    /// to end does not.
+    /// Whether this node has a request open at the upstream, for this task or for another.
+    /// Scattered runs and runs that are about to end are ignored, as they are by the node's limit
+    /// on runs.
     #[must_use]
     pub fn node_has_open_run(&self) -> bool {
         self.upstream.open_count() + self.upstream.other_pulls_run_count > 0
@@ -159,36 +161,37 @@ impl Downloader {
 
     /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
     /// That is so if the pull is waiting out that limit, this node has no other request there, and
-    /// no peer is likely to deliver the pieces that readers have `awaited`.
+    /// no peer is likely to deliver the `awaited` pieces, for which readers are waiting.
     #[must_use]
     pub fn is_rate_limited_without_agent_too(&self, awaited: &[PieceIndex], now: Instant) -> bool {
-        // A neighbour in a whole download will get every piece sooner or later. Among readers of
-        // ranges, a neighbour may want none of this node's pieces, so only its offers count.
-        let is_missing_everywhere =
+        // If this node wants the whole blob, any neighbour counts as a help. If it wants only
+        // ranges, a neighbour may never fetch those, so only the neighbour's offers count.
+        let is_missing_and_not_offered =
             |piece: &PieceIndex| !self.have().contains(*piece) && !self.is_offered(*piece);
         let has_no_help = self.neighbours.is_empty()
-            || self.is_partial_read() && awaited.iter().all(is_missing_everywhere);
+            || (self.is_partial_read() && awaited.iter().all(is_missing_and_not_offered));
         self.upstream.policy.waits_for_rate_limit(now)
             && !self.node_has_open_run()
             && has_no_help
             && self.link.had_chance_to_name_holders()
     }
 
-    /// Returns the ranges that a new run of a *scattered* pull consists of. Such a pull fetches
-    /// many separate ranges with one request (see `scatter`). Its run needs no
-    /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
+    /// Returns the ranges that a new run of a scattered pull consists of (see `scatter`), or `None`
+    /// for an ordinary run. A scattered run needs no [`crate::task::Action::ReadBatch`], and its
+    /// pieces may arrive in any order.
     #[must_use]
     pub fn ranges_of_scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
         self.upstream.scattered_ranges(run)
     }
 
-    /// Ends the backoff from the upstream, because requests now use another client's credentials.
+    /// Ends the backoff after the upstream's failures, because requests now use another client's
+    /// credentials.
     pub fn handle_new_credentials(&mut self, now: Instant) {
         self.upstream.policy.reset_failures();
         self.advance(now);
     }
 
-    /// Whether the registry has refused the credentials of every client of this pull.
+    /// Whether the upstream has refused the credentials of every client of this pull.
     #[must_use]
     pub fn is_refused_by_upstream(&self) -> bool {
         self.upstream.policy.is_refused()

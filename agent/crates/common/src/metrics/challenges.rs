@@ -10,33 +10,36 @@ use std::time::{Duration, SystemTime};
 
 use crate::lock::lock;
 
-/// The most challenges to keep. Clients choose the names of the images, so beyond this the oldest
-/// is dropped.
+/// The most challenges to remember. Beyond this the oldest is dropped. The limit is needed because
+/// clients can ask for any number of image names.
 const CHALLENGES_MAX: usize = 128;
 
-/// How long a challenge that names no image is listed as unanswered. It must expire, because it may
-/// have been for any image, or for a `docker login` that has succeeded. A kubelet repeats a failed
-/// pull every five minutes, which renews the challenge in time.
-const NAMELESS_TTL: Duration = Duration::from_secs(15 * 60);
+/// How long a challenge that names no image is listed as unanswered. It must expire, because the
+/// agent cannot tell which pull it belongs to. It may even be from a `docker login` that has
+/// succeeded. A kubelet repeats a failed pull every five minutes, which renews the challenge in
+/// time.
+const NO_IMAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The latest challenge for one image.
 #[derive(Clone, Debug)]
 pub struct Challenge {
     /// The registry or its token service.
     pub host: String,
-    /// The image. It is empty if the request names none, as with docker's first request.
+    /// The image, with its host. It is empty if the request names none, as with the request for
+    /// `/v2/` that begins a pull by docker.
     pub image_name: String,
     /// The time of the request.
     pub at: SystemTime,
-    /// Whether the host has accepted a request for any image since.
+    /// Whether the host has accepted a request for any image since the challenge.
     is_answered_for_host: bool,
-    /// Whether the host has accepted a request for this image since.
+    /// Whether the host has accepted a request for this image since the challenge. If the challenge
+    /// names no image, a request for any image counts.
     is_answered: bool,
 }
 
 impl Challenge {
     fn has_expired(&self) -> bool {
-        self.image_name.is_empty() && self.at.elapsed().is_ok_and(|age| age > NAMELESS_TTL)
+        self.image_name.is_empty() && self.at.elapsed().is_ok_and(|age| age > NO_IMAGE_TTL)
     }
 }
 
@@ -45,30 +48,30 @@ impl Challenge {
 pub struct ChallengeLog(Mutex<VecDeque<Challenge>>);
 
 impl ChallengeLog {
-    /// Records that `host` has demanded credentials for the image `name`.
-    pub fn record(&self, host: &str, name: &str) {
+    /// Records that `host` has demanded credentials for an image.
+    pub fn record(&self, host: &str, image_name: &str) {
         let mut challenges = lock(&self.0);
-        challenges.retain(|known| known.host != host || known.image_name != name);
+        challenges.retain(|known| known.host != host || known.image_name != image_name);
         if challenges.len() >= CHALLENGES_MAX {
             challenges.pop_front();
         }
         challenges.push_back(Challenge {
             host: host.to_owned(),
-            image_name: name.to_owned(),
+            image_name: image_name.to_owned(),
             at: SystemTime::now(),
             is_answered_for_host: false,
             is_answered: false,
         });
     }
 
-    /// Records that `host` has served a request for the image `name`, or has answered it with 404.
+    /// Records that `host` has served a request for an image, or has responded to it with 404.
     /// Either shows that the client has got past the challenge.
-    pub fn record_accepted(&self, host: &str, name: &str) {
+    pub fn record_accepted(&self, host: &str, image_name: &str) {
         let mut challenges = lock(&self.0);
         for challenge in challenges.iter_mut().filter(|known| known.host == host) {
             challenge.is_answered_for_host = true;
             challenge.is_answered |=
-                challenge.image_name.is_empty() || challenge.image_name == name;
+                challenge.image_name.is_empty() || challenge.image_name == image_name;
         }
     }
 
@@ -103,30 +106,33 @@ impl ChallengeLog {
 mod tests {
     use super::*;
 
+    fn unanswered_images(log: &ChallengeLog) -> Vec<String> {
+        let challenges = log.unanswered().into_iter();
+        challenges.map(|challenge| challenge.image_name).collect()
+    }
+
     #[test]
-    fn only_a_challenge_without_a_name_expires() {
+    fn only_a_challenge_without_an_image_expires() {
         let log = ChallengeLog::default();
-        for name in ["r/a:1", ""] {
-            log.record("r", name);
+        for image_name in ["r/a:1", ""] {
+            log.record("r", image_name);
         }
         for challenge in lock(&log.0).iter_mut() {
-            challenge.at -= 2 * NAMELESS_TTL;
+            challenge.at -= 2 * NO_IMAGE_TTL;
         }
-        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.image_name));
-        assert_eq!(names, ["r/a:1"]);
+        assert_eq!(unanswered_images(&log), ["r/a:1"]);
         assert_eq!(log.last_unanswered_host(), None);
     }
 
     #[test]
     fn the_pull_of_another_image_does_not_answer_a_challenge() {
         let log = ChallengeLog::default();
-        for name in ["", "r/a:1", "r/b:1"] {
-            log.record("r", name);
+        for image_name in ["", "r/a:1", "r/b:1"] {
+            log.record("r", image_name);
         }
         assert_eq!(log.last_unanswered_host().as_deref(), Some("r"));
         log.record_accepted("r", "r/a:1");
-        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.image_name));
-        assert_eq!(names, ["r/b:1"]);
+        assert_eq!(unanswered_images(&log), ["r/b:1"]);
         assert_eq!(log.last_unanswered_host(), None);
 
         for number in 0..2 * CHALLENGES_MAX {

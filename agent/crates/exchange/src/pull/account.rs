@@ -1,5 +1,6 @@
-//! Counts the bytes that a pull receives from peers and from the upstream and the time that it
-//! waits, and produces its final log line.
+//! Counts the bytes that a pull receives from peers and from the upstream, and the time that the
+//! pull waits. The counts become the record of the ended pull, and its final log line. `Download`
+//! has these counts, with the other state that all pulls of one file share.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,14 +27,14 @@ use crate::traces::{FinishedSpan, SpanKind};
 #[derive(Debug)]
 pub(crate) struct Download {
     pub(super) account: ByteAccount,
-    /// The bandwidth limit of this download.
     pub(super) bandwidth_limit: TaskRateLimit,
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
     pub(super) runs_ahead_max: AtomicUsize,
     /// Whether the pulls of a file's parts compute the SHA-256 of pieces from peers on arrival, so
-    /// that the check of the file's digest can skip those pieces. It is `false` without such a
-    /// check, and for a client that has sent `no-cache`, whose check hashes all bytes itself.
+    /// that the check of the file's digest can skip those pieces. It is `false` if the file has no
+    /// digest to check. It is also `false` for a client that has sent `no-cache`, because the check
+    /// then hashes all bytes itself.
     pub(super) hashes_pieces_on_arrival: AtomicBool,
     /// Whether the client has got bytes of any part from the agent that has replaced this one, or
     /// straight from the upstream.
@@ -52,8 +53,8 @@ impl Download {
     }
 }
 
-/// The bytes received from peers and from the upstream. They are counted before they are stored,
-/// because storing the last piece ends the pull.
+/// The counts of a download's received bytes and waiting times. Bytes are counted before they are
+/// stored, because storing the last piece ends the pull.
 #[derive(Debug, Default)]
 pub(super) struct ByteAccount {
     counts: Mutex<ByteCounts>,
@@ -64,9 +65,9 @@ struct ByteCounts {
     received: ReceivedBytes,
     /// The members that have sent pieces.
     peers: BTreeSet<NodeId>,
-    reason: Option<UpstreamReason>,
+    upstream_reason: Option<UpstreamReason>,
     waits: Waits,
-    /// The time up to which `waits` is complete.
+    /// The time of the latest call of `record_wait`, up to which `waits` is complete.
     sampled_at: Option<std::time::Instant>,
 }
 
@@ -74,7 +75,8 @@ struct ByteCounts {
 /// apply, the one that is declared last is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum UpstreamReason {
-    /// The cache has stopped storing a blob that peers were sending, and the rest comes in parts.
+    /// The cache has stopped storing a blob that peers were sending, and the rest of the blob is
+    /// pulled in parts.
     DiskSlow,
     /// Peers did not deliver a piece within the time that a client's response may wait for it.
     PeersSlow,
@@ -132,7 +134,7 @@ impl ByteAccount {
 
     pub(super) fn record_upstream_reason(&self, reason: UpstreamReason) {
         let mut counts = lock(&self.counts);
-        counts.reason = counts.reason.max(Some(reason));
+        counts.upstream_reason = counts.upstream_reason.max(Some(reason));
     }
 
     /// Takes a *sample*: a running pull calls this regularly with the reason, `wait`, for which its
@@ -146,8 +148,8 @@ impl ByteAccount {
     ) {
         let mut counts = lock(&self.counts);
         let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
-        // Samples come twice per `times::PULSE`. Any gap beyond one `PULSE` is time in which no
-        // piece was needed.
+        // Samples come twice per `times::PULSE`. None is taken while no piece is needed, so a
+        // longer gap counts as only one `PULSE` of waiting.
         let elapsed = now.saturating_duration_since(since).min(times::PULSE);
         counts.waits.add(wait, elapsed.as_millis() as u64);
     }
@@ -157,7 +159,8 @@ impl ByteAccount {
     }
 
     /// Copies the counts of the pull of a `truncated` blob: one that the cache has stopped storing
-    /// because the disk is slow. The rest of that blob is read in parts (see `task::slow_disk`).
+    /// because the disk is slow. `self` is the account of the download that reads the rest of that
+    /// blob in parts (see `task::slow_disk`).
     pub(super) fn copy_from_truncated(&self, truncated: &Self) {
         *lock(&self.counts) = lock(&truncated.counts).clone();
         if self.received().from_peers > 0 {
@@ -167,7 +170,12 @@ impl ByteAccount {
 
     /// Returns the record of a pull that has just ended. `names` are [`EndedPull::short_name`] and
     /// [`EndedPull::name`].
-    pub(super) fn summarize(&self, names: [String; 2], length: u64, took: Duration) -> EndedPull {
+    pub(super) fn summarize(
+        &self,
+        names: [String; 2],
+        length: u64,
+        duration: Duration,
+    ) -> EndedPull {
         let [short_name, name] = names;
         let counts = lock(&self.counts);
         EndedPull {
@@ -175,12 +183,12 @@ impl ByteAccount {
             short_name,
             waited_ms: counts.waits.clone(),
             bytes: length,
-            duration_ms: took.as_micros().div_ceil(1000) as u64,
+            duration_ms: duration.as_micros().div_ceil(1000) as u64,
             from_peers: counts.received.from_peers,
             from_upstream: counts.received.from_upstream,
             peer_count: counts.peers.len(),
             upstream_reason: counts
-                .reason
+                .upstream_reason
                 .filter(|_| counts.received.from_upstream > 0)
                 .map(|reason| reason.to_string()),
             ..EndedPull::ending_now()
@@ -192,7 +200,7 @@ impl ByteAccount {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndedPull {
-    /// The task.
+    /// The task's ID, as text.
     pub task: String,
     /// The repository without its registry, or the file's host and path.
     #[serde(rename = "what")]
@@ -208,7 +216,7 @@ pub struct EndedPull {
     /// range. It is 0 for a pull that is still running, and for a file of unknown length that has
     /// failed.
     pub bytes: u64,
-    /// The duration in milliseconds.
+    /// How long the pull took.
     #[serde(rename = "ms")]
     pub duration_ms: u64,
     /// The bytes from other members.
@@ -222,7 +230,7 @@ pub struct EndedPull {
     /// The reason the upstream was used although peers may have had the blob.
     #[serde(rename = "reason")]
     pub upstream_reason: Option<String>,
-    /// The reason that the pull ended early.
+    /// The error with which the pull ended, if any.
     pub error: Option<String>,
     /// What the pull has waited for, and for how many milliseconds.
     pub waited_ms: Waits,
@@ -330,14 +338,19 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn summary_line(peers: &[u64], registry: u64, reason: Option<UpstreamReason>) -> String {
+    fn summary_line(
+        bytes_per_peer: &[u64],
+        upstream_bytes: u64,
+        reason: Option<UpstreamReason>,
+    ) -> String {
         let account = ByteAccount::default();
-        for (peer, bytes) in (1..).zip(peers) {
+        for (peer, bytes) in (1..).zip(bytes_per_peer) {
             account.add_bytes_from_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
-        account.add_bytes_from_upstream(registry);
+        account.add_bytes_from_upstream(upstream_bytes);
         if let Some(reason) = reason {
             account.record_upstream_reason(reason);
+            // A reason that is declared earlier must not replace the recorded one.
             account.record_upstream_reason(UpstreamReason::PeersSlow);
         }
         let names = ["app/b", "r/app/b"].map(str::to_owned);
@@ -349,7 +362,8 @@ mod tests {
     #[test]
     fn summary_shows_shares_and_reason() {
         let slow = Some(UpstreamReason::PeersSlow);
-        for (peers, registry, reason, rest) in [
+        // `rest` is the expected line after its colon.
+        for (bytes_per_peer, upstream_bytes, reason, rest) in [
             (&[20 * MIB, 20 * MIB][..], 0, None, "100 % from 2 peers"),
             (&[40 * MIB], 0, slow, "100 % from 1 peer"),
             (
@@ -379,7 +393,7 @@ mod tests {
             (&[], 0, None, "this pull fetched nothing"),
         ] {
             assert_eq!(
-                summary_line(peers, registry, reason),
+                summary_line(bytes_per_peer, upstream_bytes, reason),
                 format!("app/b 40.0 MiB in 0.9 s: {rest}")
             );
         }
@@ -387,19 +401,20 @@ mod tests {
 
     #[test]
     fn a_truncated_blob_keeps_its_counts_and_blames_the_disk_only_if_peers_sent_it() {
-        let summary = |start: &ByteAccount| {
-            let rest = ByteAccount::default();
-            rest.copy_from_truncated(start);
-            rest.add_bytes_from_upstream(4);
-            let ended = rest.summarize(Default::default(), 7, Duration::ZERO);
+        // Returns the bytes from peers, the bytes from the upstream, and the reason.
+        let summary = |truncated: &ByteAccount| {
+            let in_parts = ByteAccount::default();
+            in_parts.copy_from_truncated(truncated);
+            in_parts.add_bytes_from_upstream(4);
+            let ended = in_parts.summarize(Default::default(), 7, Duration::ZERO);
             (ended.from_peers, ended.from_upstream, ended.upstream_reason)
         };
-        let start = ByteAccount::default();
-        start.add_bytes_from_upstream(1);
-        assert_eq!(summary(&start), (0, 5, None));
-        start.add_bytes_from_peer(NodeId::from_bytes([1; 16]), 2);
+        let truncated = ByteAccount::default();
+        truncated.add_bytes_from_upstream(1);
+        assert_eq!(summary(&truncated), (0, 5, None));
+        truncated.add_bytes_from_peer(NodeId::from_bytes([1; 16]), 2);
         assert_eq!(
-            summary(&start),
+            summary(&truncated),
             (2, 5, Some("the cache's disk was slow".to_owned()))
         );
     }

@@ -10,17 +10,19 @@ use darter_tracker::Digest;
 /// least recently used one is forgotten.
 const NAMES_MAX: usize = 8192;
 
-/// The limit on the entries of one manifest that get a name. Images have up to 127 layers.
+/// The most blobs or manifests that get a name from being listed in one manifest. Images have up to
+/// 127 layers.
 const ENTRIES_MAX: usize = 256;
 
-/// The longest chain: from a layer to its manifest, to the index, to the name.
-const CHAIN_LENGTH_MAX: usize = 3;
+/// The most steps from a digest to its name: from a layer to its manifest, from there to the image
+/// index, and from the index to the name.
+const STEPS_TO_NAME_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
 enum TaskName {
     /// The name that a client requested, such as `registry.example.org/app:1.2`.
     Image(Arc<str>),
-    /// The manifest that lists this entry.
+    /// The manifest or index that lists this blob or manifest, and whose name it shares.
     ListedIn(Digest),
 }
 
@@ -38,25 +40,25 @@ impl TaskNames {
     }
 
     /// Records the entries of a manifest, which are the blobs or further manifests that it lists. A
-    /// shared layer belongs to the image that was requested last.
+    /// layer that is in several images gets the name of the one that was requested last.
     pub fn record_entries(&self, manifest: Digest, entries: impl IntoIterator<Item = Digest>) {
-        let mut named = self.by_digest.lock();
+        let mut by_digest = self.by_digest.lock();
         for entry in entries.into_iter().take(ENTRIES_MAX) {
             // An entry that a client has requested by name keeps that name, which is more specific.
-            if !matches!(named.get(&entry), Some(TaskName::Image(_))) {
-                named.put(entry, TaskName::ListedIn(manifest));
+            if !matches!(by_digest.get(&entry), Some(TaskName::Image(_))) {
+                by_digest.put(entry, TaskName::ListedIn(manifest));
             }
         }
     }
 
-    /// Returns the image that a blob or manifest belongs to.
+    /// Returns the name of the image that a blob or manifest belongs to.
     #[must_use]
     pub fn image_of(&self, digest: &Digest) -> Option<String> {
-        let named = self.by_digest.lock();
+        let by_digest = self.by_digest.lock();
         let mut current = *digest;
         // The bound also ends a cycle of manifests that list each other.
-        for _ in 0..=CHAIN_LENGTH_MAX {
-            match named.peek(&current)? {
+        for _ in 0..=STEPS_TO_NAME_MAX {
+            match by_digest.peek(&current)? {
                 TaskName::Image(name) => return Some(name.to_string()),
                 TaskName::ListedIn(manifest) => current = *manifest,
             }
@@ -71,7 +73,7 @@ mod tests {
 
     #[test]
     fn layer_is_named_after_its_image() {
-        let digest = |at: u8| Digest::Sha256([at; 32]);
+        let digest = |byte: u8| Digest::Sha256([byte; 32]);
         let index = digest(1);
         let manifest = digest(2);
         let layer = digest(3);
@@ -81,7 +83,7 @@ mod tests {
         assert_eq!(names.image_of(&layer), None);
         names.record_image(index, "r.example/app:1");
         assert_eq!(
-            [index, manifest, layer].map(|it| names.image_of(&it)),
+            [index, manifest, layer].map(|digest| names.image_of(&digest)),
             [(); 3].map(|()| Some("r.example/app:1".to_owned()))
         );
         // Two manifests that list each other have no name.

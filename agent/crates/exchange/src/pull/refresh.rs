@@ -1,9 +1,9 @@
 //! Fetches a range, or a file without a digest, again for `Cache-Control: no-cache`.
 //!
 //! No digest covers a range or such a file, so wrong bytes from the upstream can stay in the
-//! cluster. The client receives the upstream's bytes, which are compared with the cluster's. If the
-//! upstream twice sends the same different bytes, the members discard the copies that contain the
-//! old bytes.
+//! cluster. The client receives the upstream's bytes, which are compared with the cluster's. If
+//! they differ, and a second request returns the same bytes as the first, the members discard their
+//! copies of the task that contain the old bytes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,17 +23,17 @@ use super::pulls::Pulls;
 use super::request::BlobRequest;
 use super::run::ENDED_EARLY;
 
-/// How long a report of wrong pieces may take once its response has been dropped.
+/// How long a report of wrong pieces may take once the response to the client has been dropped.
 const REPORT_TIMEOUT: Duration = times::FORGET_AFTER;
 
-/// A request for fresh bytes, and what this node had before it.
+/// A request with `no-cache`, and what this node had of its task before the request came.
 pub(super) struct NoCacheRequest {
     pulls: Arc<Pulls>,
     request: BlobRequest,
-    /// Whether a pull was already fetching pieces for another reader.
-    was_running: bool,
-    /// The pieces that this node had stored before the request.
-    held: Option<Bitmap>,
+    /// Whether the task's pull was already running, for another reader or a prefetch.
+    was_pull_running: bool,
+    /// The pieces that this node had stored before the request, or `None` if it had no such blob.
+    stored_pieces: Option<Bitmap>,
 }
 
 impl NoCacheRequest {
@@ -41,8 +41,7 @@ impl NoCacheRequest {
     /// if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let read = RangeRead::new(request, request.range.clone());
-        // A *long tail* is a long, open-ended range. The whole blob is pulled for it, so that the
-        // digest covers it. `has_sent_no_cache` says that the client has sent `no-cache`.
+        // For a long, open-ended range the whole blob is pulled, so the digest covers that too.
         let is_checked_by_digest = read.has_digest
             && (request.is_whole() || read.is_long_open_ended_with_digest(pulls.sizes()));
         if !request.intent.has_sent_no_cache || is_checked_by_digest {
@@ -51,27 +50,29 @@ impl NoCacheRequest {
         Some(Self {
             pulls: pulls.clone(),
             request: request.clone(),
-            was_running: pulls.running.has_readers_or_prefetch(&request.task),
-            held: pulls
+            was_pull_running: pulls.running.has_readers_or_prefetch(&request.task),
+            stored_pieces: pulls
                 .context
                 .store
                 .peek(&request.task)
-                .map(|(_, held)| held),
+                .map(|(_, stored_pieces)| stored_pieces),
         })
     }
 
-    /// Call this once the task is open. Returns `None` if this node has no unverified copy of it.
+    /// Call this once the task is open. Returns `None` if the cache has no blob of the task, or the
+    /// blob has already matched its digest.
     pub(super) fn start_upstream_comparison(self) -> Option<UpstreamComparison> {
         let blob = self.pulls.context.store.find(&self.request.task)?;
         if is_verified(&blob) {
             return None;
         }
-        let pieces = blob.geometry().pieces();
+        let piece_count = blob.geometry().pieces();
         // A pull that was already running may have requested any piece before this request came.
-        let earlier_pieces = if self.was_running {
-            Bitmap::full(pieces)
+        let earlier_pieces = if self.was_pull_running {
+            Bitmap::full(piece_count)
         } else {
-            self.held.unwrap_or_else(|| Bitmap::new(pieces))
+            self.stored_pieces
+                .unwrap_or_else(|| Bitmap::new(piece_count))
         };
         Some(UpstreamComparison {
             pulls: self.pulls,
@@ -79,9 +80,9 @@ impl NoCacheRequest {
             blob,
             earlier_pieces,
             response: None,
-            has_ranges: true,
-            compared: None,
-            wrong: BTreeMap::new(),
+            upstream_serves_ranges: true,
+            current_piece: None,
+            wrong_pieces: BTreeMap::new(),
         })
     }
 }
@@ -101,19 +102,20 @@ pub(super) struct UpstreamComparison {
     /// The open response of the upstream with which the cached bytes are compared, and the offset
     /// at which it ends.
     response: Option<(RangeBody, u64)>,
-    /// Whether the upstream is assumed to serve ranges. It is cleared once the upstream ignores
-    /// one.
-    has_ranges: bool,
+    /// This is assumed until the upstream ignores a `Range` header.
+    upstream_serves_ranges: bool,
     /// The piece that is being compared, and the digest of its cached bytes.
-    compared: Option<(PieceIndex, PieceDigest)>,
+    current_piece: Option<(PieceIndex, PieceDigest)>,
     /// The pieces that differ from the upstream's bytes, and that the members must be told of. Each
-    /// has the digest of its cached bytes, unless it was still arriving.
-    wrong: BTreeMap<PieceIndex, Option<PieceDigest>>,
+    /// has the digest of its cached bytes, or `None` if the piece was still arriving when it was
+    /// compared.
+    wrong_pieces: BTreeMap<PieceIndex, Option<PieceDigest>>,
 }
 
 impl UpstreamComparison {
-    /// Returns the bytes to send in place of `cached`, which is the start of `rest` and lies within
-    /// one piece.
+    /// Returns the bytes to send in place of `cached`. `rest` is the range that the client has yet
+    /// to get. `cached` has the cluster's bytes for the start of that range, and lies within one
+    /// piece.
     pub(super) async fn compare_and_replace(
         &mut self,
         rest: Range<u64>,
@@ -121,18 +123,19 @@ impl UpstreamComparison {
     ) -> Result<Bytes, UpstreamError> {
         let piece = self.blob.geometry().piece_at(rest.start);
         let received = self.pulls.received_bytes(self.blob.task());
-        // A piece that the pull has just fetched from the upstream need not be fetched again. A new
-        // piece is known to be such a piece only if no peer has sent the pull anything.
+        // A piece that the pull has just fetched from the upstream need not be fetched again. A
+        // piece that has arrived since the request is known to be from the upstream only if no peer
+        // has sent the pull anything.
         let is_just_fetched = !self.earlier_pieces.contains(piece)
             && received.is_some_and(|received| received.from_peers == 0);
         self.response.take_if(|(_, end)| *end == rest.start);
-        if self.response.is_none() && (is_just_fetched || !self.has_ranges) {
+        if self.response.is_none() && (is_just_fetched || !self.upstream_serves_ranges) {
             return Ok(cached);
         }
-        // The digest is read first, because another request may discard the copy while this one
-        // waits for the upstream.
-        if self.compared.is_none_or(|(last, _)| last != piece) {
-            self.compared = digest_of(&self.blob, piece)
+        // The piece's digest is read first, because another request may discard the blob while this
+        // one waits for the upstream.
+        if self.current_piece.is_none_or(|(index, _)| index != piece) {
+            self.current_piece = digest_of(&self.blob, piece)
                 .await
                 .map(|digest| (piece, digest));
         }
@@ -142,26 +145,26 @@ impl UpstreamComparison {
                 // The upstream ignores ranges, and would send the whole file for each comparison.
                 // So the client gets the cached bytes unchecked.
                 Err(UpstreamError::RangeNotServed) => {
-                    self.has_ranges = false;
+                    self.upstream_serves_ranges = false;
                     return Ok(cached);
                 }
                 response => response?,
             },
         };
-        let fresh = read_exactly(&mut body, cached.len()).await?;
+        let upstream_bytes = read_exactly(&mut body, cached.len()).await?;
         self.response = Some((body, end));
-        if fresh == cached || is_verified(&self.blob) {
+        if upstream_bytes == cached || is_verified(&self.blob) {
             return Ok(cached);
         }
-        // The first difference is confirmed by a second request, since the fresh bytes may be the
-        // wrong ones.
-        if self.wrong.is_empty() {
-            let mut again = self
+        // The first difference is confirmed by a second request, since the upstream's first
+        // response may be the wrong one.
+        if self.wrong_pieces.is_empty() {
+            let mut second_body = self
                 .fetch(rest.start..rest.start + cached.len() as u64)
                 .await?;
-            match read_exactly(&mut again, cached.len()).await? {
-                again if again == cached => return Ok(cached),
-                again if again == fresh => {}
+            match read_exactly(&mut second_body, cached.len()).await? {
+                second if second == cached => return Ok(cached),
+                second if second == upstream_bytes => {}
                 _ => {
                     return Err(UpstreamError::InvalidResponse(
                         "its bytes differ every time",
@@ -169,23 +172,25 @@ impl UpstreamComparison {
                 }
             }
         }
-        self.wrong
-            .insert(piece, self.compared.map(|(_, digest)| digest));
-        Ok(fresh)
+        self.wrong_pieces
+            .insert(piece, self.current_piece.map(|(_, digest)| digest));
+        Ok(upstream_bytes)
     }
 
     pub(super) fn has_wrong_pieces(&self) -> bool {
-        !self.wrong.is_empty()
+        !self.wrong_pieces.is_empty()
     }
 
-    /// Has all members, including this one, discard the copies with the wrong pieces.
+    /// Has all members, including this one, discard their copies of the task that have the wrong
+    /// pieces.
     pub(super) async fn report_wrong_pieces(&mut self) {
-        self.report().await;
-        self.wrong.clear();
+        self.prepare_report().await;
+        self.wrong_pieces.clear();
     }
 
     /// Requests `rest` up to its last piece that is in `self.earlier_pieces`. The pull fetches the
-    /// pieces after that anyway. Requests all of `rest` if it has no such piece.
+    /// pieces after that anyway. Requests all of `rest` if none of its pieces is in that set.
+    /// Returns the response, and the offset at which it ends.
     async fn fetch_earlier_pieces(
         &mut self,
         rest: Range<u64>,
@@ -220,15 +225,15 @@ impl UpstreamComparison {
     }
 
     /// Returns a future that tells the members of the wrong pieces, and that can outlive the
-    /// response.
-    fn report(&self) -> impl Future<Output = ()> + use<> {
+    /// response to the client.
+    fn prepare_report(&self) -> impl Future<Output = ()> + use<> {
         let pulls = self.pulls.clone();
         let blob = self.blob.clone();
-        let wrong = self.wrong.clone();
+        let wrong_pieces = self.wrong_pieces.clone();
         async move {
             let task = *blob.task();
             let mut pieces = Vec::new();
-            for (piece, mut digest) in wrong {
+            for (piece, mut digest) in wrong_pieces {
                 if digest.is_none() {
                     digest = digest_of(&blob, piece).await;
                 }
@@ -243,12 +248,12 @@ impl UpstreamComparison {
     }
 }
 
-/// Reports the wrong pieces of a response that ends early. The timeout keeps such reports from
-/// piling up.
+/// Reports the wrong pieces if the response to the client ends early. The timeout keeps such
+/// reports from piling up.
 impl Drop for UpstreamComparison {
     fn drop(&mut self) {
-        if !self.wrong.is_empty() {
-            let report = tokio::time::timeout(REPORT_TIMEOUT, self.report());
+        if !self.wrong_pieces.is_empty() {
+            let report = tokio::time::timeout(REPORT_TIMEOUT, self.prepare_report());
             self.pulls.running.spawn(report);
         }
     }

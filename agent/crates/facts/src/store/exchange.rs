@@ -1,11 +1,13 @@
 //! Exchanges facts with the other members.
 //!
-//! A fact stays with the node that has learnt it, and the two homes of its *scope*, which is a
-//! repository or a server, get a copy of most facts (see `Subject::is_replicated`). A fact that
-//! invalidates an earlier one goes to all members.
+//! A fact stays with the node that has learnt it, and belongs to a *scope*, which is a repository
+//! or a server. The scope's two homes get a copy of most facts (see `Subject::is_replicated`). A
+//! fact that invalidates an earlier one goes to all members.
 //!
 //! Finding a fact does not depend on those copies. In an outage, the scope's first home runs a
-//! *survey*: it asks all members, and shares the result among concurrent requests.
+//! *survey*: it compares facts with all members, and shares the result among concurrent requests.
+//! To *compare* is to send a member this node's facts about some subjects, and get that member's
+//! facts about them back.
 //!
 //! An *empty* fact says that nothing is known about its subject. Any other fact without a value is
 //! a withdrawal.
@@ -29,11 +31,12 @@ use crate::fact::{CLOCK_TOLERANCE, ClockOffset, Scope, SentFacts, Subject};
 use crate::fact::{Fact, FactPurpose, FactReply, FactRequest, Facts, Grantee};
 use crate::members::MemberClient;
 
-/// The most facts in one message, which then fits into a frame.
+/// The most facts in one message. The limit makes a message fit into one frame of a stream between
+/// members.
 pub(super) const MESSAGE_FACTS_MAX: usize = 32;
 
-/// The number of members that get a copy of each fact.
-const HOMES: usize = 2;
+/// The number of homes of a scope.
+const HOME_COUNT: usize = 2;
 
 /// How long a member has to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,29 +44,32 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a home has for a survey, which may have to wait for an earlier survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a survey's result is reused while the members stay the same. A fact that invalidates
-/// the result reaches the home anyway, because it goes to all members.
+/// How long a survey's result is reused while the members stay the same. Reuse is safe: a fact that
+/// invalidates the result reaches the home without a survey, because it goes to all members.
 const SURVEY_LIFETIME: Duration = Duration::from_secs(5);
 
 /// For this long after its start, a home might not know all members yet.
 const JOINING_PERIOD: Duration = Duration::from_secs(10);
 
-/// How long such a home lets a survey wait for the members that the requester knows.
+/// How long a home in its `JOINING_PERIOD` delays a survey until it knows as many members as the
+/// requester does.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of fetches whose facts are evicted last. Each is protected for [`SURVEY_TIMEOUT`].
+/// The limit on the fetches and surveys whose facts are *protected*, which means that they are
+/// evicted after all others. The protection lasts for [`SURVEY_TIMEOUT`].
 const PROTECTED_FETCHES_MAX: usize = 256;
 
 /// The number of scopes whose surveys are remembered. Any other scope is surveyed again.
-const SURVEYED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+const SURVEYED_SCOPES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// The surveys of one scope.
 #[derive(Default)]
 struct ScopeSurveys {
-    /// The subjects that requests wait for. The next survey takes all of them.
+    /// The subjects that requests wait for. The next survey covers as many of them as fit into its
+    /// message.
     wanted: Mutex<BTreeSet<Subject>>,
     /// Locked while the members are asked.
-    last: tokio::sync::Mutex<RecentSurveys>,
+    recent: tokio::sync::Mutex<RecentSurveys>,
 }
 
 #[derive(Default)]
@@ -90,7 +96,8 @@ pub(super) struct FactExchange {
     pub(super) over_limit: Notify,
     pub(super) members: MemberClient,
     surveys: Mutex<LruCache<Scope, Arc<ScopeSurveys>>>,
-    /// The subjects of the latest fetches and surveys, oldest first.
+    /// The time, scope and subjects of the latest fetches and surveys, oldest first. Their facts
+    /// are protected.
     recent_fetches: Mutex<VecDeque<(Instant, Scope, Vec<Subject>)>>,
     started_at: Instant,
 }
@@ -102,7 +109,7 @@ impl FactExchange {
             changed: Notify::new(),
             over_limit: Notify::new(),
             members,
-            surveys: Mutex::new(LruCache::new(SURVEYED_MAX)),
+            surveys: Mutex::new(LruCache::new(SURVEYED_SCOPES_MAX)),
             recent_fetches: Mutex::default(),
             started_at: Instant::now(),
         }
@@ -122,27 +129,28 @@ impl FactExchange {
         }
     }
 
-    /// Evicts facts if the table is full. `is_on_node` says whether this node has the content with
-    /// a digest.
+    /// Evicts facts if the table is full. `is_on_node` says whether this node has the blob or
+    /// manifest with the given digest.
     ///
-    /// A request decides by the facts that it has just fetched, for example whether a hub's 404
-    /// revokes a grant. Those facts must still be there when it reads them.
+    /// Recently fetched facts are evicted last, because a request is about to read them from the
+    /// table, for example to decide whether a hub's 404 revokes a grant.
     pub(super) fn evict_if_full(&self, is_on_node: impl Fn(&Digest) -> bool) {
         let mut table = lock(&self.table);
         if !table.is_full() {
             return;
         }
         let fetches = lock(&self.recent_fetches);
-        let mut in_use = BTreeSet::new();
+        let mut protected = BTreeSet::new();
         for (at, scope, subjects) in fetches.iter() {
             if at.elapsed() < SURVEY_TIMEOUT {
-                in_use.extend(subjects.iter().map(|subject| (scope, subject)));
+                protected.extend(subjects.iter().map(|subject| (scope, subject)));
             }
         }
         table.evict(is_on_node, |scope, subject| {
-            in_use.contains(&(scope, subject))
+            protected.contains(&(scope, subject))
         });
-        // A survey is reused only because its facts are in the table.
+        // A survey can be reused only while its facts are in the table, and some may just have been
+        // evicted.
         lock(&self.surveys).clear();
     }
 
@@ -160,11 +168,12 @@ impl FactExchange {
 
     /// Fetches the cluster's newest facts about `subjects`, which must fit into one message.
     pub(super) async fn fetch(&self, scope: &Scope, mut subjects: Vec<Subject>) {
-        // No table stores a fact whose subject is this long.
+        // No member stores a fact with more text than `TEXT_BYTES_MAX`, so an overlong subject is
+        // not worth asking about.
         subjects.retain(|subject| text_bytes(scope, subject, &Fact::default()) <= TEXT_BYTES_MAX);
         if let Some(Some(home)) = self.homes(scope).first() {
-            let own = self.local_facts(scope, subjects.clone());
-            let reply = self.send(*home, FactPurpose::Survey, scope, &own);
+            let local_facts = self.local_facts(scope, subjects.clone());
+            let reply = self.send(*home, FactPurpose::Survey, scope, &local_facts);
             if let Ok(Some(facts)) = timeout(SURVEY_TIMEOUT, reply).await {
                 self.protect_from_eviction(scope, &subjects);
                 self.merge(scope, facts);
@@ -178,10 +187,10 @@ impl FactExchange {
     /// Sends this node's fact about `subject` to the scope's homes, and merges their facts as each
     /// replies.
     pub(super) async fn compare_with_homes(&self, scope: &Scope, subject: Subject) {
-        let own = &self.local_facts(scope, vec![subject]);
+        let local_facts = &self.local_facts(scope, vec![subject]);
         let compare = |home| async move {
-            let known = self.send(home, FactPurpose::Compare, scope, own).await;
-            self.merge(scope, known.unwrap_or_default());
+            let reply = self.send(home, FactPurpose::Compare, scope, local_facts);
+            self.merge(scope, reply.await.unwrap_or_default());
         };
         join_all(self.homes(scope).into_iter().flatten().map(compare)).await;
     }
@@ -197,16 +206,17 @@ impl FactExchange {
             before.insert(subject.clone(), change.before);
             updates.push((subject, change.after));
         }
-        let copies = homes.iter().flatten();
-        let copies = copies.map(|home| self.store_and_get_previous(*home, scope, &updates));
-        let mut replies = join_all(copies).await.into_iter().flatten();
+        let other_homes = homes.iter().flatten();
+        let requests = other_homes.map(|home| self.store_and_get_previous(*home, scope, &updates));
+        let mut replies = join_all(requests).await.into_iter().flatten();
         // Many nodes may learn of the same change. Each compares the change with what the first
         // home knew before. Only the first of those nodes finds a difference, and so only that node
         // tells all members. If this node is the first home, `before` already has what that home
         // knew. If the first home has not replied, the reply of the second is used.
-        if homes.first().is_some_and(Option::is_some) {
-            let known = replies.next().into_iter().flatten();
-            before.extend(known.filter(|(_, fact)| !fact.is_empty()));
+        let is_first_home_a_peer = homes.first().is_some_and(Option::is_some);
+        if is_first_home_a_peer {
+            let known_to_home = replies.next().into_iter().flatten();
+            before.extend(known_to_home.filter(|(_, fact)| !fact.is_empty()));
         }
         updates.retain(|(subject, fact)| {
             let before = before.get(subject);
@@ -224,42 +234,46 @@ impl FactExchange {
         scope: &Scope,
         facts: &[(Subject, Fact)],
     ) -> Option<Facts> {
-        let mut known = Vec::new();
+        let mut previous = Vec::new();
         for facts in facts.chunks(MESSAGE_FACTS_MAX) {
             let reply = self.send(member, FactPurpose::Store, scope, facts);
-            known.extend(timeout(REPLY_TIMEOUT, reply).await.ok()??);
+            previous.extend(timeout(REPLY_TIMEOUT, reply).await.ok()??);
         }
-        Some(known)
+        Some(previous)
     }
 
     /// Handles a member's request.
     pub(super) async fn serve(&self, sender: NodeId, request: FactRequest) -> FactReply {
         let scope = &request.scope;
-        let mut facts = self.receive(sender, scope, request.facts).await;
+        let mut facts = self
+            .convert_to_local_time(sender, scope, request.facts)
+            .await;
         facts.truncate(MESSAGE_FACTS_MAX);
         let subjects: Vec<Subject> = facts.iter().map(|(subject, _)| subject.clone()).collect();
-        let mut known = self.local_facts(scope, subjects.clone());
-        // In a comparison, a member keeps a received fact only if it has one with the same subject,
-        // or one that the received fact may overrule. Otherwise every survey would copy its facts
-        // to all members.
+        let mut reply_facts = self.local_facts(scope, subjects.clone());
+        // In a comparison, this node stores a received fact only if it has a fact with the same
+        // subject, or a fact that the received one may overrule. Otherwise every survey would copy
+        // its facts to all members.
         if request.purpose == FactPurpose::Compare {
-            let has = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
+            let has_fact = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
                 // A grant for a repository may overrule the one for only its manifests. A tag has
                 // two subjects: `TagForNoIndexClients` is for clients that accept no image index,
-                // and `Tag` for the others.
-                let overruled = match subject {
+                // and `Tag` for the others. A fact about either may overrule the other.
+                let overruled_subject = match subject {
                     Subject::Access(grantee) => Some(Subject::manifests_only_access(*grantee)),
                     _ => subject.same_tag_for_other_clients(),
                 };
-                let is_known = has(subject) || overruled.as_ref().is_some_and(has);
-                // A rejected password is always kept, because it ends grants in other scopes.
-                is_known
-                    || (subject.server_password_grantee(scope).is_some() && fact.value().is_none())
+                let is_known =
+                    has_fact(subject) || overruled_subject.as_ref().is_some_and(has_fact);
+                // A server's rejection of a password is stored in any case, because it ends grants
+                // in other scopes.
+                let is_about_password = subject.server_password_grantee(scope).is_some();
+                is_known || (is_about_password && fact.value().is_none())
             });
         }
         self.merge(scope, facts);
-        let mut is_complete = true;
+        let mut have_all_replied = true;
         if request.purpose == FactPurpose::Survey {
             if self.started_at.elapsed() < JOINING_PERIOD {
                 let _ = timeout(
@@ -268,31 +282,38 @@ impl FactExchange {
                 )
                 .await;
             }
-            is_complete = self.survey(scope, &subjects).await;
-            known = self.local_facts(scope, subjects);
+            have_all_replied = self.survey(scope, &subjects).await;
+            reply_facts = self.local_facts(scope, subjects);
         }
-        known.retain(|(_, fact)| !fact.is_empty());
+        reply_facts.retain(|(_, fact)| !fact.is_empty());
         FactReply {
-            facts: SentFacts::new(known, WallTime::now()),
-            is_complete,
+            facts: SentFacts::new(reply_facts, WallTime::now()),
+            is_complete: have_all_replied,
         }
     }
 
     /// Converts the times of a request's facts to this node's clock.
     ///
-    /// An old timestamp may mean a slow clock or a delayed request, and only a round trip to the
-    /// sender tells which. If the round trip fails, the times are chosen so that they grant no
-    /// extra access: no value is made newer, and no withdrawal older.
-    async fn receive(&self, sender: NodeId, scope: &Scope, mut facts: SentFacts) -> Facts {
+    /// If the request seems to have been sent long ago, that may mean a slow clock or a delayed
+    /// request, and only a round trip to the sender tells which. If the round trip fails, the times
+    /// are chosen so that they grant no extra access: no value is made newer, and no withdrawal
+    /// older.
+    async fn convert_to_local_time(
+        &self,
+        sender: NodeId,
+        scope: &Scope,
+        mut facts: SentFacts,
+    ) -> Facts {
         let now = WallTime::now();
         // `sender_clock_offset` takes the earliest and the latest time, on this node's clock, at
-        // which the facts may have been sent.
+        // which the facts may have been sent. Here it assumes that they have taken no time to
+        // arrive, and its default result means that the clocks agree.
         if facts.has_times() && facts.sender_clock_offset(now, now) != ClockOffset::default() {
-            // A comparison of no facts is the round trip. A slower one than `CLOCK_TOLERANCE` would
-            // measure the offset too roughly.
+            // An empty comparison serves as the round trip. If it took longer than
+            // `CLOCK_TOLERANCE`, it would measure the offset too roughly.
             if let Some(roster) = self.members.roster()
                 && let Some(sender) = roster.other_members.get(&sender)
-                && let reply = self.ask(*sender, FactPurpose::Compare, scope, &[])
+                && let reply = self.send_and_get_offset(*sender, FactPurpose::Compare, scope, &[])
                 && let Ok(Some((_, offset))) = timeout(CLOCK_TOLERANCE, reply).await
             {
                 return facts.into_receiver_time(offset, now);
@@ -301,8 +322,8 @@ impl FactExchange {
         }
         // The facts may have been sent at any time up to now, so this corrects only for a clock
         // that is ahead.
-        let certain = facts.sender_clock_offset(WallTime::default(), now);
-        facts.into_receiver_time(certain, now)
+        let certain_offset = facts.sender_clock_offset(WallTime::default(), now);
+        facts.into_receiver_time(certain_offset, now)
     }
 
     /// Asks all members about the subjects that no recent survey has covered. Returns whether all
@@ -313,12 +334,13 @@ impl FactExchange {
             .get_or_insert_ref(scope, Arc::default)
             .clone();
         lock(&surveys.wanted).extend(subjects.iter().cloned());
-        let mut last = surveys.last.lock().await;
+        let mut recent = surveys.recent.lock().await;
         let roster = self.members.roster();
-        let has_same_members = std::mem::replace(&mut last.roster, roster) == last.roster;
-        last.subjects
-            .retain(|_, (ended, _)| has_same_members && ended.elapsed() < SURVEY_LIFETIME);
-        let is_due = |subject: &Subject| !last.subjects.contains_key(subject);
+        let has_same_members = std::mem::replace(&mut recent.roster, roster) == recent.roster;
+        recent
+            .subjects
+            .retain(|_, (ended_at, _)| has_same_members && ended_at.elapsed() < SURVEY_LIFETIME);
+        let is_due = |subject: &Subject| !recent.subjects.contains_key(subject);
         let mut due: Vec<Subject> = subjects
             .iter()
             .filter(|subject| is_due(subject))
@@ -336,26 +358,27 @@ impl FactExchange {
             }
         }
         if !due.is_empty() {
-            let own = self.local_facts(scope, due.clone());
-            let is_complete = self.compare_with_all(scope, &own).await;
-            let result = (Instant::now(), is_complete);
-            last.subjects
+            let local_facts = self.local_facts(scope, due.clone());
+            let have_all_replied = self.compare_with_all(scope, &local_facts).await;
+            let result = (Instant::now(), have_all_replied);
+            recent
+                .subjects
                 .extend(due.into_iter().map(|subject| (subject, result)));
         }
         let mut results = subjects
             .iter()
-            .filter_map(|subject| last.subjects.get(subject));
-        results.all(|(_, is_complete)| *is_complete)
+            .filter_map(|subject| recent.subjects.get(subject));
+        results.all(|(_, have_all_replied)| *have_all_replied)
     }
 
     /// Sends facts to all members, and merges theirs. Returns whether all have replied.
     async fn compare_with_all(&self, scope: &Scope, facts: &[(Subject, Fact)]) -> bool {
-        let members = self.members.others().len();
+        let peer_count = self.members.others().len();
         let compare = |member| self.send(member, FactPurpose::Compare, scope, facts);
         let replies = self.members.query_all(REPLY_TIMEOUT, compare).await;
-        let is_complete = replies.len() >= members;
+        let have_all_replied = replies.len() >= peer_count;
         self.merge(scope, replies.into_iter().flatten());
-        is_complete
+        have_all_replied
     }
 
     /// Sends facts to a member, and returns its facts about the same subjects.
@@ -366,15 +389,17 @@ impl FactExchange {
         scope: &Scope,
         facts: &[(Subject, Fact)],
     ) -> Option<Facts> {
-        let (reply, offset) = self.ask(member, purpose, scope, facts).await?;
-        let mut known = reply.into_receiver_time(offset, WallTime::now());
-        known.retain(|(subject, _)| facts.iter().any(|(sent, _)| sent == subject));
-        Some(known)
+        let (reply, offset) = self
+            .send_and_get_offset(member, purpose, scope, facts)
+            .await?;
+        let mut reply_facts = reply.into_receiver_time(offset, WallTime::now());
+        reply_facts.retain(|(subject, _)| facts.iter().any(|(sent, _)| sent == subject));
+        Some(reply_facts)
     }
 
-    /// Like [`Self::send`], but returns the reply unconverted, with the offset of the member's
-    /// clock.
-    async fn ask(
+    /// Like [`Self::send`], but returns the reply's facts with their times on the member's clock,
+    /// and the offset of that clock.
+    async fn send_and_get_offset(
         &self,
         member: Member,
         purpose: FactPurpose,
@@ -402,7 +427,7 @@ impl FactExchange {
         self.members
             .ranked_as_home_of(&name)
             .into_iter()
-            .take(HOMES)
+            .take(HOME_COUNT)
             .collect()
     }
 }
@@ -413,13 +438,13 @@ fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
     match (subject, before.value()) {
         // A witness is only a blob with which access is tested, and no client is served from it.
         (Subject::Witness, _) => false,
-        // A hub's description of a model has counters that change with every request. The
-        // description belongs to a revision, such as a branch, and the revision's own fact says
-        // when it has moved.
+        // A hub's description of a model has counters that change with every request. Such a
+        // description, like a listing of files, belongs to a revision, such as a branch. The
+        // revision's own fact says when the branch has moved.
         _ if subject.is_hub_metadata() => false,
         (_, Some(value)) => after.value() != Some(value),
-        // Every pull from a registry with tokens begins with this refusal, so it is not sent to all
-        // members.
+        // Every pull from a registry with tokens begins with a refusal of a request without
+        // credentials, so that refusal is not sent to all members.
         (Subject::Access(Grantee::NoCredentials), None) => false,
         // If nothing is known of a client's access, the home may be new and lack an earlier grant
         // that other members have. So a refusal is assumed to end such a grant.

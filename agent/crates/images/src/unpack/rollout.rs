@@ -1,10 +1,10 @@
-//! Unpacks the new image of a rolling update, which extracts its layers into containerd's
-//! snapshots, on nodes that have not pulled it yet.
+//! Unpacks the new image of a rolling update on the nodes that have not pulled it yet.
 //!
 //! When containerd on one node pulls a new image of a repository for which the configuration sets
 //! `unpack`, that node tells the repository's home, a member that is chosen from the repository's
 //! name. The home tells all members once. The members that run another image of the repository
-//! unpack the new one.
+//! unpack the new one. What they are told is the image's *plan*: its name, its platform and its
+//! layers.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -31,12 +31,12 @@ use crate::plan::{PlanError, UnpackPlan};
 
 /// A manifest counts as new for this long after containerd has stored it. An image is announced
 /// only once in this time.
-const NEW_FOR: Duration = Duration::from_secs(60);
+const NEW_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long containerd may take to store a manifest and its configuration.
+/// How long the agent waits for containerd to store a manifest and the image's configuration.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the agent checks whether containerd has stored them.
+/// How often the agent checks whether containerd has stored a manifest or a configuration.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the home has to confirm an announcement. After that, this node tells all members.
@@ -45,15 +45,15 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a home tries to tell all members.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of manifests that are examined at once. Further ones wait in the channel of served
-/// manifests, which drops its oldest when it is full.
-const WATCHED_MAX: usize = 64;
+/// The number of manifests that are examined at once. Further ones wait in the channel of
+/// `subscribe_to_served_manifests`, which drops its oldest when it is full.
+const EXAMINED_MANIFESTS_MAX: usize = 64;
 
 /// The number of announced images that are remembered. A forgotten one may be announced again.
-const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
+const SEEN_IMAGES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// The number of announced images that may wait on this node. Further ones are not unpacked ahead
-/// of their pulls.
+/// The number of announced images that may wait to be unpacked on this node. Further ones are not
+/// unpacked ahead of their pulls.
 const QUEUED_MAX: usize = 16;
 
 /// Announces and receives the images of rolling updates.
@@ -61,10 +61,11 @@ pub(crate) struct Rollouts {
     repositories: RepositoryPolicies,
     inventory: Arc<Inventory>,
     members: MemberClient,
-    /// The images that were recently announced, each as its repository and its top snapshot.
+    /// The images that were recently announced, each as its repository and its chain ID. That ID
+    /// names the top snapshot, and so stands for all layers.
     seen: Expiring<(String, Digest)>,
-    queue: mpsc::Sender<UnpackPlan>,
-    queued: tokio::sync::Mutex<mpsc::Receiver<UnpackPlan>>,
+    queue_sender: mpsc::Sender<UnpackPlan>,
+    queue_receiver: tokio::sync::Mutex<mpsc::Receiver<UnpackPlan>>,
 }
 
 impl Rollouts {
@@ -73,20 +74,20 @@ impl Rollouts {
         inventory: Arc<Inventory>,
         members: MemberClient,
     ) -> Self {
-        let (queue, queued) = mpsc::channel(QUEUED_MAX);
+        let (queue_sender, queue_receiver) = mpsc::channel(QUEUED_MAX);
         Self {
             repositories,
             inventory,
             members,
-            seen: Expiring::new(SEEN_MAX, NEW_FOR),
-            queue,
-            queued: queued.into(),
+            seen: Expiring::new(SEEN_IMAGES_MAX, NEW_PERIOD),
+            queue_sender,
+            queue_receiver: queue_receiver.into(),
         }
     }
 
     /// Returns the next image that a member has announced.
     pub(crate) async fn next_announced_plan(&self) -> Option<UnpackPlan> {
-        self.queued.lock().await.recv().await
+        self.queue_receiver.lock().await.recv().await
     }
 
     /// Announces the new images that this node's containerd pulls.
@@ -105,38 +106,42 @@ impl Rollouts {
             }
         });
         let examine = |(scope, manifest): (Scope, ResolvedTag)| async move {
-            if let Ok(Some(plan)) = timeout(PLAN_TIMEOUT, self.plan(scope, manifest.into())).await {
+            let plan = self.plan_if_new(scope, manifest.into());
+            if let Ok(Some(plan)) = timeout(PLAN_TIMEOUT, plan).await {
                 self.announce(plan).await;
             }
         };
-        served.for_each_concurrent(WATCHED_MAX, examine).await;
+        served
+            .for_each_concurrent(EXAMINED_MANIFESTS_MAX, examine)
+            .await;
     }
 
     /// Returns the plan for a manifest that a registry has served as an image, once containerd has
-    /// stored it. A registry checks that the layers of an image's manifest are in its repository,
-    /// so the plan names no layer of another repository.
-    async fn plan(&self, scope: Scope, manifest: ImageContent) -> Option<UnpackPlan> {
-        // The proxy records the repository's name just after its first manifest, so the name may
-        // not be there yet.
+    /// stored it. Returns `None` if the manifest is not new or has no plan, or if `unpack` is not
+    /// set for its repository. A registry checks that the layers of an image's manifest are in its
+    /// repository, so the plan names no layer of another repository.
+    async fn plan_if_new(&self, scope: Scope, manifest: ImageContent) -> Option<UnpackPlan> {
+        // The proxy records the repository's name just after it has served the repository's first
+        // manifest, so the name may not be there yet.
         sleep(POLL_INTERVAL).await;
         let repository = self.inventory.facts.trusted_repository_name(&scope)?;
         if !self.repositories.policy(&repository).unpack {
             return None;
         }
         let name: ImageName = format!("{repository}@{}", manifest.digest).parse().ok()?;
-        if self.wait_until_stored(manifest).await > NEW_FOR {
+        let stored_for = self.wait_until_stored(manifest).await;
+        if stored_for > NEW_PERIOD {
             return None;
         }
         let content = &self.inventory.content;
-        let log = |error: &PlanError| log_skipped(&name, &error.to_string());
-        // The field `manifest` is the type of a manifest, and `None` for a blob.
-        let manifest = image_manifest(
+        let log_error = |error: &PlanError| log_skipped(&name, &error.to_string());
+        let manifest = parse_image_manifest(
             manifest.manifest_type?,
             &content.read_manifest_or_config(manifest).await?,
         );
-        let manifest = manifest.inspect_err(log).ok()?;
+        let manifest = manifest.inspect_err(log_error).ok()?;
         let (digest, length) = UnpackPlan::config_digest_and_length(&manifest)
-            .inspect_err(log)
+            .inspect_err(log_error)
             .ok()?;
         let config = ImageContent {
             digest,
@@ -145,11 +150,11 @@ impl Rollouts {
         };
         self.wait_until_stored(config).await;
         let config = content.read_manifest_or_config(config).await?;
-        // Only a trusted registry's repositories have a recorded name, and their blobs are shared
-        // under their plain digests.
-        let task = |digest| Some(TaskId::blob(digest));
-        let plan = UnpackPlan::new(name.clone(), &manifest, &config, task);
-        plan.inspect_err(log).ok()
+        // Only a trusted registry's repositories have a recorded name, and the task of a blob from
+        // such a registry is named by the blob's digest alone.
+        let task_of = |digest| Some(TaskId::blob(digest));
+        let plan = UnpackPlan::new(name.clone(), &manifest, &config, task_of);
+        plan.inspect_err(log_error).ok()
     }
 
     /// Waits until containerd has a manifest or a blob, and returns for how long it has had it.
@@ -167,16 +172,17 @@ impl Rollouts {
             return;
         }
         // The inner `None` means that this node is the home. A home replies `false` if its
-        // configuration does not set `unpack` for the repository.
+        // configuration does not set `unpack` for the repository. Unless another member replies
+        // `true` as the home, this node tells all members itself.
         if let Some(&Some(home)) = self
             .members
             .ranked_as_home_of(plan.name.qualified_repository())
             .first()
         {
-            let told = self
+            let reply = self
                 .members
                 .ask_yes_or_no(home, ImageRequest::BroadcastRollout(plan.clone()));
-            if timeout(ANNOUNCE_TIMEOUT, told).await == Ok(Some(true)) {
+            if timeout(ANNOUNCE_TIMEOUT, reply).await == Ok(Some(true)) {
                 return;
             }
         }
@@ -187,7 +193,7 @@ impl Rollouts {
     /// recently, or does not unpack the images of its repository.
     pub(crate) fn enqueue_if_new(&self, plan: &UnpackPlan) -> bool {
         let is_new = self.is_enabled_for(plan) && self.record_if_unseen(plan);
-        if is_new && self.queue.try_send(plan.clone()).is_err() {
+        if is_new && self.queue_sender.try_send(plan.clone()).is_err() {
             let reason = format!("{QUEUED_MAX} images are waiting already");
             log_skipped(&plan.name, &reason);
         }
@@ -220,10 +226,10 @@ impl Rollouts {
     }
 }
 
-/// Parses a manifest that was served as `kind`. If it declares another type, the registry may not
-/// have checked its layers, and they could be those of another repository.
-fn image_manifest(kind: ManifestType, body: &[u8]) -> Result<Manifest, PlanError> {
-    ImageManifest::parse(media_type(kind), body).ok_or(PlanError::NotAnImage)?;
+/// Parses a manifest that was served as `served_type`. If the manifest declares another type, the
+/// registry may not have checked its layers, and they could be those of another repository.
+fn parse_image_manifest(served_type: ManifestType, body: &[u8]) -> Result<Manifest, PlanError> {
+    ImageManifest::parse(media_type(served_type), body).ok_or(PlanError::NotAnImage)?;
     Manifest::parse(body).map_err(|_| PlanError::NotAnImage)
 }
 
@@ -239,7 +245,7 @@ mod tests {
         let layer = json!({"digest": format!("sha256:{}", "a".repeat(64)), "size": 9});
         for (declared, is_image) in [(OCI_MANIFEST, true), (OCI_INDEX, false)] {
             let body = json!({"mediaType": declared, "layers": [layer]}).to_string();
-            let parsed = image_manifest(ManifestType::OciImage, body.as_bytes());
+            let parsed = parse_image_manifest(ManifestType::OciImage, body.as_bytes());
             assert_eq!(parsed.is_ok(), is_image, "{declared}");
         }
     }

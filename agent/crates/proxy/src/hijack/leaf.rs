@@ -19,29 +19,30 @@ const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// How far a leaf is backdated, for clients (containers, virtual machines) whose clocks are behind.
 const BACKDATE: Duration = Duration::from_secs(60 * 60);
 
-/// A leaf is replaced this long before it expires, so that it outlasts a handshake or a TLS
-/// session.
+/// A leaf is replaced this long before it expires, so that a leaf which a client has just got
+/// outlasts the handshake or the TLS session.
 const REPLACEMENT_MARGIN: Duration = Duration::from_secs(60 * 60);
 
-/// A leaf is also used this long before the time at which it was minted. Concurrent handshakes read
-/// the clock and take the lock in different orders, and should still share a leaf.
+/// A handshake may reuse a leaf that was minted up to this long after the handshake read the clock.
+/// Concurrent handshakes may take the lock of the cached leaves in another order than they have
+/// read the clock, and should still share a leaf.
 const CLOCK_SLACK: Duration = Duration::from_secs(60);
 
 /// Number of cached leaves. The least recently used is evicted; minting takes well under a
 /// millisecond.
 const LEAVES_MAX: usize = 100;
 
-/// An unusable CA or leaf. Mostly a configuration error, with exceptions such as
-/// [`LeafError::Mint`].
+/// An unusable CA or leaf. The variants about the CA's certificate and key are configuration
+/// errors.
 #[derive(Debug, thiserror::Error)]
 pub enum LeafError {
-    /// The certificate cannot be read.
+    /// The CA's certificate cannot be parsed.
     #[error("the CA certificate cannot be read")]
     Certificate,
-    /// The key cannot be read.
+    /// The CA's key cannot be parsed.
     #[error("the CA key cannot be read")]
     Key(#[source] rcgen::Error),
-    /// The key belongs to another certificate.
+    /// The CA's key belongs to another certificate.
     #[error("the CA key does not belong to the CA certificate")]
     OtherKey,
     /// A leaf could not be signed, for example because the host is not a valid certificate name.
@@ -55,7 +56,7 @@ pub enum LeafError {
 /// A CA that mints leaves.
 pub(super) struct LeafIssuer {
     issuer: Issuer<'static, KeyPair>,
-    chain: Vec<CertificateDer<'static>>,
+    ca_chain: Vec<CertificateDer<'static>>,
     /// The key of all leaves, generated at startup and never stored. It is used in every handshake,
     /// whereas the CA's key only signs certificates.
     leaf_key: KeyPair,
@@ -64,17 +65,17 @@ pub(super) struct LeafIssuer {
 
 struct Leaf {
     identity: ServerIdentity,
-    /// The period in which the leaf is reused. It has a start, so that a leaf from the future is
-    /// replaced after the clock is set back.
-    in_use: Range<SystemTime>,
+    /// The period has a start so that, after the clock is set back, a leaf that now seems to be
+    /// from the future is replaced.
+    reuse_period: Range<SystemTime>,
 }
 
 impl LeafIssuer {
     /// Returns the CA, or `None` if the certificate may not issue others.
     pub(super) fn new(pair: &CertificatePair) -> Result<Option<Self>, LeafError> {
-        let first = pair.chain.first().ok_or(LeafError::Certificate)?;
+        let ca_der = pair.chain.first().ok_or(LeafError::Certificate)?;
         let (_, certificate) =
-            X509Certificate::from_der(first).map_err(|_| LeafError::Certificate)?;
+            X509Certificate::from_der(ca_der).map_err(|_| LeafError::Certificate)?;
         if !certificate.is_ca() {
             return Ok(None);
         }
@@ -82,11 +83,11 @@ impl LeafIssuer {
         if key.subject_public_key_info() != certificate.public_key().raw {
             return Err(LeafError::OtherKey);
         }
-        let issuer = Issuer::from_ca_cert_der(first, key).map_err(|_| LeafError::Certificate)?;
+        let issuer = Issuer::from_ca_cert_der(ca_der, key).map_err(|_| LeafError::Certificate)?;
         let leaf_key = KeyPair::generate().map_err(LeafError::Mint)?;
         Ok(Some(Self {
             issuer,
-            chain: pair.chain.clone(),
+            ca_chain: pair.chain.clone(),
             leaf_key,
             leaves: LruTable::default(),
         }))
@@ -102,7 +103,10 @@ impl LeafIssuer {
         // Minting is quick and synchronous. Holding the lock lets concurrent handshakes share one
         // leaf.
         let mut leaves = self.leaves.lock();
-        if let Some(leaf) = leaves.get(host).filter(|leaf| leaf.in_use.contains(&now)) {
+        if let Some(leaf) = leaves
+            .get(host)
+            .filter(|leaf| leaf.reuse_period.contains(&now))
+        {
             return Ok(leaf.identity.clone());
         }
         let identity = self.mint(host, now)?;
@@ -110,7 +114,7 @@ impl LeafIssuer {
             host.to_owned(),
             Leaf {
                 identity: identity.clone(),
-                in_use: now - CLOCK_SLACK..now + LIFETIME - REPLACEMENT_MARGIN,
+                reuse_period: now - CLOCK_SLACK..now + LIFETIME - REPLACEMENT_MARGIN,
             },
         );
         Ok(identity)
@@ -119,8 +123,8 @@ impl LeafIssuer {
     fn mint(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
         // The host becomes the subject alternative name, as an IP address or else as a DNS name.
         let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
-        // Clients use only the alternative name. Omit the common name: GnuTLS treats it as a host
-        // name, which the CA may not be allowed to sign.
+        // Clients use only the alternative name. The common name is omitted, because GnuTLS treats
+        // it as a host name, for which the CA's name constraints might not allow a certificate.
         params.distinguished_name = DistinguishedName::new();
         params
             .distinguished_name
@@ -135,7 +139,7 @@ impl LeafIssuer {
             .signed_by(&self.leaf_key, &self.issuer)
             .map_err(LeafError::Mint)?;
         let mut chain = vec![leaf.der().clone()];
-        chain.extend(self.chain.iter().cloned());
+        chain.extend(self.ca_chain.iter().cloned());
         let key = PrivatePkcs8KeyDer::from(self.leaf_key.serialize_der()).into();
         ServerIdentity::for_tunnel(CertificatePair { chain, key }).map_err(LeafError::Unusable)
     }
@@ -147,7 +151,7 @@ mod tests {
     use super::*;
     use rcgen::BasicConstraints;
 
-    fn ca(key: &KeyPair) -> CertificatePair {
+    fn ca_pair(key: &KeyPair) -> CertificatePair {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         CertificatePair {
@@ -158,22 +162,22 @@ mod tests {
 
     #[test]
     fn a_leaf_is_reused_until_it_nearly_expires() {
-        let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
+        let issuer = LeafIssuer::new(&ca_pair(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
-        let first = authority.get_or_mint_leaf("a.example", now).unwrap();
+        let first = issuer.get_or_mint_leaf("a.example", now).unwrap();
         assert!(
             first.ptr_eq(
-                &authority
+                &issuer
                     .get_or_mint_leaf("a.example", now + Duration::from_secs(22 * 3600))
                     .unwrap()
             )
         );
-        assert!(!first.ptr_eq(&authority.get_or_mint_leaf("b.example", now).unwrap()));
+        assert!(!first.ptr_eq(&issuer.get_or_mint_leaf("b.example", now).unwrap()));
         assert!(
             !first.ptr_eq(
-                &authority
+                &issuer
                     .get_or_mint_leaf("a.example", now + Duration::from_secs(23 * 3600))
                     .unwrap()
             )
@@ -182,79 +186,87 @@ mod tests {
 
     #[test]
     fn a_leaf_from_the_future_is_replaced() {
-        let pair = ca(&KeyPair::generate().unwrap());
-        let authority = LeafIssuer::new(&pair).unwrap().unwrap();
+        let pair = ca_pair(&KeyPair::generate().unwrap());
+        let issuer = LeafIssuer::new(&pair).unwrap().unwrap();
         let now = SystemTime::now();
-        let from_future = authority
+        let from_future = issuer
             .get_or_mint_leaf("a.example", now + 2 * BACKDATE)
             .unwrap();
-        assert!(!from_future.ptr_eq(&authority.get_or_mint_leaf("a.example", now).unwrap()));
+        assert!(!from_future.ptr_eq(&issuer.get_or_mint_leaf("a.example", now).unwrap()));
     }
 
     /// Checks the median, so that a busy machine does not fail the test.
     #[test]
     fn a_leaf_is_minted_within_five_milliseconds() {
-        let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
+        let issuer = LeafIssuer::new(&ca_pair(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
-        let mut times: Vec<Duration> = (0..99)
+        let mut mint_times: Vec<Duration> = (0..99)
             .map(|host| {
                 let start = std::time::Instant::now();
-                authority
+                issuer
                     .get_or_mint_leaf(&format!("h{host}.example"), now)
                     .unwrap();
                 start.elapsed()
             })
             .collect();
-        times.sort_unstable();
+        mint_times.sort_unstable();
+        // Of the 99 sorted times, index 49 is the median and index 98 the maximum.
         println!(
             "a leaf is minted in {:?}, at the most in {:?}",
-            times[49], times[98]
+            mint_times[49], mint_times[98]
         );
-        assert!(times[49] <= Duration::from_millis(5), "{:?}", times[49]);
+        assert!(
+            mint_times[49] <= Duration::from_millis(5),
+            "{:?}",
+            mint_times[49]
+        );
     }
 
     #[test]
     fn the_cache_of_leaves_is_bounded() {
-        let authority = LeafIssuer::new(&ca(&KeyPair::generate().unwrap()))
+        let issuer = LeafIssuer::new(&ca_pair(&KeyPair::generate().unwrap()))
             .unwrap()
             .unwrap();
         let now = SystemTime::now();
-        let first = authority.get_or_mint_leaf("h.example", now).unwrap();
+        let first = issuer.get_or_mint_leaf("h.example", now).unwrap();
         for host in 0..LEAVES_MAX {
-            authority
+            issuer
                 .get_or_mint_leaf(&format!("h{host}.example"), now)
                 .unwrap();
         }
-        assert_eq!(authority.leaves.lock().len(), LEAVES_MAX);
-        assert!(!first.ptr_eq(&authority.get_or_mint_leaf("h.example", now).unwrap()));
+        assert_eq!(issuer.leaves.lock().len(), LEAVES_MAX);
+        assert!(!first.ptr_eq(&issuer.get_or_mint_leaf("h.example", now).unwrap()));
     }
 
     #[test]
     fn a_non_ca_is_distinguished_from_an_invalid_pair() {
         let key = KeyPair::generate().unwrap();
-        let plain = CertificateParams::new(["a.example".to_owned()])
+        let non_ca = CertificateParams::new(["a.example".to_owned()])
             .unwrap()
             .self_signed(&key)
             .unwrap();
-        let plain = CertificatePair {
-            chain: vec![plain.into()],
+        let non_ca = CertificatePair {
+            chain: vec![non_ca.into()],
             key: key.serialize_der().try_into().unwrap(),
         };
-        assert!(LeafIssuer::new(&plain).unwrap().is_none());
-        let mut other = ca(&key);
-        other.key = KeyPair::generate()
+        assert!(LeafIssuer::new(&non_ca).unwrap().is_none());
+        let mut invalid = ca_pair(&key);
+        invalid.key = KeyPair::generate()
             .unwrap()
             .serialize_der()
             .try_into()
             .unwrap();
-        assert!(matches!(LeafIssuer::new(&other), Err(LeafError::OtherKey)));
-        other.key = PrivatePkcs8KeyDer::from(b"nonsense".to_vec()).into();
-        assert!(matches!(LeafIssuer::new(&other), Err(LeafError::Key(_))));
-        other.chain = vec![b"nonsense".to_vec().into()];
         assert!(matches!(
-            LeafIssuer::new(&other),
+            LeafIssuer::new(&invalid),
+            Err(LeafError::OtherKey)
+        ));
+        invalid.key = PrivatePkcs8KeyDer::from(b"nonsense".to_vec()).into();
+        assert!(matches!(LeafIssuer::new(&invalid), Err(LeafError::Key(_))));
+        invalid.chain = vec![b"nonsense".to_vec().into()];
+        assert!(matches!(
+            LeafIssuer::new(&invalid),
             Err(LeafError::Certificate)
         ));
     }

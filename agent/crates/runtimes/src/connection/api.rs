@@ -29,7 +29,7 @@ use crate::{containerd, crio};
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 const DOCKER_PID_FILE: &str = "/run/docker.pid";
 
-/// A longer response of docker is an error. Those of the test have a few KiB.
+/// A longer response from docker is an error. Its responses during the test have a few KiB.
 const DOCKER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A dummy token for the test's pull. Given a token, docker signs in nowhere, and so sends no
@@ -37,8 +37,8 @@ const DOCKER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// <https://github.com/moby/moby/blob/v20.10.24/distribution/registry.go>
 const DOCKER_CREDENTIALS: &str = r#"{"registrytoken":"none"}"#;
 
-/// How long a runtime may take to accept pulls. containerd refuses them for a moment after its
-/// start.
+/// How long to wait until a runtime is ready for pulls. containerd refuses them for a moment after
+/// its start.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -52,18 +52,19 @@ impl fmt::Display for CriOff {
     }
 }
 
-/// A way to give a runtime orders.
+/// The interface through which a runtime is told to pull: its socket, or podman's command line.
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeApi {
     runtime: Runtime,
-    /// The runtime's socket, or podman's program. `None` if it does not exist or must not be used.
+    /// The runtime's socket, or podman's program. `None` if it does not exist, or if `find` rules
+    /// out its use.
     path: Option<PathBuf>,
 }
 
 impl RuntimeApi {
     pub(super) fn find(setup: &RuntimeSetup<'_>) -> Self {
-        // `setup.root` is the directory at which this process sees the host's `/`. `is_host` says
-        // that this directory is `/` itself.
+        // `setup.root` is the directory at which this process sees the host's `/`. This closure
+        // turns a path on the host into a path for this process.
         let locate = |path: &str| {
             setup
                 .root
@@ -77,11 +78,13 @@ impl RuntimeApi {
                 // systemd listens on the default socket even while docker is stopped. A connection
                 // would start docker and its containers, so the socket is used only if docker has a
                 // PID file.
-                let default = locate(DOCKER_PID_FILE).exists().then_some(DOCKER_SOCKET);
-                docker_host.strip_prefix("unix://").or(default).map(locate)
+                let default_socket = locate(DOCKER_PID_FILE).exists().then_some(DOCKER_SOCKET);
+                let configured_socket = docker_host.strip_prefix("unix://");
+                configured_socket.or(default_socket).map(locate)
             }
             Runtime::Crio => Some(locate(crio::SOCKET)),
-            Runtime::Podman if setup.root.is_host() => installed("podman"),
+            // podman is run only if this process's `/` is the host's.
+            Runtime::Podman if setup.root.is_host() => find_program("podman"),
             Runtime::Podman => None,
         };
         Self {
@@ -103,7 +106,7 @@ impl RuntimeApi {
         if runtime == Runtime::Podman {
             return Ok(None);
         }
-        let checked = async {
+        let check = async {
             if runtime == Runtime::Docker {
                 let info = ask_docker(path, Request::get("/info")).await?;
                 return Ok(Some(serde_json::from_slice(&info)?));
@@ -118,9 +121,9 @@ impl RuntimeApi {
             }
             Ok(None)
         };
-        let checked = timeout(READY_TIMEOUT, checked).await;
-        let checked = checked.unwrap_or_else(|_| Err(anyhow!("it does not respond")));
-        checked.with_context(|| format!("{runtime} accepts no pull"))
+        let result = timeout(READY_TIMEOUT, check).await;
+        let result = result.unwrap_or_else(|_| Err(anyhow!("it does not respond")));
+        result.with_context(|| format!("{runtime} accepts no pull"))
     }
 
     /// Pulls an image by its digest. The test's image does not exist, so the pull is expected to
@@ -137,7 +140,7 @@ impl RuntimeApi {
 }
 
 /// Looks for a program in the directories of `PATH`.
-fn installed(program: &str) -> Option<PathBuf> {
+fn find_program(program: &str) -> Option<PathBuf> {
     let directories = std::env::var_os("PATH")?;
     let mut paths = std::env::split_paths(&directories).map(|directory| directory.join(program));
     paths.find(|path| path.is_file())
@@ -153,7 +156,8 @@ async fn pull_with_docker(socket: &Path, repository: &str, digest: &str) -> anyh
     ask_docker(socket, request).await.map(drop)
 }
 
-/// podman gets a temporary storage, because it would otherwise create one for root.
+/// podman gets a temporary directory for its storage, because it would otherwise create lasting
+/// storage directories for the user root.
 async fn pull_with_podman(program: &Path, image: &str) -> anyhow::Result<()> {
     let storage = tempfile::tempdir()?;
     let mut podman = Command::new(program);
@@ -171,7 +175,7 @@ async fn pull_with_podman(program: &Path, image: &str) -> anyhow::Result<()> {
 async fn ask_docker(socket: &Path, request: Builder) -> anyhow::Result<Vec<u8>> {
     let request = request.header(HOST, "docker").body(String::new())?;
     let response = send(UnixStream::connect(socket).await?, request).await?;
-    // The head owns the connection, so it must outlive the body.
+    // The response's head owns the connection, so it must outlive the body.
     let (_head, body) = response.into_parts();
     let body = Limited::new(body, DOCKER_RESPONSE_BYTES_MAX)
         .collect()

@@ -23,11 +23,12 @@ use crate::hub;
 /// be far away.
 const AGENT_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for a stalled agent. Without peers, an agent falls back to the upstream in under a
-/// second.
+/// How long the agent may send nothing before this command falls back to the upstream. A working
+/// agent needs less: if its peers do not deliver, it turns to the upstream in under a second.
 const AGENT_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for a stalled response if there is no fallback.
+/// How long a server may send nothing if this command has no other to fall back to. That server is
+/// the upstream, or the agent with `--notbs`.
 const UPSTREAM_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An upper bound for the body of an agent's own refusal, which is one line with at most a host
@@ -37,7 +38,7 @@ const REFUSAL_BYTES_MAX: usize = 1024;
 /// Where a request is sent.
 #[derive(Clone, Copy)]
 pub(super) enum FetchRoute<'a> {
-    /// The agent at this address.
+    /// The agent, with its address.
     Agent(&'a str),
     /// The upstream itself.
     Upstream(&'a DirectClient),
@@ -46,7 +47,8 @@ pub(super) enum FetchRoute<'a> {
 /// The reason that a response did not complete the file.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AttemptError {
-    /// The response is missing, broke off, stalled or was too slow. The text is a full message.
+    /// No response came, or it broke off, stalled or was too slow. The text is the whole message
+    /// for the user.
     #[error("{0}")]
     Broken(String),
     /// The response has an error status.
@@ -56,8 +58,9 @@ pub(super) enum AttemptError {
         who: String,
         status: StatusCode,
         /// Whether the upstream was asked directly, or the agent has relayed a refusal that a
-        /// direct request would only repeat. The name of this field appears in the `--verbose` log
-        /// of `dfget`, this command's mode for Dragonfly v1's scripts.
+        /// direct request would only repeat. The field is named after the *source*, which is
+        /// Dragonfly v1's word for the upstream. That name appears in the `--verbose` log of
+        /// `dfget`, this command's mode for Dragonfly v1's scripts.
         by_source: bool,
         /// What a model hub says about the error.
         explanation: Option<String>,
@@ -73,8 +76,8 @@ pub(super) enum AttemptError {
 }
 
 impl AttemptError {
-    pub(super) fn stalled(who: &str, after: Duration) -> Self {
-        Self::Broken(format!("{who} sent nothing for {} s", after.as_secs()))
+    pub(super) fn stalled(who: &str, silence: Duration) -> Self {
+        Self::Broken(format!("{who} sent nothing for {} s", silence.as_secs()))
     }
 }
 
@@ -113,7 +116,7 @@ impl FetchRoute<'_> {
     /// Returns the timeout for a stalled response.
     ///
     /// `--notbs` (Dragonfly v1's "not back to source") forbids the fallback from the agent to the
-    /// upstream, so there is nothing to gain from giving up early.
+    /// upstream, so with that flag there is nothing to gain from giving up on the agent early.
     pub(super) fn stall_timeout(self, options: &GetOptions) -> Duration {
         match self {
             Self::Agent(_) if !options.notbs => AGENT_STALL_TIMEOUT,
@@ -163,9 +166,9 @@ fn upstream_name(url: &Uri) -> String {
 /// directly: each wrong password counts towards an account lockout, and each extra request towards
 /// a longer ban.
 ///
-/// Other refusals may be the agent's own. They may also come from another server, if the host's
-/// name resolves to another address for the agent than for this command. A direct request after
-/// those is harmless.
+/// Refusals other than those that are recognised here may be the agent's own. They may also come
+/// from another server, if the host's name resolves to another address for the agent than for this
+/// command. A direct request after such a refusal is harmless.
 async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     match response.status() {
         _ if proxy_status::is_agent_error(response.headers()) => false,
@@ -187,30 +190,31 @@ async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     }
 }
 
-/// Returns whether a body is that of a 403 which the agent has generated itself. Older releases of
-/// the agent do not say so in `Proxy-Status`.
-fn is_older_agents_refusal(text: &[u8]) -> bool {
-    text.starts_with(b"this proxy does not connect to ")
-        || text.starts_with(b"this port serves only models ")
-        || text.ends_with(b" did not answer\n")
+/// Returns whether a body is that of a 403 which the agent has generated itself. This check is for
+/// older releases of the agent, which do not mark their own errors in `Proxy-Status`.
+fn is_older_agents_refusal(body: &[u8]) -> bool {
+    body.starts_with(b"this proxy does not connect to ")
+        || body.starts_with(b"this port serves only models ")
+        || body.ends_with(b" did not answer\n")
 }
 
 /// Returns the value of [`FILE_REQUEST_HEADER`], the header that asks the agent to serve the file
-/// from the swarm. It has the values of `--filter`, `--identifier` and `--digest`.
+/// from the swarm. The value is a URL-encoded list of the options `--filter`, `--identifier` and
+/// `--digest`.
 fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
-    let mut form = form_urlencoded::Serializer::new(String::new());
+    let mut fields = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
         ("filter", &options.filter),
         ("identifier", &options.identifier),
     ] {
         if !value.is_empty() {
-            form.append_pair(name, value);
+            fields.append_pair(name, value);
         }
     }
     if let Some(digest) = &options.digest {
-        form.append_pair("digest", &digest.to_string());
+        fields.append_pair("digest", &digest.to_string());
     }
-    form.finish().try_into().ok()
+    fields.finish().try_into().ok()
 }
 
 /// Describes an upstream failure for this command's user. The error's own messages would refer to

@@ -1,5 +1,6 @@
-//! Writes the log of `dfget` to `logs/dfclient.log` in the directory `--home`, in Dragonfly v1's
-//! format.
+//! Writes the log of `dfget`, the mode in which `darter get` stands in for Dragonfly v1's command
+//! of that name. The log has Dragonfly v1's format, and is `logs/dfclient.log` in the directory
+//! that `--home` names.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -16,7 +17,7 @@ use super::log_file;
 pub(super) const TIMESTAMP_CHARS_WITHOUT_MILLIS: usize = 19;
 
 /// The length of `2026-12-21 12:00:00.000`.
-const TIME_CHARS_TO_MILLISECONDS: usize = 23;
+const TIMESTAMP_CHARS_WITH_MILLIS: usize = 23;
 
 /// The severity of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,19 +29,25 @@ pub(super) enum Level {
 
 /// The log of one invocation of `dfget`.
 pub(super) struct DfgetLog {
+    /// `None` if the file could not be opened.
     file: Option<Mutex<LogFile>>,
-    /// Dragonfly v1's name for the identifier of an invocation, which tells its lines from those of
-    /// others in the same file.
-    sign: String,
-    verbose: bool,
-    /// Whether each line also goes to standard output.
-    console: bool,
+    /// Tells the lines of this invocation from those of others in the same file. Dragonfly v1 calls
+    /// it the `sign`.
+    invocation_id: String,
+    is_verbose: bool,
+    /// Whether each line goes to standard output as well as to the file.
+    prints_to_stdout: bool,
 }
 
 impl DfgetLog {
     /// Opens the log. A failure is reported but does not stop the download.
-    pub(super) fn open(home: &Path, sign: &str, verbose: bool, console: bool) -> Self {
-        let path = log_file(home);
+    pub(super) fn open(
+        home_directory: &Path,
+        invocation_id: &str,
+        is_verbose: bool,
+        prints_to_stdout: bool,
+    ) -> Self {
+        let path = log_file(home_directory);
         let file = match LogFile::open(&path) {
             Ok(file) => Some(file),
             Err(error) => {
@@ -50,15 +57,15 @@ impl DfgetLog {
         };
         Self {
             file: file.map(Mutex::new),
-            sign: sign.to_owned(),
-            verbose,
-            console,
+            invocation_id: invocation_id.to_owned(),
+            is_verbose,
+            prints_to_stdout,
         }
     }
 
-    /// Writes one line. A debug line needs `--verbose`.
+    /// Writes one line. A debug line is written only with `--verbose`.
     pub(super) fn write_line(&self, level: Level, message: &str) {
-        if level == Level::Debug && !self.verbose {
+        if level == Level::Debug && !self.is_verbose {
             return;
         }
         let level = match level {
@@ -68,26 +75,27 @@ impl DfgetLog {
         };
         let line = format!(
             "{} {level} sign:{} : {}",
-            truncated_utc_now(TIME_CHARS_TO_MILLISECONDS),
-            self.sign,
+            truncated_utc_now(TIMESTAMP_CHARS_WITH_MILLIS),
+            self.invocation_id,
             message.replace(['\n', '\r'], " ")
         );
         if let Some(file) = &self.file {
-            // Use one write, because other invocations share the file. A failed write is ignored,
-            // because it must not stop the download.
+            // The line and its newline are one write, because other invocations share the file. A
+            // failed write is ignored, because it must not stop the download.
             let _ = lock(file).write_all(format!("{line}\n").as_bytes());
         }
-        if self.console {
+        if self.prints_to_stdout {
             let _ = terminal::print(&line);
         }
     }
 }
 
-/// Returns the first `characters` of the UTC time, formatted as `2026-12-21 12:00:00.000`.
-pub(super) fn truncated_utc_now(characters: usize) -> String {
+/// Returns the first `char_count` characters of the UTC time, formatted as
+/// `2026-12-21 12:00:00.000`.
+pub(super) fn truncated_utc_now(char_count: usize) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     time.chars()
-        .take(characters)
+        .take(char_count)
         .map(|c| if c == 'T' { ' ' } else { c })
         .collect()
 }
