@@ -1,7 +1,5 @@
 //! The delay before a DNS name with bootstrap addresses is resolved again. The caller supplies the
 //! jitter and does the waiting.
-//!
-//! A *bootstrap address* is one that an agent contacts to join the cluster.
 
 use std::time::Duration;
 
@@ -13,11 +11,12 @@ pub const WAIT_MIN: Duration = Duration::from_millis(500);
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum jitter, so that agents that share a resolver do not all query when its record expires.
-/// It is small enough that a change takes effect within the TTL plus one second, including the
-/// response time.
+/// It is small enough that a changed record takes effect within the TTL plus one second, including
+/// the time for the DNS query.
 pub const SPREAD: Duration = Duration::from_millis(250);
 
-/// Returns the delay for a result with this `ttl`. `jitter` is clamped to `0.0..1.0`.
+/// Returns the delay after a DNS response with this `ttl`. `jitter` is the fraction of `SPREAD`
+/// that is added, and is clamped to `0.0..=1.0`.
 #[must_use]
 pub fn after(ttl: Duration, jitter: f64) -> Duration {
     let jitter = if jitter.is_nan() {

@@ -1,9 +1,9 @@
 //! An in-memory tracker: the simplest one that meets every guarantee of the interface.
 //!
 //! One [`MemoryCluster`] holds all state. [`MemoryCluster::node`] returns a member's view of it,
-//! which implements [`Tracker`]. All homes share that state, so the `node` argument of a call is
-//! ignored. This tracker leases one piece at a time, introduces all members to each other and never
-//! expires state. It illustrates the interface and is not meant to be fast.
+//! which implements [`Tracker`]. All homes share that state, so a call ignores its `node` argument,
+//! which names the home. This tracker leases one piece at a time, introduces all members to each
+//! other and never expires state. It illustrates the interface and is not meant to be fast.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,8 +16,8 @@ use crate::{
     TrackerError,
 };
 
-/// Retry interval while other members fetch.
-const RETRY: Duration = Duration::from_millis(10);
+/// How long a caller that gets neither a source nor a lease is told to wait.
+const RETRY_AFTER: Duration = Duration::from_millis(10);
 
 /// Leases never expire here. A dead member is removed with `Tracker::service_down`.
 const LEASE_TIMEOUT: Duration = Duration::MAX;
@@ -37,8 +37,8 @@ struct MemoryTask {
     members: BTreeMap<NodeId, BTreeSet<PieceIndex>>,
     /// The fetcher and the piece of each lease.
     leases: BTreeMap<LeaseId, (NodeId, PieceIndex)>,
-    next_lease: u64,
-    /// Pairs of (reporter, reported peer).
+    last_lease_id: u64,
+    /// The reported errors, as pairs of the member that has complained and the peer that it blames.
     blamed: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -66,16 +66,16 @@ impl MemoryCluster {
 
 impl MemoryTask {
     /// Adds `have` to the pieces that the member `node` is known to have.
-    fn merge(&mut self, node: NodeId, have: Option<&Bitmap>) {
-        if let (Some(have), Some(held)) = (have, self.members.get_mut(&node)) {
-            held.extend(have.iter());
+    fn add_pieces(&mut self, node: NodeId, have: Option<&Bitmap>) {
+        if let (Some(have), Some(member_pieces)) = (have, self.members.get_mut(&node)) {
+            member_pieces.extend(have.iter());
         }
     }
 
-    /// Replaces the leases of `node` with leases for the `runs` that it is fetching already. Leases
-    /// the first piece of each run, if no member has it or has leased it. A lease covers only one
-    /// piece here.
-    fn adopt(&mut self, node: NodeId, runs: &[PieceRange]) -> Vec<Lease> {
+    /// Replaces the leases of `node` with leases for the `runs` that it is fetching already. A
+    /// lease covers only one piece here, so `node` gets the first piece of each run, unless a
+    /// member has that piece or a lease for it.
+    fn replace_leases(&mut self, node: NodeId, runs: &[PieceRange]) -> Vec<Lease> {
         self.leases.retain(|_, (fetcher, _)| *fetcher != node);
         let mut leases = Vec::new();
         for piece in runs
@@ -84,16 +84,16 @@ impl MemoryTask {
             .map(|run| run.first)
         {
             let leased = self.leases.values().any(|(_, other)| *other == piece);
-            if !leased && !self.members.values().any(|held| held.contains(&piece)) {
-                leases.push(self.grant(node, piece));
+            if !leased && !self.members.values().any(|member_pieces| member_pieces.contains(&piece)) {
+                leases.push(self.issue_lease(node, piece));
             }
         }
         leases
     }
 
-    fn grant(&mut self, node: NodeId, piece: PieceIndex) -> Lease {
-        self.next_lease += 1;
-        let id = LeaseId(self.next_lease);
+    fn issue_lease(&mut self, node: NodeId, piece: PieceIndex) -> Lease {
+        self.last_lease_id += 1;
+        let id = LeaseId(self.last_lease_id);
         self.leases.insert(id, (node, piece));
         Lease {
             id,
@@ -105,14 +105,14 @@ impl MemoryTask {
         }
     }
 
-    /// Returns a member that holds `piece` and that `requester` has not reported for an error.
-    fn source(&self, requester: NodeId, piece: PieceIndex) -> Option<NodeId> {
-        let holds = |(node, held): &(&NodeId, &BTreeSet<PieceIndex>)| {
+    /// Returns another member that has `piece` and that `requester` has not reported for an error.
+    fn find_holder(&self, requester: NodeId, piece: PieceIndex) -> Option<NodeId> {
+        let is_usable_holder = |(node, member_pieces): &(&NodeId, &BTreeSet<PieceIndex>)| {
             **node != requester
-                && held.contains(&piece)
+                && member_pieces.contains(&piece)
                 && !self.blamed.contains(&(requester, **node))
         };
-        self.members.iter().find(holds).map(|(node, _)| *node)
+        self.members.iter().find(is_usable_holder).map(|(node, _)| *node)
     }
 }
 
@@ -124,8 +124,8 @@ impl Tracker for MemoryTracker {
     ) -> Result<RegisterResponse, TrackerError> {
         let mut tasks = self.cluster.tasks();
         let task = tasks.entry(request.task).or_default();
-        if let (Some(known), Some(offered)) = (task.geometry, request.geometry)
-            && known.length() != offered.length()
+        if let (Some(known), Some(claimed)) = (task.geometry, request.geometry)
+            && known.length() != claimed.length()
         {
             return Err(TrackerError::Refused {
                 reason: "another length is known".to_owned(),
@@ -139,8 +139,8 @@ impl Tracker for MemoryTracker {
             .filter(|node| *node != self.me)
             .collect();
         task.members.entry(self.me).or_default();
-        task.merge(self.me, request.have.as_ref());
-        let leases = task.adopt(self.me, &request.runs);
+        task.add_pieces(self.me, request.have.as_ref());
+        let leases = task.replace_leases(self.me, &request.runs);
         Ok(RegisterResponse {
             task: request.task,
             geometry: task.geometry,
@@ -162,23 +162,23 @@ impl Tracker for MemoryTracker {
             .get_mut(&request.task)
             .filter(|task| task.members.contains_key(&self.me))
             .ok_or(not_registered.clone())?;
-        // If no member has supplied the piece layout yet, the caller must register again too.
+        // The caller must also register again if no member has supplied the geometry yet.
         let geometry = task.geometry.ok_or(not_registered)?;
-        task.merge(self.me, request.have.as_ref());
-        let held = &task.members[&self.me];
-        if held.len() == geometry.pieces() as usize {
+        task.add_pieces(self.me, request.have.as_ref());
+        let caller_pieces = &task.members[&self.me];
+        if caller_pieces.len() == geometry.pieces() as usize {
             return Ok(PullPieceResponse::Finish { geometry });
         }
         let missing: Vec<PieceIndex> = (0..geometry.pieces())
             .map(PieceIndex)
-            .filter(|piece| !held.contains(piece))
+            .filter(|piece| !caller_pieces.contains(piece))
             .collect();
         let mut sources = Vec::new();
         for piece in missing
             .iter()
             .filter(|piece| request.lacking.iter().any(|run| run.contains(**piece)))
         {
-            if let Some(node) = task.source(self.me, *piece) {
+            if let Some(node) = task.find_holder(self.me, *piece) {
                 sources.push(PieceSource {
                     node,
                     pieces: PieceRange {
@@ -192,13 +192,13 @@ impl Tracker for MemoryTracker {
             return Ok(PullPieceResponse::Pieces(sources));
         }
         let leased: BTreeSet<PieceIndex> = task.leases.values().map(|(_, piece)| *piece).collect();
-        let free = missing
+        let leasable = missing
             .into_iter()
-            .find(|piece| !leased.contains(piece) && task.source(self.me, *piece).is_none());
-        if let Some(piece) = free
+            .find(|piece| !leased.contains(piece) && task.find_holder(self.me, *piece).is_none());
+        if let Some(piece) = leasable
             && request.can_fetch
         {
-            return Ok(PullPieceResponse::Lease(task.grant(self.me, piece)));
+            return Ok(PullPieceResponse::Lease(task.issue_lease(self.me, piece)));
         }
         let neighbours = task
             .members
@@ -207,7 +207,7 @@ impl Tracker for MemoryTracker {
             .filter(|node| *node != self.me)
             .collect();
         Ok(PullPieceResponse::Wait {
-            retry_after: RETRY,
+            retry_after: RETRY_AFTER,
             neighbours,
             // No registry is paused. `Added` wraps a field that older messages lack.
             paused: Added::default(),
@@ -227,12 +227,12 @@ impl Tracker for MemoryTracker {
                 .get(&lease)
                 .is_some_and(|(node, _)| *node == self.me)
         });
-        let held = task.members.get_mut(&self.me).ok_or(not_registered)?;
-        held.extend(request.pieces.iter().flat_map(|run| run.iter()));
-        let held = held.clone();
+        let caller_pieces = task.members.get_mut(&self.me).ok_or(not_registered)?;
+        caller_pieces.extend(request.pieces.iter().flat_map(|run| run.iter()));
+        let caller_pieces = caller_pieces.clone();
         task.leases.retain(|lease, (_, piece)| {
             let is_released = request.release && Some(*lease) == request.lease;
-            !held.contains(piece) && !is_released
+            !caller_pieces.contains(piece) && !is_released
         });
         let lease = match request.lease {
             None => LeaseState::None,

@@ -1,8 +1,8 @@
 //! Notifies the service manager that the agent is ready, alive, replaced or stopping
 //! (sd_notify(3)).
 //!
-//! With `Type=notify`, units ordered after the agent wait for this. Nothing is sent without
-//! `NOTIFY_SOCKET`.
+//! With `Type=notify`, units ordered after the agent wait until it reports that it is ready.
+//! Nothing is sent unless the environment has `NOTIFY_SOCKET`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -43,7 +43,8 @@ impl ServiceState {
 
 /// Sends keep-alive messages for ever, if the service may have a watchdog. systemd sets
 /// `WATCHDOG_USEC` only for the process of `ExecStart=`. A successor that `ExecReload=` has started
-/// is recognised by `MAINPID` instead.
+/// lacks that variable, so it sends the messages whenever it has `MAINPID`, which systemd sets for
+/// that command.
 pub(super) async fn feed_watchdog() {
     if ["WATCHDOG_USEC", "MAINPID"]
         .iter()
@@ -56,8 +57,8 @@ pub(super) async fn feed_watchdog() {
     }
 }
 
-/// Notifies the service manager, if any. A failure is only logged, because the manager handles a
-/// missing notification.
+/// Notifies the service manager, if any. A failure is only logged, because it is up to the manager
+/// to react to a missing notification.
 pub fn report(state: ServiceState) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
         return;
@@ -67,11 +68,11 @@ pub fn report(state: ServiceState) {
     }
 }
 
-fn send(socket: &OsStr, state: ServiceState) -> io::Result<()> {
-    let address = match socket.as_bytes() {
+fn send(socket_name: &OsStr, state: ServiceState) -> io::Result<()> {
+    let address = match socket_name.as_bytes() {
         // systemd marks abstract socket names with an @.
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(socket)?,
+        _ => SocketAddr::from_pathname(socket_name)?,
     };
     let socket = UnixDatagram::unbound()?;
     // A keep-alive message must not block the tokio runtime, and the next one follows soon.
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_of_sockets_are_reached() {
+    fn a_state_reaches_a_socket_with_a_path_and_one_with_an_abstract_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();

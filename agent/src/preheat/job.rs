@@ -1,7 +1,7 @@
 //! One preheat: its request, and the work that follows from it.
 //!
-//! A *preheat* downloads content to chosen nodes before any client asks for it. It can also have
-//! the nodes *unpack* an image, which extracts the layers into containerd's snapshots.
+//! The content is first downloaded to this node. Other nodes are then told to keep, fetch or unpack
+//! it, as the request says.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,8 +39,9 @@ use super::{members, unpack};
 /// How long after its start a preheat waits for unpacking, if the request asks for it.
 const UNPACK_WAIT: Duration = Duration::from_secs(3 * 3600);
 
-/// How long a preheat waits if only the repository's `unpack` setting in the configuration asks for
-/// unpacking. Harbor fails a preheat after 30 minutes.
+/// Replaces `UNPACK_WAIT` if only the repository's `unpack` setting in the configuration asks for
+/// unpacking. The request may then come from the Harbor registry, which counts a preheat as failed
+/// after 30 minutes.
 const IMPLICIT_UNPACK_WAIT: Duration = Duration::from_secs(25 * 60);
 
 /// The kind of content to fetch.
@@ -55,8 +56,8 @@ pub enum PreheatKind {
     Model,
 }
 
-/// A preheat request. The other fields that Harbor sends are ignored, because they repeat parts of
-/// the URL.
+/// A preheat request. Harbor's requests have further fields. Those are ignored, because they repeat
+/// parts of the URL.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct PreheatRequest {
     /// The kind of content.
@@ -70,20 +71,22 @@ pub struct PreheatRequest {
     /// Distinguishes files that have the same URL.
     #[serde(default)]
     pub identifier: Option<String>,
-    /// Headers to send. They may contain credentials.
+    /// Headers to send to the upstream. They may contain credentials.
     #[serde(default)]
     pub headers: BTreeMap<String, serde_json::Value>,
-    /// The platform to select from an index: `linux/arm64`, or `all`. Defaults to this node's.
+    /// The platform to select from an image index: `linux/arm64`, or `all`. Defaults to this
+    /// node's.
     #[serde(default)]
     pub platform: Option<String>,
-    /// The target nodes: `all`, a number, `zone=NAME` or labels. Defaults to this node only.
+    /// The target nodes: `all`, a number of nodes, `zone=NAME` or a label selector. Defaults to
+    /// this node only.
     #[serde(default)]
     pub nodes: Option<String>,
     /// The number of nodes that keep the image pinned until `darter images --release`.
     #[serde(default)]
     pub keep: Option<u8>,
-    /// Whether the nodes also unpack the image. Harbor cannot say so, so the default is the
-    /// repository's setting.
+    /// Whether the nodes also unpack the image. Harbor cannot send this field, so the default is
+    /// the repository's `unpack` setting.
     #[serde(default)]
     pub unpack: Option<bool>,
     /// The patterns for the files of a model that are fetched. Defaults to all files.
@@ -141,10 +144,10 @@ pub struct PreheatContext {
     pub node_name: String,
     /// The names of the other members; `None` without peers.
     pub member_names: Option<Arc<MemberNames>>,
-    /// Finds the agents that replace restarted members; `None` without peers.
+    /// Waits for the successors of members that are restarting; `None` without peers.
     pub reports: Option<Arc<MemberReports>>,
-    /// A signal that preheats wait for. Its cancellation stops nothing, and means that this agent
-    /// is ready: it has joined the cluster, or has found no member to join.
+    /// A signal that preheats wait for. Its cancellation stops nothing. The agent is ready once it
+    /// has joined the cluster, or has found no member to join.
     pub cancelled_once_ready: CancellationToken,
     /// Keeps and unpacks images.
     pub images: Arc<Images>,
@@ -155,24 +158,27 @@ pub struct PreheatContext {
 }
 
 impl PreheatContext {
-    /// Fails unless the cache has all of these downloads. It may have evicted early ones to make
-    /// room for later ones.
+    /// Fails unless the cache has all `tasks`, each given with its length in bytes. The cache may
+    /// have evicted a preheat's early downloads to make room for its later ones.
     pub(crate) async fn check_still_cached(
         &self,
         tasks: &[(TaskId, u64)],
     ) -> Result<(), FetchError> {
-        let mut cached = 0;
-        let mut all = 0;
+        let mut cached_bytes = 0;
+        let mut total_bytes = 0;
         for &(task, length) in BTreeSet::from_iter(tasks) {
-            all += length;
+            total_bytes += length;
             if self.pulls.is_cached_after_pulls_end(task, length).await {
-                cached += length;
+                cached_bytes += length;
             }
         }
         // Content beyond the cache's size limit counts as evicted, even while it is still there.
-        let cached = cached.min(self.store.max_bytes());
-        if cached < all {
-            return Err(FetchError::Evicted { cached, all });
+        let cached_bytes = cached_bytes.min(self.store.max_bytes());
+        if cached_bytes < total_bytes {
+            return Err(FetchError::Evicted {
+                cached: cached_bytes,
+                all: total_bytes,
+            });
         }
         Ok(())
     }
@@ -205,14 +211,15 @@ impl PreheatSource {
     }
 }
 
-/// Serialises the commands that preheats of the same content send to other nodes. Otherwise many
-/// preheats with different credentials would use up the streams that a member accepts, and fill
-/// that member's queue for unpacking. No preheat waits for its upstream while it holds one of these
-/// locks.
+/// Makes the preheats of the same content send their commands to other nodes one at a time.
+/// Otherwise many preheats with different credentials would use up the streams that a member
+/// accepts, and fill that member's queue of images to unpack. No preheat waits for its upstream
+/// while it holds one of these locks.
 #[derive(Default)]
 pub(crate) struct PreheatQueues {
     /// Held while other members are told to fetch the content.
     fetch: Mutex<()>,
+    /// A node's lock is held while that node is told to unpack the image.
     unpack: unpack::UnpackLocksByNode,
 }
 
@@ -221,7 +228,7 @@ pub(crate) struct PreheatJob {
     pub(crate) client: PreheatClient,
     source: PreheatSource,
     /// The other nodes to preheat.
-    others: Option<(Commander, NodeSelector)>,
+    other_nodes: Option<(Commander, NodeSelector)>,
     /// The image to keep, and on how many nodes.
     pub(super) keep: Option<(ImageName, u8)>,
     /// The image to unpack.
@@ -275,21 +282,21 @@ impl PreheatJob {
                 PreheatSource::Model(hub, request.url.parse()?, patterns)
             }
         };
-        // This header tells the proxy to treat the URL as a file, and how to identify it.
+        // `FILE_REQUEST_HEADER` tells the proxy to treat the URL as a file, and how to identify it.
         if !matches!(source, PreheatSource::Image(..)) {
-            let mut form = form_urlencoded::Serializer::new(String::new());
+            let mut file_options = form_urlencoded::Serializer::new(String::new());
             for (name, value) in [
                 ("filter", &request.filter),
                 ("identifier", &request.identifier),
             ] {
                 if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
-                    form.append_pair(name, value);
+                    file_options.append_pair(name, value);
                 }
             }
             // Form encoding always produces a valid header value.
             headers.insert(
                 FILE_REQUEST_HEADER,
-                HeaderValue::try_from(form.finish()).map_err(|_| "invalid filter")?,
+                HeaderValue::try_from(file_options.finish()).map_err(|_| "invalid filter")?,
             );
         }
         let nodes = request
@@ -297,7 +304,7 @@ impl PreheatJob {
             .as_deref()
             .map(str::parse::<NodeSelector>)
             .transpose()?;
-        let others = match (nodes, context.commander.clone()) {
+        let other_nodes = match (nodes, context.commander.clone()) {
             (Some(_), None) => return Err("this agent has no peers: it has no secret".into()),
             (nodes, commander) => commander.zip(nodes),
         };
@@ -321,7 +328,7 @@ impl PreheatJob {
         Ok(Self {
             client,
             source,
-            others,
+            other_nodes,
             keep,
             unpack,
             unpack_deadline: Instant::now()
@@ -330,7 +337,7 @@ impl PreheatJob {
     }
 
     /// Returns the digest that the image's tag has now, if its registry reports it. The job then
-    /// fetches that digest, even if the tag moves. Content that is no image has no such digest.
+    /// fetches that digest, even if the tag moves. Returns `None` for a file or a model.
     pub(crate) async fn resolve_and_lock_image_digest(
         &mut self,
     ) -> Result<Option<Digest>, FetchError> {
@@ -346,17 +353,18 @@ impl PreheatJob {
         Ok(digest)
     }
 
-    /// Does the work, and returns the tasks of the content with their lengths. A download that the
-    /// swarm cannot share, such as a very short one, has no task.
+    /// Runs the preheat, and returns the tasks of the content with their lengths in bytes. A
+    /// download that the swarm cannot share, such as a very short one, has no task.
     pub(crate) async fn run(
         mut self,
         context: &PreheatContext,
         queues: &PreheatQueues,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
+        // Only this node counts until `fetch_on_others` has selected the other nodes.
         progress.nodes.store(1, Ordering::Relaxed);
-        // This waits until the agent is ready. Before it has joined the cluster, it would fetch
-        // from the upstream what its peers have.
+        // An agent that has not joined the cluster yet would fetch from the upstream what its peers
+        // have.
         context.cancelled_once_ready.cancelled().await;
         // The downloads are meant for the cache, so they must wait even for a slow disk.
         self.client.waits_for_slow_disk = true;
@@ -365,16 +373,17 @@ impl PreheatJob {
         let tasks = match &self.source {
             PreheatSource::Image(url, platform) => {
                 // The manifests are only needed for unpacking.
-                let visit = |manifest| {
+                let on_manifest = |manifest| {
                     if self.unpack.is_some() {
                         manifests.push(manifest);
                     }
                 };
-                image::fetch(&self.client, url, platform, progress, visit).await?
+                image::fetch(&self.client, url, platform, progress, on_manifest).await?
             }
             PreheatSource::File(url) => {
+                let unknown_length = None;
                 self.client
-                    .download_all(vec![(url.clone(), None)], progress)
+                    .download_all(vec![(url.clone(), unknown_length)], progress)
                     .await?
             }
             PreheatSource::Model(hub, model, patterns) => {
@@ -387,7 +396,7 @@ impl PreheatJob {
         if let Some((name, copies)) = &self.keep {
             members::keep(&context.images, reports, name, *copies).await?;
         }
-        let (members, fetched) = match &self.others {
+        let (members_with_content, others_fetch_result) = match &self.other_nodes {
             Some((commander, nodes)) => {
                 let _queue_guard = queues.fetch.lock().await;
                 self.fetch_on_others(context, commander, nodes, &tasks, progress)
@@ -396,44 +405,45 @@ impl PreheatJob {
             None => (Vec::new(), Ok(())),
         };
         let (Some(name), PreheatSource::Image(url, _)) = (&self.unpack, &self.source) else {
-            return fetched.map(|()| tasks);
+            return others_fetch_result.map(|()| tasks);
         };
         let plans = match unpack::plan(&self.client, name, url, &manifests, &tasks).await {
             Ok(plans) => plans,
-            // A failure to fetch is reported first, because it names the nodes.
-            Err(error) => return fetched.and(Err(error)),
+            // If other nodes have failed to fetch, that error takes precedence, because it names
+            // those nodes.
+            Err(error) => return others_fetch_result.and(Err(error)),
         };
         let nodes = unpack::list_nodes_as_waiting(
             context.member_names.as_deref(),
             &context.node_name,
-            members,
+            members_with_content,
             progress,
         )
         .await;
-        let queues = &queues.unpack;
+        let unpack_locks = &queues.unpack;
         let deadline = self.unpack_deadline;
-        let unpacked = unpack::run(
+        let unpacking = unpack::run(
             &context.images,
             reports,
             nodes,
             &plans,
-            queues,
+            unpack_locks,
             deadline,
             progress,
         );
-        fetched.and(unpacked.await).map(|()| tasks)
+        others_fetch_result.and(unpacking.await).map(|()| tasks)
     }
 
-    /// Returns a name for messages.
-    fn name(&self) -> String {
+    /// Returns the content's name for messages, without any secrets in its URL.
+    fn content_name(&self) -> String {
         match &self.source {
             PreheatSource::Image(url, _) | PreheatSource::File(url) => redact(url),
             PreheatSource::Model(_, model, _) => model.to_string(),
         }
     }
 
-    /// Makes other members fetch the tasks that this node now has. Returns the members that
-    /// succeeded, and an error if any failed.
+    /// Makes other members fetch the `tasks` that this node now has, each given with its length in
+    /// bytes. Returns the members that succeeded, and an error if any failed.
     async fn fetch_on_others(
         &self,
         context: &PreheatContext,
@@ -444,10 +454,10 @@ impl PreheatJob {
     ) -> (Vec<Member>, Result<(), FetchError>) {
         // `select_peers` derives its choice of members from the ID of one task. The smallest ID is
         // used, so that the choice does not depend on the order of the downloads.
-        let Some((first, _)) = tasks.iter().min() else {
+        let Some((smallest_task, _)) = tasks.iter().min() else {
             return (
                 Vec::new(),
-                Err(FetchError::NotShareable { path: self.name() }),
+                Err(FetchError::NotShareable { path: self.content_name() }),
             );
         };
         let images = &context.images;
@@ -456,11 +466,11 @@ impl PreheatJob {
         if let Some(reports) = reports {
             reports.wait_for_successors().await;
         }
-        let mut members = commander.select_peers(nodes, first).await;
+        let mut members = commander.select_peers(nodes, smallest_task).await;
         // This node counts too, here and in the error below.
-        let wanted = members.len() + 1;
-        progress.nodes.store(wanted as u64, Ordering::Relaxed);
-        let done = || _ = progress.nodes_done.fetch_add(1, Ordering::Relaxed);
+        let node_count = members.len() + 1;
+        progress.nodes.store(node_count as u64, Ordering::Relaxed);
+        let on_done = || _ = progress.nodes_done.fetch_add(1, Ordering::Relaxed);
         // The other members also get an image's manifests, and the facts about its name. With
         // those, they can serve the image in an outage.
         let name = self.source.image_name();
@@ -473,7 +483,7 @@ impl PreheatJob {
             );
         }
         let report =
-            members::command_to_fetch(commander, reports, &mut members, &tasks, done).await;
+            members::command_to_fetch(commander, reports, &mut members, &tasks, on_done).await;
         if let Some(name) = &name {
             images.share_facts(name, members.clone()).await;
         }
@@ -483,7 +493,7 @@ impl PreheatJob {
         members.retain(|member| !report.failed.contains(&member.peer_address));
         let error = FetchError::NotOnAllNodes {
             done: report.done_count + 1,
-            wanted,
+            wanted: node_count,
             missing: describe_failures(&report),
         };
         (members, Err(error))
@@ -492,44 +502,45 @@ impl PreheatJob {
 
 /// Describes the members that failed, with advice.
 fn describe_failures(report: &CommandReport) -> String {
+    // `report.unsupported` lists the failed members whose release cannot carry out the command.
     let retryable: Vec<_> = report
         .failed
         .iter()
         .filter(|member| !report.unsupported.contains(member))
         .collect();
-    let retryable = (!retryable.is_empty()).then(|| {
+    let retryable_message = (!retryable.is_empty()).then(|| {
         format!(
             "not on {}: ask again to retry those nodes",
             abbreviated_list(retryable)
         )
     });
-    let outdated = (!report.unsupported.is_empty()).then(|| {
+    let outdated_message = (!report.unsupported.is_empty()).then(|| {
         let members = abbreviated_list(&report.unsupported);
         format!(
             "not on {members}: an earlier release runs there, which does not support this \
              preheat and fetches it on the first pull"
         )
     });
-    retryable
+    retryable_message
         .into_iter()
-        .chain(outdated)
+        .chain(outdated_message)
         .collect::<Vec<_>>()
         .join("; ")
 }
 
-/// Derives a preheat's ID from `content`, which is the result of `content_id`, and from the
-/// request's headers, so that no user gets another's result. IDs are logged, and the secret `salt`
-/// keeps a reader of the log from testing guessed passwords against them.
-pub(super) fn preheat_id(content: &str, request: &PreheatRequest, salt: &[u8; 32]) -> String {
+/// Derives a preheat's ID from its `content_id` and from the request's headers. These may contain
+/// credentials, and no user must get the result of another user's preheat. IDs are logged, and the
+/// secret `salt` keeps a reader of the log from testing guessed passwords against the IDs.
+pub(super) fn preheat_id(content_id: &str, request: &PreheatRequest, salt: &[u8; 32]) -> String {
     if request.headers.is_empty() {
-        return content.to_owned();
+        return content_id.to_owned();
     }
-    let described = serde_json::json!([content, request.headers]).to_string();
-    blake3::keyed_hash(salt, described.as_bytes()).to_hex()[..32].to_owned()
+    let hash_input = serde_json::json!([content_id, request.headers]).to_string();
+    blake3::keyed_hash(salt, hash_input.as_bytes()).to_hex()[..32].to_owned()
 }
 
-/// Derives an ID from everything in a request but its headers. `unpacks` says whether the image is
-/// unpacked, which the configuration may have decided.
+/// Derives an ID from everything in a request but its headers. `unpacks` replaces `request.unpack`,
+/// because the configuration may have decided that the image is unpacked.
 pub(super) fn content_id(request: &PreheatRequest, unpacks: bool) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("darter: a preheat");
     let options = [&request.filter, &request.identifier, &request.platform]
@@ -540,13 +551,13 @@ pub(super) fn content_id(request: &PreheatRequest, unpacks: bool) -> String {
         PreheatKind::File => "file",
         PreheatKind::Model => "model",
     };
-    for part in [kind, request.url.as_str()]
+    for field in [kind, request.url.as_str()]
         .into_iter()
         .chain(options)
         .chain(nodes)
         .chain(unpacks.then_some("unpack"))
     {
-        add_field(&mut hasher, part.as_bytes());
+        add_field(&mut hasher, field.as_bytes());
     }
     hasher.update(request.keep.as_slice());
     for (kind, patterns) in [("include", &request.include), ("exclude", &request.exclude)] {
@@ -563,9 +574,9 @@ mod tests {
 
     #[test]
     fn retryable_and_outdated_members_are_reported_separately() {
-        let member = |last: u8| std::net::SocketAddr::from(([10, 0, 0, last], 1));
+        let member = |last_octet: u8| std::net::SocketAddr::from(([10, 0, 0, last_octet], 1));
         let describe = |failed: &[u8], outdated: &[u8]| {
-            let members = |all: &[u8]| all.iter().copied().map(member).collect();
+            let members = |last_octets: &[u8]| last_octets.iter().copied().map(member).collect();
             describe_failures(&CommandReport {
                 failed: members(failed),
                 unsupported: members(outdated),

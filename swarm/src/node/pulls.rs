@@ -21,9 +21,9 @@ use crate::task::{Action, Downloader, UpstreamFallbackReason};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
 
-/// Limit on the pulls whose lists of homes are recomputed at a time. Each list ranks all members,
-/// and other events wait meanwhile. The remaining pulls follow with the node's next periodic ticks
-/// (pulses).
+/// Limit on the pulls whose lists of homes are recomputed at a time. Computing a list takes a
+/// ranking of all members, and other events wait meanwhile. The remaining pulls follow with the
+/// node's next periodic ticks (pulses).
 pub(super) const RANKINGS_MAX: usize = 16;
 
 /// The parameters of a new pull.
@@ -33,7 +33,7 @@ pub struct PullStart {
     pub task: TaskId,
     /// Its piece layout.
     pub geometry: Geometry,
-    /// The pieces that the node already holds.
+    /// The pieces that the node already has.
     pub have: Bitmap,
     /// The pieces that clients read, or `None` for all.
     pub wanted_pieces: Option<Bitmap>,
@@ -41,8 +41,7 @@ pub struct PullStart {
     pub avoids_peers: bool,
     /// Whether the pull is [scattered](crate::scatter).
     pub is_scattered: bool,
-    /// The length of the whole file, if the task is one *part* of a large file, which is shared as
-    /// a task of its own.
+    /// The length in bytes of the whole file, if the task is one of that file's parts.
     pub parent_file_length: Option<u64>,
     /// The pull's upstream. The pulls of one upstream share a limit on their runs.
     pub upstream: UpstreamKey,
@@ -66,7 +65,7 @@ impl PullStart {
             is_scattered: false,
             parent_file_length: None,
             upstream: UpstreamKey::default(),
-            // Any key will do that differs from the upstream's.
+            // This key only has to differ from `upstream`.
             upstream_and_credentials: UpstreamKey(1),
             random_seed,
         }
@@ -82,33 +81,33 @@ pub enum PullEnding {
     Incomplete,
 }
 
-/// A pull and its share of the node's state.
+/// A pull, with the state that the node tracks for it.
 #[derive(Debug)]
 pub(super) struct ActivePull {
     pub(super) pull: Pull,
     /// The size in bytes of each transfer from a peer, by the sender and the first piece of its
     /// batch. Each transfer takes one of the node's *download slots*, which all pulls share.
     pub(super) bytes_in_flight: BTreeMap<(NodeId, PieceIndex), u32>,
-    /// The pieces that no neighbour is known to have. This node suggests them with its turns.
+    /// The pieces that no neighbour is known to have. When this node gives a peer a turn, it may
+    /// suggest one of them.
     pub(super) pieces_no_neighbour_has: UnsharedPieces,
     /// The downloader's next deadline.
     pub(super) wake_at: Instant,
     /// The time of the first membership change that the pull's list of homes does not reflect.
     pub(super) homes_stale_since: Option<Instant>,
-    /// Packet counts of the members that owe a response.
-    packets: PacketCounts,
-    /// The keys from [`PullStart`]. One of the two selects the controller of the pull's runs
-    /// (`node::upstreams`).
+    /// The number of packets received so far from each member that owes the pull a response.
+    packet_counts: PacketCounts,
+    /// The keys from [`PullStart`]. One of the two selects the controller that limits the pull's
+    /// concurrent runs (`node::upstreams`).
     pub(super) upstream: UpstreamKey,
     pub(super) upstream_and_credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
     /// upstream share a limit on their runs.
     pub(super) last_reported_run_count: usize,
-    /// Whether the pull has no homes because the node is isolated, which means that it reaches no
-    /// peer (`isolation`). Such a pull still accepts sessions.
-    isolated: bool,
-    /// The home that this pull alone uses, if the pull is *transient*: it keeps no pieces, because
-    /// the disk is too slow (`node::transient`).
+    /// Whether the pull has no homes because the node is isolated. Such a pull still accepts
+    /// sessions.
+    is_isolated: bool,
+    /// The home that this pull alone uses, if the pull's blob is transient (`node::transient`).
     pub(super) private_home: Option<Box<Home>>,
 }
 
@@ -137,7 +136,7 @@ impl Node {
             return;
         }
         self.resume_pulses(now);
-        let isolated = !start.avoids_peers && self.reachability.isolation.is_isolated(now);
+        let is_isolated = !start.avoids_peers && self.reachability.isolation.is_isolated(now);
         let homes = if start.avoids_peers {
             Vec::new()
         } else {
@@ -164,19 +163,19 @@ impl Node {
             pieces_no_neighbour_has: UnsharedPieces::default(),
             wake_at: now,
             homes_stale_since: None,
-            packets: PacketCounts::default(),
+            packet_counts: PacketCounts::default(),
             upstream: start.upstream,
             upstream_and_credentials: start.upstream_and_credentials,
             last_reported_run_count: 0,
-            isolated,
+            is_isolated,
             private_home: None,
         });
-        if isolated {
-            self.count_isolation(start.task);
+        if is_isolated {
+            self.count_isolation_fallback(start.task);
         }
-        let mut changed = self.sync_run_counts_and_resume(now);
-        changed.push(self.pulls.len() - 1);
-        self.execute_pull_actions(changed, now);
+        let mut changed_pulls = self.sync_run_counts_and_resume(now);
+        changed_pulls.push(self.pulls.len() - 1);
+        self.execute_pull_actions(changed_pulls, now);
     }
 
     /// Delivers an event from the upstream or from a reader to the downloader of `task`, and
@@ -185,9 +184,9 @@ impl Node {
         &mut self,
         task: &TaskId,
         now: Instant,
-        f: impl FnOnce(&mut Downloader),
+        update: impl FnOnce(&mut Downloader),
     ) {
-        self.with_pull_of(task, now, |pull| f(&mut pull.downloader));
+        self.with_pull_of(task, now, |pull| update(&mut pull.downloader));
     }
 
     /// Decides whether the pull of `task` gives up without its blob. Call this regularly.
@@ -197,8 +196,8 @@ impl Node {
         conditions: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
-        let at = self.pull_index(task)?;
-        let downloader = &mut self.pulls[at].pull.downloader;
+        let index = self.pull_index(task)?;
+        let downloader = &mut self.pulls[index].pull.downloader;
         downloader.poll_give_up(conditions, now)
     }
 
@@ -210,10 +209,10 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        let Some(at) = self.pull_index(task) else {
+        let Some(index) = self.pull_index(task) else {
             return;
         };
-        let mut ended = self.pulls.remove(at);
+        let mut ended = self.pulls.remove(index);
         // Replies that are still to come must not reach a later pull of the same task.
         self.detach_requests(task);
         self.download_slots.leave_queue(task);
@@ -221,14 +220,14 @@ impl Node {
             self.download_slots.release(*bytes);
             self.send(*peer, *task, NodeMessage::CancelBatch(*piece));
         }
-        // The pull may have been offered a slot that it will not use.
+        // A free download slot may have been meant for this pull, which will not use it.
         self.download_slots.pass_slot_to_next();
         match (ending, ended.pull.downloader.home()) {
-            // A pull that keeps no pieces (`node::transient`) has already left its home.
+            // A pull with a private home has already left the task's real home.
             _ if ended.private_home.is_some() => {}
             (PullEnding::Complete, _) => self.report_whole(&mut ended.pull, view, now),
             (PullEnding::Incomplete, Some(home)) => {
-                // A ServiceDown withdraws this node from the task.
+                // `ServiceDown` removes this node from the home's members of this one task.
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
                 self.call(home, *task, RequestKind::UnawaitedCall, call, now);
             }
@@ -237,15 +236,16 @@ impl Node {
         for peer in ended.pull.session_peers() {
             self.send(peer, *task, NodeMessage::SessionEnded { serving: true });
         }
-        let resumed = self.sync_run_counts_and_resume(now);
-        self.execute_pull_actions(resumed, now);
+        let resumed_pulls = self.sync_run_counts_and_resume(now);
+        self.execute_pull_actions(resumed_pulls, now);
     }
 
-    /// Tells neighbours, the home and the cluster that this node holds the whole blob.
+    /// Tells neighbours, the home and the cluster that this node has the whole blob.
     fn report_whole(&mut self, pull: &mut Pull, view: &dyn NodeView, now: Instant) {
         let task = pull.downloader.id();
         let geometry = pull.downloader.geometry();
-        // The digest may match before the downloader has heard of the last pieces.
+        // All pieces are reported, because the digest may match before the downloader has been told
+        // that the last ones are stored.
         let pieces = vec![PieceRange {
             first: PieceIndex(0),
             count: geometry.pieces(),
@@ -263,12 +263,14 @@ impl Node {
                 lease: None,
                 pieces,
                 release: false,
+                // The default asks for no pause of the upstream.
                 pause: Added::default(),
             };
             (home, Call::ReportPiece(request))
         } else {
-            // The pull used only the registry, so no home knows this node. Even an isolated node
-            // tries to register. The list of homes is never empty, because it includes this node.
+            // The pull has no home, as when it uses only the registry. This node registers now, so
+            // that a home knows that it has the blob. Even an isolated node tries that. The list of
+            // homes is never empty, because it includes this node.
             let have = Bitmap::full(geometry.pieces());
             let request = RegisterRequest::new(task, Some(geometry), Some(have));
             let homes = self
@@ -278,52 +280,54 @@ impl Node {
         };
         self.call(home, task, RequestKind::UnawaitedCall, call, now);
         let is_whole = true;
-        self.announce(task, geometry, pull.poll_quarters_to_gossip(is_whole));
+        self.gossip_progress(task, geometry, pull.poll_quarters_to_gossip(is_whole));
     }
 
     /// Runs at each pulse, the node's periodic tick. Tells each pull which of the members that owe
     /// it a response have sent a packet, which peers have delivered pieces to the node's other
     /// pulls, and whether an isolation has begun or ended.
     pub(super) fn pulse_pulls(&mut self, view: &dyn NodeView, now: Instant) {
-        let isolated = self.reachability.isolation.is_isolated(now);
+        let is_isolated = self.reachability.isolation.is_isolated(now);
         let deliveries = std::mem::take(&mut self.senders_since_pulse);
-        for at in 0..self.pulls.len() {
-            let active = &mut self.pulls[at];
+        for index in 0..self.pulls.len() {
+            let active = &mut self.pulls[index];
             if let Some(home) = &mut active.private_home {
-                // A private home has no other members whose signs of life it could be told.
+                // The empty list is that of the members that have shown a sign of life. A private
+                // home has no member but this node.
                 home.handle_pulse([], now);
             }
-            let packets = &mut active.packets;
+            let packet_counts = &mut active.packet_counts;
             // If this node is itself the pull's home, that home is alive, however long the calls
             // wait in a queue.
-            let alive = |members: Vec<NodeId>| {
-                let own = members.contains(&self.id).then_some(self.id);
-                let others = packets.poll_active_members(members, |node| view.received(node));
-                others.into_iter().chain(own)
+            let select_alive = |awaited: Vec<NodeId>| {
+                let this_node = awaited.contains(&self.id).then_some(self.id);
+                let packets_from = |node| view.received(node);
+                let alive_peers = packet_counts.poll_active_members(awaited, packets_from);
+                alive_peers.into_iter().chain(this_node)
             };
-            active.pull.handle_pulse(alive, now);
-            let id = active.pull.downloader.id();
-            let others = deliveries.iter().filter(|(_, task)| *task != id);
-            let senders = others.map(|(sender, _)| *sender);
+            active.pull.handle_pulse(select_alive, now);
+            let this_task = active.pull.downloader.id();
+            let to_other_pulls = deliveries.iter().filter(|(_, task)| *task != this_task);
+            let senders = to_other_pulls.map(|(sender, _)| *sender);
             active
                 .pull
                 .downloader
                 .handle_deliveries_to_other_pulls(senders, now);
-            if active.isolated != isolated && !active.pull.avoids_peers() {
-                active.isolated = isolated;
-                if isolated {
+            if active.is_isolated != is_isolated && !active.pull.avoids_peers() {
+                active.is_isolated = is_isolated;
+                if is_isolated {
                     let task = active.pull.downloader.id();
-                    self.count_isolation(task);
+                    self.count_isolation_fallback(task);
                 }
-                self.update_homes(at, view, now);
+                self.update_homes(index, view, now);
             }
-            self.with_pull(at, now, |pull| pull.downloader.handle_timeout(now));
+            self.with_pull(index, now, |pull| pull.downloader.handle_timeout(now));
         }
     }
 
-    /// Has the metrics count that the pull of `task` uses the upstream because the node is
+    /// Records in the metrics that the pull of `task` uses the upstream because the node is
     /// isolated.
-    fn count_isolation(&mut self, task: TaskId) {
+    fn count_isolation_fallback(&mut self, task: TaskId) {
         let action = Action::CountFallback(UpstreamFallbackReason::Isolated);
         self.outputs
             .push_back(NodeOutput::UpstreamAction(task, action));
@@ -333,26 +337,26 @@ impl Node {
     pub(super) fn refresh_homes(&mut self, view: &dyn NodeView, now: Instant) {
         let pulls = self.pulls.iter().enumerate();
         let by_age: BTreeSet<(Instant, usize)> = pulls
-            .filter_map(|(at, active)| Some((active.homes_stale_since?, at)))
+            .filter_map(|(index, active)| Some((active.homes_stale_since?, index)))
             .collect();
-        for (_, at) in by_age.into_iter().take(RANKINGS_MAX) {
-            self.update_homes(at, view, now);
+        for (_, index) in by_age.into_iter().take(RANKINGS_MAX) {
+            self.update_homes(index, view, now);
         }
     }
 
-    fn update_homes(&mut self, at: usize, view: &dyn NodeView, now: Instant) {
-        self.pulls[at].homes_stale_since = None;
-        let task = self.pulls[at].pull.downloader.id();
-        let isolated = self.pulls[at].isolated;
-        let homes = if isolated {
+    fn update_homes(&mut self, index: usize, view: &dyn NodeView, now: Instant) {
+        self.pulls[index].homes_stale_since = None;
+        let task = self.pulls[index].pull.downloader.id();
+        let is_isolated = self.pulls[index].is_isolated;
+        let homes = if is_isolated {
             Vec::new()
         } else {
             self.reachability
                 .responsive_homes(self.id, &task, view, now)
         };
         // Whether the pull may stay with the home at which it has registered.
-        let may_stay = |home| !isolated && view.is_member(home);
-        self.with_pull(at, now, |pull| {
+        let may_stay = |home| !is_isolated && view.is_member(home);
+        self.with_pull(index, now, |pull| {
             pull.handle_membership_change(homes, may_stay, now)
         });
     }
@@ -364,38 +368,39 @@ impl Node {
             .position(|active| active.pull.downloader.id() == *task)
     }
 
-    /// Applies `f` to the pull of `task`, if there is one, and executes the resulting actions.
-    pub(super) fn with_pull_of(&mut self, task: &TaskId, now: Instant, f: impl FnOnce(&mut Pull)) {
-        if let Some(at) = self.pull_index(task) {
-            self.with_pull(at, now, f);
+    /// Applies `update` to the pull of `task`, if there is one, and executes the resulting actions.
+    pub(super) fn with_pull_of(&mut self, task: &TaskId, now: Instant, update: impl FnOnce(&mut Pull)) {
+        if let Some(index) = self.pull_index(task) {
+            self.with_pull(index, now, update);
         }
     }
 
-    /// Applies `f` to the pull at index `at`, and executes the resulting actions.
-    pub(super) fn with_pull(&mut self, at: usize, now: Instant, f: impl FnOnce(&mut Pull)) {
-        f(&mut self.pulls[at].pull);
-        self.execute_pull_actions([at], now);
+    /// Applies `update` to the pull at `index`, and executes the resulting actions.
+    pub(super) fn with_pull(&mut self, index: usize, now: Instant, update: impl FnOnce(&mut Pull)) {
+        update(&mut self.pulls[index].pull);
+        self.execute_pull_actions([index], now);
     }
 
-    /// Executes the actions of the `changed` pulls, and of the pulls that may continue as a result.
+    /// Executes the actions of the pulls at the indices in `changed_pulls`, and of the pulls that
+    /// may continue as a result.
     pub(super) fn execute_pull_actions(
         &mut self,
-        changed: impl IntoIterator<Item = usize>,
+        changed_pulls: impl IntoIterator<Item = usize>,
         now: Instant,
     ) {
-        let mut changed = changed.into_iter();
-        let mut resumed = VecDeque::new();
-        // Free slots are offered last, when all changed pulls have released theirs and joined the
-        // queue.
-        while let Some(at) = changed
+        let mut changed_pulls = changed_pulls.into_iter();
+        let mut resumed_pulls = VecDeque::new();
+        // Free download slots are handed out last, once all changed pulls have released their slots
+        // and joined the queue for new ones.
+        while let Some(index) = changed_pulls
             .next()
-            .or_else(|| resumed.pop_front())
+            .or_else(|| resumed_pulls.pop_front())
             .or_else(|| self.offer_free_slot(now))
         {
-            while let Some(action) = self.pulls[at].pull.downloader.poll_action() {
-                self.execute(at, action, now);
+            while let Some(action) = self.pulls[index].pull.downloader.poll_action() {
+                self.execute_pull_action(index, action, now);
             }
-            let active = &mut self.pulls[at];
+            let active = &mut self.pulls[index];
             let task = active.pull.downloader.id();
             let geometry = active.pull.downloader.geometry();
             active.wake_at = active.pull.downloader.poll_timeout(now);
@@ -404,104 +409,107 @@ impl Node {
             } else {
                 self.download_slots.leave_queue(&task);
             }
-            let runs = active.pull.downloader.run_count_towards_limit();
-            let runs_changed = active.last_reported_run_count != runs;
-            active.last_reported_run_count = runs;
-            // Only `report_whole` announces the last quarter, once the digest has matched.
-            let progress = active.pull.poll_quarters_to_gossip(false);
-            self.announce(task, geometry, progress);
-            if self.record_upstream_sample(at, now) || runs_changed {
-                resumed.extend(self.sync_run_counts_and_resume(now));
+            let run_count = active.pull.downloader.run_count_towards_limit();
+            let has_run_count_changed = active.last_reported_run_count != run_count;
+            active.last_reported_run_count = run_count;
+            // Progress is gossiped in quarters of the task. Only `report_whole` gossips the last
+            // quarter, once the digest has matched.
+            let is_whole = false;
+            let quarters = active.pull.poll_quarters_to_gossip(is_whole);
+            self.gossip_progress(task, geometry, quarters);
+            let have_run_limits_changed = self.record_upstream_sample(index, now);
+            if have_run_limits_changed || has_run_count_changed {
+                resumed_pulls.extend(self.sync_run_counts_and_resume(now));
             }
         }
     }
 
-    /// Offers a free download slot to the pull that has waited longest, and returns that pull.
+    /// Offers a free download slot to the pull that has waited longest, and returns that pull's
+    /// index.
     fn offer_free_slot(&mut self, now: Instant) -> Option<usize> {
         let task = self.download_slots.poll_next_waiting_pull()?;
-        let at = self.pull_index(&task)?;
-        if !self.pulls[at]
-            .pull
-            .downloader
-            .handle_free_download_slot(now)
-        {
+        let index = self.pull_index(&task)?;
+        let downloader = &mut self.pulls[index].pull.downloader;
+        let wants_slot = downloader.handle_free_download_slot(now);
+        if !wants_slot {
             self.download_slots.pass_slot_to_next();
         }
-        Some(at)
+        Some(index)
     }
 
-    /// Gossips `progress`, the quarters of the task that this node holds. It is `None` if there is
-    /// nothing new to gossip.
-    fn announce(&mut self, task: TaskId, geometry: Geometry, progress: Option<u8>) {
-        if let Some(progress) = progress {
+    /// Gossips how many `quarters` of the task this node has. They are `None` if there is nothing
+    /// new to gossip.
+    fn gossip_progress(&mut self, task: TaskId, geometry: Geometry, quarters: Option<u8>) {
+        if let Some(quarters) = quarters {
             self.outputs
-                .push_back(NodeOutput::GossipProgress(task, geometry, progress));
+                .push_back(NodeOutput::GossipProgress(task, geometry, quarters));
         }
     }
 
-    /// Makes a pull's call to `home`, or has its private home answer.
-    fn call_for(&mut self, at: usize, home: NodeId, call: Call, now: Instant) {
-        let active = &mut self.pulls[at];
+    /// Sends a call of the pull at `index` to `home`, or has the pull's private home answer it.
+    fn call_home_for_pull(&mut self, index: usize, home: NodeId, call: Call, now: Instant) {
+        let active = &mut self.pulls[index];
         let lease = match &call {
             Call::ReportPiece(request) => request.lease,
             _ => None,
         };
-        if let Some(private) = &mut active.private_home {
-            let reply = private.answer(self.id, call, now);
+        if let Some(private_home) = &mut active.private_home {
+            let reply = private_home.answer(self.id, call, now);
             return active.pull.handle_reply(home, lease, reply, now);
         }
         let task = active.pull.downloader.id();
         let kind = match call {
-            // A *notice* is a call for whose reply no pull waits.
             Call::ReportError(_) => RequestKind::UnawaitedCall,
             _ => RequestKind::Pull(task, lease),
         };
         self.call(home, task, kind, call, now);
     }
 
-    /// Turns an action of the pull at index `at` into outputs.
-    fn execute(&mut self, at: usize, action: Action, now: Instant) {
-        let active = &mut self.pulls[at];
+    /// Turns an action of the pull at `index` into outputs.
+    fn execute_pull_action(&mut self, index: usize, action: Action, now: Instant) {
+        let active = &mut self.pulls[index];
         let task = active.pull.downloader.id();
         match action {
             Action::Register { home, request } => {
-                self.call_for(at, home, Call::Register(request), now)
+                self.call_home_for_pull(index, home, Call::Register(request), now)
             }
             Action::CallPullPiece { home, request } => {
-                self.call_for(at, home, Call::PullPiece(request), now)
+                self.call_home_for_pull(index, home, Call::PullPiece(request), now)
             }
             Action::CallReportPiece { home, request } => {
-                self.call_for(at, home, Call::ReportPiece(request), now)
+                self.call_home_for_pull(index, home, Call::ReportPiece(request), now)
             }
             Action::Blame { home, request } => {
-                self.call_for(at, home, Call::ReportError(request), now)
+                self.call_home_for_pull(index, home, Call::ReportError(request), now)
             }
-            // A transient pull keeps no pieces, so it must not offer any in a new session.
+            // The pull of a transient blob frees its pieces, so it must not offer any in a new
+            // session.
             Action::OpenSession { peer } if active.private_home.is_some() => {
                 active.pull.handle_session_declined(peer, now)
             }
             Action::OpenSession { peer } => {
                 let offer = Box::new(active.pull.session_offer());
-                let number = self.open_request(peer, RequestKind::Session(task), now);
-                self.send(peer, task, NodeMessage::OfferSession(number, offer));
+                let request_number = self.open_request(peer, RequestKind::Session(task), now);
+                self.send(peer, task, NodeMessage::OfferSession(request_number, offer));
             }
             Action::RequestTurn { peer } => {
-                // An uploader first serves the peer that holds least. A node that imports a piece
-                // asks on behalf of a whole zone that lacks it, so the node claims to hold nothing.
+                // An uploader first serves the peer that has the fewest pieces. A node that imports
+                // a piece asks on behalf of a whole zone that lacks it, so the node claims to have
+                // none.
                 let downloader = &active.pull.downloader;
                 let is_import = downloader.imports_from(peer);
-                let holds = if is_import {
+                let claimed_piece_count = if is_import {
                     0
                 } else {
                     downloader.have().count()
                 };
-                self.send(peer, task, NodeMessage::RequestTurn(holds));
+                self.send(peer, task, NodeMessage::RequestTurn(claimed_piece_count));
             }
             Action::WithdrawTurnRequest { peer } => {
                 self.send(peer, task, NodeMessage::WithdrawTurnRequest)
             }
             Action::CancelBatch { peer, piece } => {
-                self.release_slot(at, peer, piece);
+                self.release_slot(index, peer, piece);
                 self.send(peer, task, NodeMessage::CancelBatch(piece));
             }
             Action::Have { peers, pieces } => self.outputs.push_back(NodeOutput::Have {

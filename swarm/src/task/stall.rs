@@ -1,5 +1,4 @@
-//! Times how long readers wait for pieces that a peer offers but does not deliver. A *reader* is a
-//! response that is being streamed to a client.
+//! Times how long readers wait for pieces that a peer offers but does not deliver.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,13 +13,14 @@ use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 pub(super) struct StalledPieces {
     /// When each wait started.
     pub(super) awaited_since: BTreeMap<PieceIndex, Instant>,
-    /// The average time from a request to a peer until its delivery, if known. A request for a
-    /// batch counts as one piece.
+    /// The average time from a request to a peer until its delivery, if known. A batch is timed as
+    /// a whole, as if it were one piece.
     piece_time: Option<Duration>,
-    /// When the pull last had to wait because of this node's other pulls.
+    /// When the pull last waited for a peer or a download slot that was busy with another pull of
+    /// this node.
     pub(super) waited_for_other_pulls_at: Option<Instant>,
-    /// When a batch last waited for this node's disk. The peers do not count as slow just after
-    /// that (`upstream_trial`).
+    /// When a batch last waited for this node's disk. For a short while afterwards,
+    /// `upstream_trial` does not count the peers as slow.
     pub(super) waited_for_disk_at: Option<Instant>,
 }
 
@@ -53,17 +53,18 @@ impl StalledPieces {
         queue_time.max(tuning.withhold_timeout_min)
     }
 
-    /// Updates the awaited pieces. Returns the overdue ones and restarts their timers.
+    /// Replaces the awaited pieces with `awaited`. A piece that was awaited before continues its
+    /// wait. Returns the overdue pieces, and restarts their timers.
     pub(super) fn take_overdue(
         &mut self,
         awaited: impl Iterator<Item = PieceIndex>,
         tuning: &Tuning,
         now: Instant,
     ) -> Vec<PieceIndex> {
-        let before = std::mem::take(&mut self.awaited_since);
+        let previously_awaited_since = std::mem::take(&mut self.awaited_since);
         let timeout = self.timeout(tuning);
         self.awaited_since = awaited
-            .map(|piece| (piece, before.get(&piece).copied().unwrap_or(now)))
+            .map(|piece| (piece, previously_awaited_since.get(&piece).copied().unwrap_or(now)))
             .collect();
         let mut overdue = Vec::new();
         for (piece, since) in &mut self.awaited_since {
@@ -84,10 +85,10 @@ impl StalledPieces {
     }
 }
 
-/// When a reader that has been waiting since `since` may need a fallback, which is to get its piece
-/// from the upstream instead of from peers (see `fallback`). The reader first waits for as long as
-/// it takes to notice a silent member. Returns `None` if that time has passed.
-pub(super) fn fallback_deadline(since: Instant, now: Instant) -> Option<Instant> {
-    let deadline = since + times::SILENCE;
+/// Returns the time from which a waiting reader may need to get its piece from the upstream instead
+/// of from peers (see `fallback`). The reader first waits for as long as it takes to notice a
+/// silent member. Returns `None` if that time has passed.
+pub(super) fn fallback_deadline(waiting_since: Instant, now: Instant) -> Option<Instant> {
+    let deadline = waiting_since + times::SILENCE;
     (deadline > now).then_some(deadline)
 }

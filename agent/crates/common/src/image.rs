@@ -14,7 +14,7 @@ pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 /// A Docker list of images for several platforms.
 pub const DOCKER_MANIFEST_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
-/// A Docker schema 1 manifest, which is signed and has no sizes.
+/// A Docker schema 1 manifest, which is signed and does not state the sizes of its layers.
 pub const DOCKER_SCHEMA_1: &str = "application/vnd.docker.distribution.manifest.v1+prettyjws";
 /// An image's configuration.
 pub const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";

@@ -13,12 +13,12 @@
 //!    out when containerd's images got their names, and `content` finds the blobs.
 //! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists all
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
-//!    of all nodes. `forecast` says what an outage would do to each.
+//!    (the complete tasks) of all nodes. `forecast` says what an outage would do to each image.
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
 //! 7. [`confirm`] has registries confirm the images that containerd got without the agent.
 //!    [`listed`] lists these images on nodes where the agent lacks containerd's socket, and
-//!    `unseen` tracks those that are not confirmed yet.
+//!    `unseen` tracks the images that are not confirmed yet.
 //! 8. `copies` finds the layers that a client has skipped because it had them from another
 //!    repository.
 //!
@@ -100,10 +100,12 @@ pub struct Images {
     inventory: Arc<Inventory>,
     search: ImageSearch,
     keeper: Keeper,
+    /// Sends requests to the other members.
     members: MemberClient,
     peer_probes: Arc<PeerProbes>,
     unpacker: Unpacker,
-    /// Tracks the rolling updates of pods, whose images are unpacked ahead of their pulls.
+    /// Tracks the rolling updates of pods, so that a node can unpack the new image before its
+    /// runtime pulls it.
     rollouts: Rollouts,
     /// The image that the agent itself runs from.
     agent_image: Option<ImageName>,
@@ -122,18 +124,18 @@ impl Images {
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
         let content = ContentStore::new(store.clone(), config.cache.runtime_blobs_dir.clone());
-        let socket = config.cache.runtime_socket.clone();
+        let runtime_socket = config.cache.runtime_socket.clone();
         let members = MemberClient::new(peers);
-        let directory = &config.cache.dir;
+        let cache_directory = &config.cache.dir;
         let facts = FactStore::open(
-            Some(directory.clone()),
+            Some(cache_directory.clone()),
             config.stored_credentials_ttl(),
             members.clone(),
             config.sizes,
         )
-        .with_keys(KeysOutlastingRotation::open(directory, &config.secrets));
+        .with_keys(KeysOutlastingRotation::open(cache_directory, &config.secrets));
         migration::forget_unchecked_blob_claims(&facts, &content).await;
-        let inventory = Arc::new(Inventory::new(content, facts.into(), socket, directory));
+        let inventory = Arc::new(Inventory::new(content, facts.into(), runtime_socket, cache_directory));
         let agent_image = config
             .node
             .agent_image
@@ -203,11 +205,11 @@ impl Images {
         }
     }
 
-    /// Returns the tasks and lengths of the manifests of one of this node's images.
+    /// Returns the tasks and the lengths in bytes of the manifests of one of this node's images.
     pub async fn manifest_tasks_and_lengths(
         &self,
         name: &ImageName,
-        proxy: &dyn PullRoutes,
+        pull_routes: &dyn PullRoutes,
     ) -> Vec<(TaskId, u64)> {
         let contents = self
             .inventory
@@ -219,11 +221,10 @@ impl Images {
         let mut found: Vec<_> = manifests
             .map(|item| (item.digest_only_task(), item.length))
             .collect();
-        // The inventory has only the images of trusted registries, which are those that the
-        // operator has listed. A manifest from any other registry is cached under a separate task
-        // for each repository, so it is looked up for `route.scope`, the repository at the server
-        // that a pull contacts.
-        for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
+        // The inventory has only the images of trusted registries. A manifest from any other
+        // registry is cached under a separate task for each repository, so it is looked up for
+        // `route.scope`, the repository at the server that a pull contacts.
+        for route in pull_routes.routes(name).iter().filter(|route| !route.is_trusted) {
             found.extend(self.blob_copies().manifests_from(&route.scope, name).await);
         }
         found
@@ -232,8 +233,8 @@ impl Images {
     /// Sends the facts about one of this node's images to members that have fetched its blobs.
     pub async fn share_facts(&self, name: &ImageName, members: Vec<Member>) {
         if let Some(image) = self.inventory.find_by_exact_name(name).await {
-            let copy = |member| recorded::send_facts_to(self.facts(), member, &image);
-            ask_many(members.into_iter().map(copy))
+            let send_to = |member| recorded::send_facts_to(self.facts(), member, &image);
+            ask_many(members.into_iter().map(send_to))
                 .collect::<()>()
                 .await;
         }
@@ -258,6 +259,7 @@ impl Images {
 
     /// Makes logs and reports show the image's name for its blobs.
     fn record_names(&self, image: &Image) {
+        // The root is the manifest or index that the image's name points to.
         if let Some(root) = image.root() {
             let names = self.pulls.image_names();
             names.record_image(root.digest, &image.name.to_string());
@@ -265,7 +267,8 @@ impl Images {
         }
     }
 
-    /// Looks up a digest in the images found within the last minute, without querying any node.
+    /// Looks up the digest in `name` among the images that searches have found within the last
+    /// minute, without querying any node.
     #[must_use]
     pub fn recently_found(&self, name: &ImageName) -> Option<ImageContent> {
         self.search.recently_found(name)
@@ -285,8 +288,8 @@ impl Images {
             .await
     }
 
-    /// Has `node` unpack an image, or this node if that is `None`. Returns the final state, and
-    /// calls `report` with each state before it.
+    /// Unpacks an image on `node`, or on this node if `node` is `None`. Returns the final state,
+    /// and calls `report` with each earlier state.
     pub async fn unpack(
         &self,
         node: Option<Member>,
@@ -300,10 +303,10 @@ impl Images {
     }
 
     /// Asks all members for their images, and predicts what an outage would do to each.
-    pub async fn list(&self, proxy: &dyn PullRoutes) -> ImageListing {
+    pub async fn list(&self, pull_routes: &dyn PullRoutes) -> ImageListing {
         Box::pin(
             self.lister()
-                .list_cluster_images(proxy, self.agent_image.clone()),
+                .list_cluster_images(pull_routes, self.agent_image.clone()),
         )
         .await
     }
@@ -316,17 +319,17 @@ impl Images {
         }
     }
 
-    /// Keeps checking that the images which this node keeps could be served during an outage.
+    /// Checks repeatedly that the images which this node keeps could be served during an outage.
     /// [`Self::problem`] reports those that could not. Never returns.
-    pub async fn watch_offline_availability(&self, proxy: &dyn PullRoutes) {
-        let watch = KeptImagesCheck {
+    pub async fn watch_offline_availability(&self, pull_routes: &dyn PullRoutes) {
+        let check = KeptImagesCheck {
             repositories: &self.repositories,
             keeper: &self.keeper,
             facts: self.facts(),
             search: &self.search,
             members: &self.members,
         };
-        Box::pin(watch.run(proxy, &self.offline_problem)).await;
+        Box::pin(check.run(pull_routes, &self.offline_problem)).await;
     }
 
     /// Asks the other members which upstreams are down for them.
@@ -347,7 +350,8 @@ impl Images {
         self.keeper.release(name).await;
     }
 
-    /// Returns a problem that the operator must fix, and how to fix it.
+    /// Describes a problem with containerd or with kept images that the operator must fix, and its
+    /// remedy.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let problem = self
@@ -404,13 +408,14 @@ impl Images {
                 }
                 Some(ImageRequest::List) => {
                     let images = self.inventory.list().await.into_iter();
-                    members::send_list(stream, images.map(|(summary, _)| summary).collect()).await
+                    members::send_list(stream, images.map(|(summary, _platforms)| summary).collect()).await
                 }
                 Some(ImageRequest::Facts(request)) => {
                     let reply = self.facts().serve(sender, request).await;
                     stream.send_last(&reply).await
                 }
                 Some(ImageRequest::LoginKeys(keys)) => {
+                    // These keys hashed credentials under the cluster's former secrets.
                     self.facts().keys().learn(keys);
                     stream.send_last(&true).await
                 }
@@ -421,8 +426,8 @@ impl Images {
                     members::send_list(stream, self.lister().own_copies().await).await
                 }
                 Some(ImageRequest::ListTasks) => {
-                    let frames = holdings::own_fingerprints(&self.inventory.content);
-                    members::send_list(stream, frames).await
+                    let fingerprint_groups = holdings::own_fingerprints(&self.inventory.content);
+                    members::send_list(stream, fingerprint_groups).await
                 }
                 Some(ImageRequest::ReadManifests(manifests)) => {
                     let content = &self.inventory.content;
@@ -443,8 +448,9 @@ impl Images {
                 }
                 Some(ImageRequest::BroadcastRollout(plan)) => {
                     let sent = stream.send_last(&self.rollouts.is_enabled_for(&plan)).await;
-                    // The sender has reported a rolling update to this node, as the repository's
-                    // home. If that is news here, this node tells all members with `RolloutBegun`.
+                    // This node is the repository's home, so the sender has reported a rolling
+                    // update to it. If the update is new to it, this node tells all members with
+                    // `RolloutBegun`.
                     if self.rollouts.enqueue_if_new(&plan) {
                         self.rollouts.broadcast(&plan).await;
                     }
@@ -457,7 +463,7 @@ impl Images {
                 }
                 Some(ImageRequest::Probe(request)) => {
                     let is_up = self.peer_probes.serve(request).await;
-                    // A node that cannot tell replies `false`, as if the upstream had not
+                    // If this node cannot tell, it replies `false`, as if the upstream had not
                     // responded.
                     stream.send_last(&is_up.unwrap_or_default()).await
                 }

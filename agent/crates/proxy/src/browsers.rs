@@ -1,22 +1,23 @@
 //! Keeps web pages away from the agent's own web origin, which is its scheme, host and port.
 //!
-//! All mirrored hosts and all endpoints share that origin. A page that one of them serves could
-//! otherwise read from all the others, with this node's address and the agent's credentials.
+//! The agent serves all mirrored registries and all endpoints under that origin. A page from one of
+//! these upstreams could otherwise read from all the others, and its requests would have this
+//! node's IP address and the agent's credentials.
 
 use darter_upstream::retain_headers;
 use http::header::{CONTENT_SECURITY_POLICY, HeaderMap, HeaderName, HeaderValue};
 
 use crate::outcome::Refusal;
 
-/// Says how the page that made a browser send a request relates to its target, such as
-/// `cross-site`. It is `none` if the user caused the request (Fetch Metadata).
+/// The Fetch Metadata header in which a browser says how the page that has caused a request relates
+/// to the requested URL, such as `cross-site`. It is `none` if the user has caused the request.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// Refuses a request that a web page has caused.
-pub(crate) fn refuse_web_page_request(request: &HeaderMap) -> Result<(), Refusal> {
-    if request
+pub(crate) fn refuse_web_page_request(request_headers: &HeaderMap) -> Result<(), Refusal> {
+    if request_headers
         .get_all(FETCH_SITE)
         .iter()
         .any(|site| site != "none")
@@ -27,12 +28,12 @@ pub(crate) fn refuse_web_page_request(request: &HeaderMap) -> Result<(), Refusal
 }
 
 /// Makes a response run no script and be unreadable to other sites. [`refuse_web_page_request`]
-/// alone is not enough. Browsers send no `Sec-Fetch-Site` over plain HTTP to another host, and send
-/// `none` after a redirect from an address that the user has typed.
-pub(crate) fn add_sandbox_headers(response: &mut HeaderMap) {
-    retain_headers(response, |name| {
+/// alone is not enough. Browsers send no `Sec-Fetch-Site` over plain HTTP to a host other than
+/// localhost, and send `none` after a redirect from an address that the user has typed.
+pub(crate) fn add_sandbox_headers(response_headers: &mut HeaderMap) {
+    retain_headers(response_headers, |name| {
         !name.as_str().starts_with("access-control-")
     });
-    response.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-    response.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    response_headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    response_headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
 }

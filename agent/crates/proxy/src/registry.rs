@@ -1,20 +1,26 @@
 //! The adapter for registries (the OCI distribution specification).
 //!
 //! `lookup` finds a manifest while the registry is up. After a refusal, `withdraw` and `password`
-//! revoke what the cluster knows. In an outage a client gets the first of these that exists: an
-//! image of a `shared` repository, a stale response from `outage`, or a challenge from `sign_in`.
-//! `token` is the adapter for the agent's own realm, which is the token service that such
-//! challenges name. After a pull, `identity_grants`, `possession` and `background_checks` get the
-//! further grants and proofs that a new node would need in an outage.
+//! revoke the facts that it contradicts. In an outage a client gets the first of these that exists:
+//! an image of a `shared` repository, a stale response from `outage`, or a challenge from
+//! `sign_in`. `token` is the adapter for the agent's own realm, which is the token service that
+//! such challenges name. After a pull, `identity_grants`, `possession` and `background_checks` get
+//! the further grants and proofs that a new node would need in an outage.
 //!
-//! In these modules, a registry's *root* is its path `/v2/`. The *node identity* is the cloud role
-//! behind the passwords of the kubelet's credential providers.
+//! In these modules, a registry's *root* is its path `/v2/`.
 //!
-//! `MissReason::Unusual` is a request that only the registry can answer, and `MissReason::Unsuited`
-//! a response that cannot be shared.
+//! The other modules:
 //!
-//! `complete` fetches the blobs that the client has skipped, if the image is to be kept or
-//! unpacked.
+//! - `request` has a request's context, and the state that all requests share.
+//! - `manifest` reads a manifest from the registry or the swarm, and `quota` recognises metered
+//!   registries.
+//! - `tags` and `grants` share resolved tags and the grants for manifests with the cluster.
+//! - `referrers` saves a manifest's list of referrers for an outage.
+//! - `challenges` remembers each registry's challenges, so that `sign_in` can replay them.
+//! - `token_refresh` lets a download outlast its client's token.
+//! - `cluster_job` lets one member do a background job on behalf of all.
+//! - `complete` fetches the blobs that the client has skipped, if the image is to be kept or
+//!   unpacked.
 
 mod background_checks;
 mod challenges;
@@ -68,9 +74,10 @@ impl Adapter for RegistryRequest<'_> {
             if let Some(reply) = shared::serve_recently_found(self).await? {
                 return Ok(reply.into());
             }
-            // `miss` is the reason that content bypasses the swarm. With `None`, the request does
-            // not count as a bypass.
-            let forward = async |miss| self.services.forwarder.forward(client_request, miss).await;
+            let forwarder = &self.services.forwarder;
+            let forward = async |miss_reason| forwarder.forward(client_request, miss_reason).await;
+            // A request that is forwarded without a `MissReason` does not count as a miss.
+            let not_a_miss = None;
             let reply = match (&self.path.resource, &client_request.method) {
                 (Resource::MalformedDigest, &Method::GET | &Method::HEAD) => {
                     return Err(Refusal::MalformedDigest.into());
@@ -78,7 +85,7 @@ impl Adapter for RegistryRequest<'_> {
                 (Resource::Blob(digest), _)
                     if client_request.is_get() && client_request.configured_bypass.is_none() =>
                 {
-                    return Ok(blob(self, *digest).await?.into());
+                    return Ok(authorize_blob(self, *digest).await?.into());
                 }
                 (Resource::Blob(_), _) if client_request.is_get() => {
                     forward(client_request.configured_bypass).await?
@@ -86,21 +93,21 @@ impl Adapter for RegistryRequest<'_> {
                 // A query may contain credentials or change the response, so a request with one is
                 // only forwarded.
                 _ if self.path.is_manifest() && client_request.is_read() && self.has_no_query() => {
-                    manifest(self).await?
+                    serve_and_record_manifest(self).await?
                 }
-                // The client may have this digest from a stale response, and the tag may have moved
-                // since. The client would then delete another image than the one that it means.
+                // A stale response may have resolved a tag to this digest, although the tag has
+                // moved. A client that means to delete the tag's image would then delete a
+                // different one.
                 (Resource::ManifestByDigest(digest), &Method::DELETE)
                     if self.was_served_stale(*digest) =>
                 {
                     return Err(Refusal::DeleteAfterStaleTag.into());
                 }
                 // The cluster forgets a deleted or overwritten item only if the registry accepts
-                // the write. Otherwise any client could erase what the cluster knows of a
-                // repository.
+                // the write. Otherwise any client could erase the facts about a repository.
                 (_, &Method::DELETE)
                 | (Resource::Tag(_) | Resource::ManifestByDigest(_), &Method::PUT) => {
-                    let reply = forward(None).await?;
+                    let reply = forward(not_a_miss).await?;
                     if reply.response.status().is_success() {
                         withdraw::forget_pushed_or_deleted(self).await;
                     }
@@ -108,12 +115,12 @@ impl Adapter for RegistryRequest<'_> {
                 }
                 (Resource::Referrers(digest), _) => match referrers::fact_subject(self, *digest) {
                     Some(subject) => referrers::fetch(self, subject).await?,
-                    None => forward(None).await?,
+                    None => forward(not_a_miss).await?,
                 },
                 (Resource::Other, _) if client_request.is_get() => {
                     forward(Some(MissReason::Unusual)).await?
                 }
-                _ => forward(None).await?,
+                _ => forward(not_a_miss).await?,
             };
             // For a request without `Authorization`, this records that no challenge was needed.
             if reply.response.status().is_success()
@@ -131,8 +138,9 @@ impl Adapter for RegistryRequest<'_> {
         Box::pin(async move {
             // The passwords of the node identity are short-lived. The refusal of one that may have
             // expired does not show that the identity has lost its access, so nothing is revoked.
-            let may_have_expired = identity_grants::renew_refused_password(self, failure.status());
-            if may_have_expired.await {
+            let status = failure.status();
+            let may_have_expired = identity_grants::renew_refused_password(self, status).await;
+            if may_have_expired {
                 return;
             }
             let challenge = failure
@@ -149,11 +157,11 @@ impl Adapter for RegistryRequest<'_> {
             if let Some(challenge) = &challenge {
                 withdraw::revoke_if_password_rejected(self, challenge).await;
                 let challenges = &self.state.challenges;
-                let root = self.route_info().map(|route_info| route_info.upstream);
+                let root_probe = self.route_info().map(|route_info| route_info.upstream);
                 challenges
                     .learn_token_service(
                         &self.services.monitor,
-                        root,
+                        root_probe,
                         self.client_request,
                         challenge,
                     )
@@ -164,7 +172,7 @@ impl Adapter for RegistryRequest<'_> {
 
     fn route_info(&self) -> Option<RouteInfo> {
         let client_request = self.client_request;
-        let timeout = match self.path.resource {
+        let silence_timeout = match self.path.resource {
             _ if !client_request.is_read() => return None,
             // docker gives up sooner on `/v2/` than on other requests.
             Resource::Root => SHORT_SILENCE_TIMEOUT,
@@ -175,12 +183,12 @@ impl Adapter for RegistryRequest<'_> {
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
         // A mirror's client asks the registry itself when the pull-through cache in front of the
-        // registry fails, unless it says otherwise with the directive `darter-no-fallback`.
-        let falls_back = client_request.is_mirrored()
+        // registry fails, unless its `Cache-Control` has the directive `darter-no-fallback`.
+        let client_falls_back = client_request.is_mirrored()
             && client_request.is_at_pull_through_cache()
             && !client_request.cache_control.forbids_registry_fallback;
-        let fallback = |path, role| {
-            if !falls_back {
+        let fallback_probe = |path, role| {
+            if !client_falls_back {
                 return None;
             }
             ProbeTarget::new(&client_request.named_server, path, role)
@@ -195,10 +203,11 @@ impl Adapter for RegistryRequest<'_> {
                 .state
                 .challenges
                 .token_service(&client_request.contacted_server),
+            // `Delegated` means that the agent gets the token on the client's behalf.
             needs_token_service: matches!(principal.proof, IdentityProof::Delegated { .. }),
-            client_fallback_registry: fallback("/v2/", ProbeRole::ClientFallback),
+            client_fallback_registry: fallback_probe("/v2/", ProbeRole::ClientFallback),
             fallback_tag: self.tag().and_then(|_| {
-                fallback(
+                fallback_probe(
                     client_request.requested_url.path(),
                     ProbeRole::ClientFallbackTag,
                 )
@@ -207,7 +216,7 @@ impl Adapter for RegistryRequest<'_> {
             repository: self.repository.clone(),
             identity: principal.identity,
             mutable_ref: self.tag().map(str::to_owned),
-            silence_timeout: timeout,
+            silence_timeout,
         })
     }
 
@@ -220,28 +229,28 @@ impl Adapter for RegistryRequest<'_> {
             if let Some(stale) = shared::stale_response(self).await {
                 return Some(stale);
             }
-            let configured = StaleTerms {
+            let configured_terms = StaleTerms {
                 policy: self.repository.when_registry_down,
                 has_node_identity: self.client_request.node_identity.is_some(),
             };
             // A client can provoke a rate limit on itself, which must not widen its access. So
-            // unless the verdict is `Down`, the node identity does not apply, and the caller has
-            // reduced `when_registry_down` from `allow` (any client) to `seen` (clients with a
-            // grant).
+            // unless the verdict is `Down`, the grants of the node identity do not count, and
+            // `policy` is `seen` (serve clients with a grant) even if `when_registry_down` is
+            // `allow` (serve any client).
             let terms = StaleTerms {
                 policy,
-                has_node_identity: configured.has_node_identity && verdict == Verdict::Down,
+                has_node_identity: configured_terms.has_node_identity && verdict == Verdict::Down,
             };
             if let Some(stale) = outage::stale_response(self, terms).await {
                 return Some(stale);
             }
             // A registry that has lost only its storage still responds to probes, so its verdict is
-            // not `Down`. That is an outage all the same, so the wider terms in `configured` apply.
+            // not `Down`. That is an outage all the same, so the wider `configured_terms` apply.
             // They do not apply to a tag at a pull-through cache, because at the registry behind
             // that cache the tag may point to a newer image.
-            if terms != configured
+            if terms != configured_terms
                 && self.route_info()?.fallback_tag.is_none()
-                && let Some(stale) = outage::stale_response(self, configured).await
+                && let Some(stale) = outage::stale_response(self, configured_terms).await
                 && outage::is_back_end_down(self).await
             {
                 return Some(stale);
@@ -266,15 +275,16 @@ impl Adapter for RegistryRequest<'_> {
         })
     }
 
-    /// Repeats a request with a new password of the node identity, if the old one was refused.
+    /// Returns the request with a new password of the node identity, if the old one was refused.
     ///
     /// Otherwise, if the registry has responded with a 403 or 404 to the password from the
-    /// runtime's configuration (`Owner::Node`), repeats the request without that password. The
-    /// result is usually a challenge, and only that makes the runtime send a pod's own secret.
+    /// runtime's configuration (`Owner::Node`), returns the request without that password. The
+    /// registry usually responds to it with a challenge, and only a challenge makes the runtime
+    /// send a pod's own pull secret.
     fn alternative_request(&self, failure: &Failure) -> Option<ClientRequest> {
-        if let Some(renewed) = self.client_request.notes.request_with_new_password.get() {
+        if let Some(with_new_password) = self.client_request.notes.request_with_new_password.get() {
             return Some(ClientRequest {
-                upstream_request: renewed.clone(),
+                upstream_request: with_new_password.clone(),
                 ..self.client_request.clone()
             });
         }
@@ -282,6 +292,7 @@ impl Adapter for RegistryRequest<'_> {
         let Failure::ErrorResponse { status, .. } = failure else {
             return None;
         };
+        // A registry may respond like this for a repository that other credentials can read.
         let may_hide_repository = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
         // A request with a password of the node identity (`Owner::CredentialProvider`) is always
         // the agent's own, and is not repeated without a password. No runtime would answer the
@@ -321,9 +332,9 @@ fn is_api_root(client_request: &ClientRequest, headers: &HeaderMap) -> bool {
         || client_request.is_upstream_trusted && !is_html_or_xml(headers)
 }
 
-/// Authorizes the client for a blob, and describes that blob. With a `MissReason` in place of its
-/// grant, the request is forwarded to the registry.
-async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, Failure> {
+/// Authorizes the client for a blob, and describes that blob. If the description has a `MissReason`
+/// in place of a grant, the request will be forwarded to the registry.
+async fn authorize_blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, Failure> {
     let client_request = request.client_request;
     let grant = match range::requested(client_request.headers()) {
         RangeRequest::TooMany => return Err(Refusal::UnservableRanges.into()),
@@ -364,10 +375,11 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
 
 /// Finds a manifest, lists it among this node's images, and starts to get the further grants and
 /// proofs that an outage would need.
-async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
+async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     let served = lookup::serve_manifest(request).await?;
-    // A pull-through cache that gets no credentials may respond with a sign-in page. The error
-    // below makes `pipeline::answer` ask the registry instead.
+    // A pull-through cache from which the agent has withheld the client's credentials
+    // (`is_anonymized`) may respond with a sign-in page. The error below makes `pipeline::answer`
+    // ask the registry instead.
     let response = &served.reply.response;
     let status = response.status();
     let headers = response.headers();
@@ -379,15 +391,15 @@ async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
         return Err(UpstreamError::InvalidResponse("it is no manifest").into());
     }
     // `resolved_tag` describes the served manifest, even if it was requested by digest.
-    // `item_by_digest` is `None` for a tag, which any digest may answer.
-    let is_requested = |digest| {
+    // `item_by_digest` is `None` in a request for a tag, which may resolve to any digest.
+    let matches_request = |digest| {
         request
             .item_by_digest()
             .is_none_or(|item| item.digest == digest)
     };
     if let Some(resolved_tag) = served
         .resolved_tag
-        .filter(|resolved_tag| is_requested(resolved_tag.digest))
+        .filter(|resolved_tag| matches_request(resolved_tag.digest))
     {
         request.record_image_name(resolved_tag.digest);
         request.record_repository_name();

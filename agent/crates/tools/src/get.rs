@@ -5,12 +5,13 @@
 //!
 //! - `options` parses the arguments, with `headers` and `netrc`.
 //! - `name` and `output` choose and write the output file.
-//! - `transfer` downloads it. `request` sends each request, `source` and `trust` reach the upstream
-//!   directly, `check` verifies hashes, and `limit` throttles.
+//! - `transfer` downloads the file. `request` sends each request, `check` verifies hashes, and
+//!   `limit` throttles. Without the agent, `source` sends the requests to the upstream, and `trust`
+//!   decides how its certificate is verified.
 //! - `progress` shows the download, with the figures that `poll` gets from the agent.
-//! - `index` downloads a directory, and `model` a model.
-//! - [`dfget`] offers the download of a file to scripts that were written for `dfget`, the client
-//!   of Dragonfly v1.
+//! - `index` downloads the files in a web server's directory index, and `model` those of a model.
+//! - [`dfget`] downloads a file for scripts that were written for `dfget`, the client of
+//!   Dragonfly v1.
 //!
 //! The command exchanges no pieces with peers itself. It uses the agent as a proxy and falls back
 //! to the upstream.
@@ -64,7 +65,7 @@ const EXIT_STOPPED: u8 = 130;
 
 /// The default state directory (`--home`), inside the user's home directory. Dragonfly v1 uses the
 /// same name, so scripts for its `dfget` find the directory.
-const DEFAULT_HOME: &str = ".small-dragonfly";
+const DEFAULT_STATE_DIRECTORY: &str = ".small-dragonfly";
 
 /// The reason that an invocation ended early.
 #[derive(Debug, thiserror::Error)]
@@ -92,23 +93,26 @@ pub(crate) struct GetContext<'a> {
 }
 
 impl<'a> GetContext<'a> {
-    /// Prepares an invocation. `caller` follows the program's name in `User-Agent`.
+    /// Prepares an invocation. `user_agent_suffix` follows the program's name in `User-Agent`.
     pub(crate) fn new(
         source: &SourceUrl,
         options: &'a GetOptions,
-        caller: &str,
+        user_agent_suffix: &str,
     ) -> anyhow::Result<Self> {
         let upstream = DirectClient::new(trust::build_upstream_client(options, source)?);
-        // For both `--totallimit` and `--locallimit`, 0 means no limit.
-        let total = options.totallimit.filter(|total| *total > 0);
-        let share = total.map(|total| {
-            let home = state_directory(options)?;
-            RateShare::join(&home, total)
-                .with_context(|| format!("cannot share --totallimit in {}", home.display()))
+        // `--totallimit` limits all invocations with this state directory together, and
+        // `--locallimit` limits this one. For both, 0 means no limit.
+        let total_limit = options.totallimit.filter(|limit| *limit > 0);
+        let share_of_total = total_limit.map(|bytes_per_second| {
+            let directory = state_directory(options)?;
+            RateShare::join(&directory, bytes_per_second)
+                .with_context(|| format!("cannot share --totallimit in {}", directory.display()))
         });
         let agent_address = match &options.agent {
-            // The URL already leads to an agent's `/hf`, so that agent is asked as the upstream.
+            // The URL already leads to an agent's `/hf`, so that agent is asked directly, as if it
+            // were the upstream.
             _ if source.is_model_at_agent_endpoint(&options.agent) => Err(BypassReason::Endpoint),
+            // `Asked` means that the user's arguments call for the bypass.
             _ if needs_direct_connection(options) => Err(BypassReason::Asked),
             // An agent on another machine cannot reach a model hub on this machine's loopback.
             AgentChoice::At(address) if source.is_local_hub_with_remote_agent(address) => {
@@ -117,8 +121,8 @@ impl<'a> GetContext<'a> {
             AgentChoice::At(address) => Ok(address.clone()),
             AgentChoice::None => Err(BypassReason::NoAgent),
         };
-        let limits = GetLimits::new(options.locallimit.unwrap_or(0), share.transpose()?);
-        let headers = options.headers_for(source, caller)?;
+        let limits = GetLimits::new(options.locallimit.unwrap_or(0), share_of_total.transpose()?);
+        let headers = options.headers_for(source, user_agent_suffix)?;
         Ok(Self {
             options,
             headers,
@@ -129,7 +133,7 @@ impl<'a> GetContext<'a> {
         })
     }
 
-    /// Bypasses the agent.
+    /// Makes all further downloads go directly to the upstream.
     pub(crate) fn bypass_agent(&mut self) {
         self.agent_address = Err(BypassReason::Asked);
     }
@@ -147,7 +151,8 @@ impl<'a> GetContext<'a> {
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
                 let cause = request::AttemptError::Broken(format!("invalid URL: {error}"));
-                // No reason fits, because the agent has not been tried. `Asked` is a placeholder.
+                // The error needs a `BypassReason`, but the agent has not been tried. `Asked` is
+                // only a placeholder.
                 TransferError::Upstream {
                     bypass: BypassReason::Asked,
                     cause,
@@ -181,7 +186,7 @@ fn state_directory(options: &GetOptions) -> anyhow::Result<PathBuf> {
     let default = || {
         std::env::home_dir()
             .filter(|home| !home.as_os_str().is_empty())
-            .map(|home| home.join(DEFAULT_HOME))
+            .map(|home| home.join(DEFAULT_STATE_DIRECTORY))
     };
     options
         .home
@@ -190,7 +195,8 @@ fn state_directory(options: &GetOptions) -> anyhow::Result<PathBuf> {
         .context("there is no home directory: set one with --home")
 }
 
-/// Runs `work` until it completes, times out or is interrupted. A zero `timeout` means none.
+/// Runs `work` until it completes, times out or is interrupted. A `timeout` of zero disables the
+/// timeout.
 async fn run_interruptibly<T>(
     work: impl Future<Output = T>,
     timeout: Option<Duration>,
@@ -255,14 +261,15 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             Ok(source) => source,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
-        let context = match GetContext::new(&source, options, "") {
+        let user_agent_suffix = "";
+        let context = match GetContext::new(&source, options, user_agent_suffix) {
             Ok(context) => context,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
         let display_mode = DisplayMode::choose(*quiet);
         match &source.model {
-            // A model's name that may be the path of one file goes to `run_single` instead, unless
-            // the options ask for several files.
+            // If the model's name is followed by a path that may be that of a file, the last arm
+            // applies instead, unless the options ask for several files.
             Some((hub, model))
                 if model.possible_file_path().is_none() || *recursive || !patterns.is_empty() =>
             {
@@ -297,7 +304,7 @@ async fn run_single(
         return model::run(context, hub, model, &FilePatterns::default(), display_mode).await;
     }
     match outcome {
-        Ok(Ok(line)) if display_mode != DisplayMode::Silent => terminal::print(&line),
+        Ok(Ok(summary)) if display_mode != DisplayMode::Silent => terminal::print(&summary),
         Ok(Ok(_)) => ExitCode::SUCCESS,
         // This error gets no hint on resuming, because a wrong hash or a failed write deletes the
         // partial file.
@@ -331,7 +338,7 @@ fn output_path(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
     Ok(OutputPath::new(&path)?)
 }
 
-/// Downloads one file with a progress display, and returns its result line.
+/// Downloads one file with a progress display, and returns its `result_line`.
 async fn fetch_with_progress(
     context: &mut GetContext<'_>,
     url: &Url,
@@ -344,7 +351,7 @@ async fn fetch_with_progress(
     progress.draw_during(download).await
 }
 
-/// Downloads one file, prints the events on the way, and returns its result line.
+/// Downloads one file, prints the events on the way, and returns its `result_line`.
 async fn fetch_and_describe(
     context: &mut GetContext<'_>,
     url: &Url,
@@ -363,7 +370,7 @@ async fn fetch_and_describe(
 }
 
 /// Returns the message for an event, if it has one. An unreachable agent is not reported, because
-/// most machines have none.
+/// most machines run no agent.
 fn event_message(event: &TransferEvent<'_>) -> Option<String> {
     Some(match event {
         TransferEvent::AgentAbandoned(BypassReason::Unreached, _)
@@ -385,13 +392,13 @@ fn result_line(
     started: Instant,
     meter: &TransferMeter,
 ) -> String {
-    let route = match (
-        fetched.bypass,
-        meter
-            .last_report()
-            .and_then(progress::AgentPullReport::peer_percent),
-    ) {
-        // The agent had begun to deliver the file, but it broke off or the hash was wrong.
+    let percent_from_peers = meter
+        .last_report()
+        .and_then(progress::AgentPullReport::peer_percent);
+    // `fetched.bypass` is `None` if the agent has delivered the file as a proxy.
+    let route = match (fetched.bypass, percent_from_peers) {
+        // The agent had begun to deliver the file, but its response broke off or had the wrong hash
+        // or length.
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
             "the last of it from the source".to_owned()
         }
@@ -408,7 +415,7 @@ fn result_line(
     format!("{path}: {size} in {seconds:.1} s, {route}")
 }
 
-/// Appends to an error message how many bytes the same command would resume from.
+/// Appends to an error message the number of bytes after which the same command would resume.
 fn with_resume_hint(error: &str, meter: &TransferMeter) -> String {
     match meter.resumable_bytes() {
         0 => error.to_owned(),

@@ -1,5 +1,5 @@
-//! Keeps count of a task's members and pieces in each zone, so that a call need not visit every
-//! member to learn what its zone lacks.
+//! Counts a task's members and pieces in each zone, so that the home need not go through all
+//! members to learn which pieces a caller's zone lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -8,22 +8,23 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PullPieceRequest};
 
 use crate::home::introductions::Zone;
 
-/// The zones that have a member of the task. Members without a zone form a zone together.
+/// The zones that have a member of the task.
 #[derive(Debug, Default)]
 pub(super) struct Zones(BTreeMap<Zone, ZoneState>);
 
-/// One zone's share of a task.
+/// The state of a task in one zone.
 #[derive(Debug, Default)]
 pub(super) struct ZoneState {
     members: BTreeSet<NodeId>,
-    /// The number of the zone's members that hold each piece. A piece without an entry has none.
+    /// The number of the zone's members that have each piece, by its index. A piece beyond the end
+    /// of this list has no holder in the zone.
     holder_counts: Vec<u32>,
     /// The pieces that are on their way into the zone.
     pub(super) imports: BTreeMap<PieceIndex, Import>,
     /// When a reader in the zone last waited too long for a piece that only spared holders had.
     /// While only a few members have the whole blob, the home *spares* them: if they send a piece
-    /// to one member anyway, other zones import it from that member (`exporters`). For a short
-    /// while after this time, the zone may import from the spared holders too.
+    /// to one member anyway, other zones import it from that member (`exporters`). For
+    /// `times::GONE` after the reader's wait, the zone may import from the spared holders too.
     pub(super) reader_starved_at: Option<Instant>,
 }
 
@@ -31,9 +32,8 @@ pub(super) struct ZoneState {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Import {
     pub(super) importer: NodeId,
-    /// The holder that the importer was last sent to.
+    /// The holder from which the importer was last told to take the piece.
     pub(super) exporter: NodeId,
-    /// When the importer was sent to that holder.
     pub(super) exporter_assigned_at: Instant,
     /// When the assignment ends, so that the piece can get another importer.
     pub(super) expires_at: Instant,
@@ -42,19 +42,20 @@ pub(super) struct Import {
 /// A member's `PullPiece` call to the home, with the pieces that the caller can get without leaving
 /// its zone.
 pub(super) struct ZoneRequest<'a> {
+    /// The caller.
     pub(super) from: NodeId,
     pub(super) request: &'a PullPieceRequest,
     /// The members that `from` cannot get pieces from.
     pub(super) distrusted: &'a BTreeSet<NodeId>,
     /// The zone of `from`.
     pub(super) zone: Zone,
-    /// The pieces that `from` holds, or can get from a member of its zone.
+    /// The pieces that `from` has, or can get from a member of its zone.
     pub(super) available_in_zone: Bitmap,
     pub(super) now: Instant,
 }
 
 impl Zones {
-    /// Adds a member that holds no piece.
+    /// Adds a member that has no piece.
     pub(super) fn add_member(&mut self, node: NodeId, zone: Zone) {
         self.0.entry(zone).or_default().members.insert(node);
     }
@@ -77,10 +78,10 @@ impl Zones {
         self.0.len()
     }
 
-    /// The approximate memory use for a task of that many `pieces`.
-    pub(super) fn memory_bytes(&self, pieces: usize) -> usize {
-        let imports: usize = self.0.values().map(|state| state.imports.len()).sum();
-        self.count() * pieces * size_of::<u32>() + imports * size_of::<(PieceIndex, Import)>()
+    /// The approximate memory that all zones use.
+    pub(super) fn memory_bytes(&self, piece_count: usize) -> usize {
+        let import_count: usize = self.0.values().map(|state| state.imports.len()).sum();
+        self.count() * piece_count * size_of::<u32>() + import_count * size_of::<(PieceIndex, Import)>()
     }
 
     /// The members of `zone`.
@@ -93,7 +94,7 @@ impl Zones {
         self.0.get_mut(&zone)
     }
 
-    /// Records that one more member of `zone` holds `piece`.
+    /// Records that one more member of `zone` has `piece`.
     pub(super) fn add_holder(&mut self, zone: Zone, piece: PieceIndex) {
         let Some(state) = self.0.get_mut(&zone) else {
             return;
@@ -105,34 +106,35 @@ impl Zones {
         state.holder_counts[index] += 1;
     }
 
-    /// Records that a member of `zone` no longer holds `piece`.
+    /// Records that a member of `zone` no longer has `piece`.
     pub(super) fn remove_holder(&mut self, zone: Zone, piece: PieceIndex) {
         if let Some(state) = self.0.get_mut(&zone) {
             state.holder_counts[piece.0 as usize] -= 1;
         }
     }
 
-    /// Returns the pieces that members of `zone` hold, out of `total`. The members whose bitmaps
-    /// are in `ignored` do not count.
-    pub(super) fn pieces_in_zone(&self, zone: Zone, ignored: &[&Bitmap], total: u32) -> Bitmap {
-        let mut held = Bitmap::new(total);
+    /// Returns the pieces that members of `zone` have. Some of those members do not count:
+    /// `ignored` has the pieces of each of them.
+    pub(super) fn pieces_in_zone(&self, zone: Zone, ignored: &[&Bitmap], piece_count: u32) -> Bitmap {
+        let mut in_zone = Bitmap::new(piece_count);
         let counts = self.0.get(&zone).map(|state| &state.holder_counts);
-        for (index, count) in (0..).zip(counts.into_iter().flatten()) {
+        for (index, holders) in (0..).zip(counts.into_iter().flatten()) {
             let piece = PieceIndex(index);
-            let count = *count as usize;
+            let holders = *holders as usize;
             let ignored_holders = || ignored.iter().filter(|have| have.contains(piece)).count();
-            if count > ignored.len() || count > ignored_holders() {
-                held.insert(piece);
+            // The first comparison only saves the work of the second.
+            if holders > ignored.len() || holders > ignored_holders() {
+                in_zone.insert(piece);
             }
         }
-        held
+        in_zone
     }
 
     /// Counts the zones into which `piece` is on its way.
     pub(super) fn importing_zone_count(&self, piece: PieceIndex, now: Instant) -> usize {
         self.0
             .values()
-            .filter(|state| !state.holds(piece))
+            .filter(|state| !state.has_holder_of(piece))
             .filter_map(|state| state.imports.get(&piece))
             .filter(|import| now < import.expires_at)
             .count()
@@ -140,7 +142,7 @@ impl Zones {
 }
 
 impl ZoneState {
-    fn holds(&self, piece: PieceIndex) -> bool {
+    fn has_holder_of(&self, piece: PieceIndex) -> bool {
         let count = self.holder_counts.get(piece.0 as usize);
         count.is_some_and(|count| *count > 0)
     }

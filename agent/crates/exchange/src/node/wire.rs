@@ -1,5 +1,5 @@
-//! The tracker that an agent's node uses: each call travels to its home over the transport, or
-//! into a queue if the home is this node.
+//! The tracker through which an agent's `darter_swarm::node::Node` calls homes: each call travels
+//! to its home over the transport, or into a queue if the home is this node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::gossip::view::AgentView;
 use crate::messages::{tracker_by_messages, unreachable_home_error};
 use crate::peer;
 
-/// The timeout after which the stream of an unanswered call is closed. The node's own timeout for
-/// the call is shorter.
+/// The timeout after which the stream of an unanswered call is closed. The `Node` gives up on the
+/// call earlier.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A call for which this node is itself the home, with the channel for its reply.
@@ -23,8 +23,8 @@ pub(super) type CallToOwnHome = (Call, oneshot::Sender<Reply>);
 /// The [`darter_tracker::Tracker`] that sends calls to other members.
 pub(super) struct WireTracker {
     pub(super) view: Arc<AgentView>,
-    /// The queue for the calls whose home is this node. The node's loop empties it after each call
-    /// that it starts.
+    /// The queue for the calls whose home is this node. The node's loop empties this queue each
+    /// time that it has started a call.
     pub(super) own_home: mpsc::Sender<CallToOwnHome>,
 }
 
@@ -32,16 +32,16 @@ impl WireTracker {
     /// Sends any call to a home, and returns its reply.
     pub(super) async fn call(&self, home: NodeId, call: Call) -> Result<Reply, TrackerError> {
         if home == self.view.me {
-            let (caller, reply) = oneshot::channel();
-            let queued = self.own_home.try_send((call, caller));
+            let (reply_sender, reply) = oneshot::channel();
+            let queued = self.own_home.try_send((call, reply_sender));
             queued.map_err(|_| TrackerError::Overloaded)?;
             return reply.await.map_err(unreachable_home_error);
         }
-        let target = self
+        let transport_and_peer = self
             .view
             .transport_to(home)
             .ok_or("it is not a known member");
-        let (transport, peer) = target.map_err(unreachable_home_error)?;
+        let (transport, peer) = transport_and_peer.map_err(unreachable_home_error)?;
         let reply = timeout(CALL_TIMEOUT, peer::call(transport, peer, call)).await;
         let reply = reply.map_err(|_| unreachable_home_error("no answer in time"))?;
         reply.map_err(unreachable_home_error)

@@ -1,12 +1,14 @@
-//! The *destinations* of a file's redirects: the last URL on the requested server, and the last URL
-//! of all. They are part of the file's task name (see `file::name`), because a link such as
-//! `latest` can move to another file that has the same validator.
+//! The *destinations* of a file's redirects: in the chain of redirects, the last URL that is on the
+//! requested server, and the final URL. They are part of the file's task name (see `file::name`),
+//! because a link such as `latest` can move to another file that has the same validator (`ETag` or
+//! `Last-Modified`).
 //!
-//! The signature of a signed URL changes with each request, so its query parameters are left out.
-//! They are recognised by their names, which can go wrong in two ways. If a parameter that is no
-//! part of a signature is left out, two files share a task only if their validators are equal too.
-//! If a signature's parameter is kept, each request gets a task of its own, until the operator
-//! names that parameter in a rule's `filter`.
+//! The signature of a signed URL changes with each request, so the signature's query parameters are
+//! left out of a destination. They are recognised by their names, which can go wrong in two ways.
+//! If a parameter that selects the file is left out, two different files may get the same
+//! destination. They then share a task, but only if their validators are equal too. If a
+//! signature's parameter is left in, each request gets a task of its own, until the operator names
+//! that parameter in the `filter` of a rule in the configuration.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
@@ -14,7 +16,7 @@ use crate::signed::is_signature_parameter;
 
 /// The header in which the result of an access check (`AccessResult`) carries the destinations. It
 /// never leaves the agent.
-const DESTINATION: HeaderName = HeaderName::from_static("darter-destination");
+const DESTINATION_HEADER: HeaderName = HeaderName::from_static("darter-destination");
 
 /// A parameter whose name contains one of these counts as part of a signature.
 const SIGNATURE_WORDS: [&str; 13] = [
@@ -33,56 +35,56 @@ const SIGNATURE_WORDS: [&str; 13] = [
     "verify",
 ];
 
-/// So does one with exactly one of these names. Names are compared in lower case, and without `-`
-/// and `_`.
+/// A parameter with exactly one of these names counts as part of a signature. Here and for
+/// `SIGNATURE_WORDS`, names are compared in lower case, and without `-` and `_`.
 const SIGNATURE_NAMES: [&str; 12] = [
     "e", "exp", "hdnts", "keyname", "md5", "se", "sig", "sign", "st", "t", "ts", "wssecret",
 ];
 
-/// Writes the destinations into the headers of a check's result, unless the redirects have changed
+/// Writes the destinations into the headers of an `AccessResult`, unless the redirects have changed
 /// no more than the scheme or a signature.
 pub(super) fn write_to_headers(
     headers: &mut HeaderMap,
     requested: &Uri,
     last_on_server: &Uri,
-    last: &Uri,
+    final_url: &Uri,
 ) {
     // The upstream may have sent a header of this name.
-    headers.remove(DESTINATION);
-    let destinations = [last_on_server, last].map(stable_form);
-    let requested = stable_form(requested);
+    headers.remove(DESTINATION_HEADER);
+    let destinations = [last_on_server, final_url].map(without_scheme_and_signature);
+    let requested = without_scheme_and_signature(requested);
     if destinations.iter().all(|url| *url == requested) {
         return;
     }
     for url in destinations {
         // Every character of a URL is valid in a header.
         if let Ok(url) = HeaderValue::try_from(url) {
-            headers.append(DESTINATION, url);
+            headers.append(DESTINATION_HEADER, url);
         }
     }
 }
 
-/// Removes the destinations from the headers of a check's result, and returns them in order.
+/// Removes the destinations from the headers of an `AccessResult`, and returns them. The last URL
+/// on the requested server comes first.
 pub(crate) fn take_from_headers(headers: &mut HeaderMap) -> Vec<String> {
-    let values = headers.get_all(DESTINATION).iter();
+    let values = headers.get_all(DESTINATION_HEADER).iter();
     let urls = Vec::from_iter(values.map(|url| String::from_utf8_lossy(url.as_bytes()).into()));
-    headers.remove(DESTINATION);
+    headers.remove(DESTINATION_HEADER);
     urls
 }
 
-/// Returns a URL without its scheme and its signature.
-fn stable_form(url: &Uri) -> String {
+fn without_scheme_and_signature(url: &Uri) -> String {
     let pairs = url.query().unwrap_or_default().split('&');
-    let names = pairs.clone().map(parameter_name);
-    let is_stable = |pair: &&str| {
+    let all_names = pairs.clone().map(parameter_name);
+    let is_retained = |pair: &&str| {
         let name = parameter_name(pair);
         // `is_signature_parameter` knows the exact parameters of the signing schemes of S3, Google
         // Cloud Storage, CloudFront and Azure.
         !pair.is_empty()
             && !looks_like_signature(name)
-            && !is_signature_parameter(names.clone(), name)
+            && !is_signature_parameter(all_names.clone(), name)
     };
-    let query = Vec::from_iter(pairs.filter(is_stable)).join("&");
+    let query = Vec::from_iter(pairs.filter(is_retained)).join("&");
     let host = url.authority().map_or("", |authority| authority.as_str());
     let separator = if query.is_empty() { "" } else { "?" };
     format!("{host}{}{separator}{query}", url.path())
@@ -104,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_destination_keeps_what_selects_the_file() {
+    fn a_destination_retains_the_parameters_that_select_the_file() {
         for (query, expected) in [
             ("", ""),
             ("?id=7&name=a.bin", "?id=7&name=a.bin"),
@@ -119,14 +121,14 @@ mod tests {
             ("?auth_key=1&design=2", "?design=2"),
         ] {
             let url = format!("https://cdn.example/file{query}").parse().unwrap();
-            assert_eq!(stable_form(&url), format!("cdn.example/file{expected}"));
+            assert_eq!(without_scheme_and_signature(&url), format!("cdn.example/file{expected}"));
         }
     }
 
     #[test]
     fn only_a_redirect_to_another_file_has_destinations() {
         let requested = "http://a.example/latest".parse().unwrap();
-        for (on_server, last, expected) in [
+        for (last_on_server, final_url, expected) in [
             ("a.example/latest", "a.example/latest?sig=1", &[][..]),
             ("a.example/1", "a.example/1", &["a.example/1"; 2]),
             (
@@ -135,11 +137,11 @@ mod tests {
                 &["a.example/1", "b.example/"],
             ),
         ] {
-            let [on_server, last] =
-                [on_server, last].map(|url| format!("https://{url}").parse().unwrap());
-            let forged = (DESTINATION, HeaderValue::from_static("forged"));
+            let [last_on_server, final_url] =
+                [last_on_server, final_url].map(|url| format!("https://{url}").parse().unwrap());
+            let forged = (DESTINATION_HEADER, HeaderValue::from_static("forged"));
             let mut headers = HeaderMap::from_iter([forged]);
-            write_to_headers(&mut headers, &requested, &on_server, &last);
+            write_to_headers(&mut headers, &requested, &last_on_server, &final_url);
             assert_eq!(take_from_headers(&mut headers), expected);
             assert!(headers.is_empty());
         }

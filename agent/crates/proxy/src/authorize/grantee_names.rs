@@ -1,7 +1,7 @@
 //! Hashes credentials into the names under which members store and compare their grants. A
-//! *grantee* is such a name. An *identity* is an [`OutageIdentity`]: a client's credentials, apart
-//! from any token that it has got for them. A token that the agent cannot trace to credentials is
-//! an identity of its own.
+//! *grantee* is such a name. An *identity* is an [`OutageIdentity`]: a client's credentials,
+//! regardless of which token the client has got for them. A token that the agent cannot trace to
+//! credentials is an identity of its own.
 //!
 //! A password is hashed with Argon2id, salted with its registry's address. That hash and the
 //! repository are then hashed under the cluster's secret. Somebody who lacks that secret cannot
@@ -25,22 +25,24 @@ use tokio::sync::OwnedMutexGuard;
 use super::principal::OutageIdentity;
 use super::query::Repository;
 
-/// The passwords whose slow hash is cached. The least recently used is hashed again.
-const HASHES_MAX: usize = 4096;
+/// The limit on cached slow hashes. Beyond it, the least recently used one is dropped, and computed
+/// again when it is needed.
+const SLOW_HASHES_MAX: usize = 4096;
 
 /// An identity's name under one of the cluster's secrets.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GranteeName {
-    /// Its name for one repository.
+    /// The name in the facts about one repository.
     pub(super) in_repository: Grantee,
-    /// Its name for the registry as a whole.
+    /// The name in the facts about the registry as a whole.
     pub(super) at_registry: Grantee,
     /// Whether the secret is retired: it has been removed from this agent's configuration. Grants
-    /// are found and revoked under this name, but no new one is stored.
+    /// are found and revoked under this name, but no new grant is stored under it.
     pub(super) is_secret_retired: bool,
 }
 
 impl From<Grantee> for GranteeName {
+    /// An anonymous client has the same name everywhere, and that name depends on no secret.
     fn from(anonymous: Grantee) -> Self {
         Self {
             in_repository: anonymous,
@@ -50,40 +52,42 @@ impl From<Grantee> for GranteeName {
     }
 }
 
-/// Work that needs an identity's names in a repository.
+/// A callback that waits for a slow hash, because it needs an identity's names in the given
+/// repository (see `run_once_names_are_known`).
 type DeferredWork = (Repository, Box<dyn FnOnce(Vec<GranteeName>) + Send>);
 
 /// Computes the names of identities, and caches the slow hashes.
 pub(super) struct PasswordHasher {
-    /// A key for each of the cluster's secrets.
-    keys: Vec<[u8; 32]>,
+    /// A key for each of the cluster's secrets in this agent's configuration.
+    current_keys: Vec<[u8; 32]>,
     /// The store that has the keys of retired secrets.
     facts: Arc<FactStore>,
     /// The memory cost of Argon2id.
     memory_kib: u32,
-    hashes: LruTable<(Server, CredentialHash), [u8; 32], HASHES_MAX>,
+    slow_hashes: LruTable<(Server, CredentialHash), [u8; 32], SLOW_HASHES_MAX>,
     /// Held during a slow hash, so that a flood of passwords takes one core and 19 MiB at most.
     hash_permit: Arc<tokio::sync::Mutex<()>>,
-    /// Held by deferred work before it waits for `hash_permit`. All such work together thus takes
-    /// one place in the queue for `hash_permit`, so a waiting client is never behind more than one
-    /// deferred hash.
-    background_permit: tokio::sync::Mutex<()>,
-    /// The deferred work, by password. It is done as soon as anybody has the hash.
+    /// Deferred work takes this lock before it waits for `hash_permit`. All such work together thus
+    /// takes one place in the queue for `hash_permit`, so a waiting client is never behind more
+    /// than one deferred hash.
+    deferred_work_permit: tokio::sync::Mutex<()>,
+    /// The deferred work, by registry and password. It runs as soon as any caller has computed that
+    /// password's slow hash.
     deferred: Mutex<HashMap<(Server, CredentialHash), Vec<DeferredWork>>>,
 }
 
 impl PasswordHasher {
     pub(super) fn new(secrets: &[Redacted<Vec<u8>>], facts: Arc<FactStore>, sizes: &Sizes) -> Self {
         Self {
-            keys: secrets
+            current_keys: secrets
                 .iter()
                 .map(|secret| credentials_key(secret.expose()))
                 .collect(),
             facts,
             memory_kib: sizes.credentials_hash_memory_kib,
-            hashes: LruTable::default(),
+            slow_hashes: LruTable::default(),
             hash_permit: Arc::default(),
-            background_permit: tokio::sync::Mutex::default(),
+            deferred_work_permit: tokio::sync::Mutex::default(),
             deferred: Mutex::default(),
         }
     }
@@ -99,11 +103,11 @@ impl PasswordHasher {
             OutageIdentity::NoCredentials => vec![Grantee::NoCredentials.into()],
             OutageIdentity::AnonymousToken => vec![Grantee::AnonymousToken.into()],
             // Nobody can guess a signed token, so it needs no slow hash.
-            OutageIdentity::UntracedToken(token, _) => {
-                self.keyed_names(Grantee::Token, token.as_bytes(), repository)
+            OutageIdentity::UntracedToken(token_hash, _expiry) => {
+                self.keyed_names(Grantee::Token, token_hash.as_bytes(), repository)
             }
-            // The node identity must have the same name on all nodes, whose passwords differ. So
-            // its name is derived from the registry alone.
+            // The node identity must have the same name on all nodes, although their passwords
+            // differ. So its name is derived from the registry alone.
             OutageIdentity::Node => {
                 let registry = repository.registry.to_string();
                 let hash = blake3::derive_key("darter node identity v1", registry.as_bytes());
@@ -111,9 +115,10 @@ impl PasswordHasher {
             }
             // `ShortLivedPassword` is a cloud's temporary token that the client sends as a
             // password.
-            OutageIdentity::Credentials(password)
-            | OutageIdentity::ShortLivedPassword(password) => {
-                let hash = self.hashes.get(&(repository.registry.clone(), password))?;
+            OutageIdentity::Credentials(password_hash)
+            | OutageIdentity::ShortLivedPassword(password_hash) => {
+                let cache_key = (repository.registry.clone(), password_hash);
+                let hash = self.slow_hashes.get(&cache_key)?;
                 self.keyed_names(Grantee::Credentials, &hash, repository)
             }
         })
@@ -126,90 +131,98 @@ impl PasswordHasher {
         repository: &Repository,
         identity: OutageIdentity,
     ) -> Vec<GranteeName> {
-        let known = || self.names_if_cached(repository, identity);
-        if let (None, Some(credential)) = (known(), identity.password_hash()) {
+        let cached_names = || self.names_if_cached(repository, identity);
+        if let (None, Some(password_hash)) = (cached_names(), identity.password_hash()) {
             let hash_permit = self.hash_permit.clone().lock_owned().await;
             // Another request may have computed the hash during the wait.
-            if known().is_none() {
-                self.hash((repository.registry.clone(), credential), hash_permit)
-                    .await;
+            if cached_names().is_none() {
+                let cache_key = (repository.registry.clone(), password_hash);
+                self.compute_slow_hash(cache_key, hash_permit).await;
             }
         }
-        known().unwrap_or_default()
+        cached_names().unwrap_or_default()
     }
 
-    /// Calls `then` with an identity's names in a repository, once they are known. The hashes of
-    /// waiting clients are computed first.
+    /// Calls `callback` with an identity's names in a repository, once they are known. If they need
+    /// a slow hash, the callback is *deferred*: the hashes that clients wait for take priority.
     pub(super) async fn run_once_names_are_known(
         &self,
         repository: Repository,
         identity: OutageIdentity,
-        then: impl FnOnce(Vec<GranteeName>) + Send + 'static,
+        callback: impl FnOnce(Vec<GranteeName>) + Send + 'static,
     ) {
         {
             let mut deferred = lock(&self.deferred);
-            let known = self.names_if_cached(&repository, identity);
-            let (None, Some(credential)) = (&known, identity.password_hash()) else {
+            let cached_names = self.names_if_cached(&repository, identity);
+            let (None, Some(password_hash)) = (&cached_names, identity.password_hash()) else {
                 drop(deferred);
-                return then(known.unwrap_or_default());
+                return callback(cached_names.unwrap_or_default());
             };
-            let hash_key = (repository.registry.clone(), credential);
-            let work = deferred.entry(hash_key).or_default();
-            work.push((repository.clone(), Box::new(then)));
+            let cache_key = (repository.registry.clone(), password_hash);
+            let work = deferred.entry(cache_key).or_default();
+            work.push((repository.clone(), Box::new(callback)));
         }
-        let _permit = self.background_permit.lock().await;
+        let _permit = self.deferred_work_permit.lock().await;
         self.compute_grantee_names(&repository, identity).await;
     }
 
     /// Computes and caches a slow hash, and does the work that was deferred for it.
-    async fn hash(&self, hash_key: (Server, CredentialHash), hash_permit: OwnedMutexGuard<()>) {
-        let (registry, credential) = hash_key.clone();
+    async fn compute_slow_hash(
+        &self,
+        cache_key: (Server, CredentialHash),
+        hash_permit: OwnedMutexGuard<()>,
+    ) {
+        let (registry, password_hash) = cache_key.clone();
         let salt = blake3::derive_key("darter login salt v1", registry.to_string().as_bytes());
         let memory_kib = self.memory_kib;
         // The computation continues if this call is cancelled, so it owns the permit.
         let hashed = tokio::task::spawn_blocking(move || {
-            (slow_hash(credential, &salt, memory_kib), hash_permit)
+            (slow_hash(password_hash, &salt, memory_kib), hash_permit)
         })
         .await;
         let mut deferred = lock(&self.deferred);
-        let work = deferred.remove(&hash_key).unwrap_or_default();
+        let work = deferred.remove(&cache_key).unwrap_or_default();
         if let Ok((Some(hash), _permit)) = hashed {
-            for (repository, then) in work {
-                then(self.keyed_names(Grantee::Credentials, &hash, &repository));
+            for (repository, callback) in work {
+                callback(self.keyed_names(Grantee::Credentials, &hash, &repository));
             }
-            self.hashes.insert(hash_key, hash);
+            self.slow_hashes.insert(cache_key, hash);
         }
     }
 
-    /// Returns the names for `hash` under each current and each retired secret.
+    /// Returns an identity's names under each current and each retired secret. `identity_hash`
+    /// identifies its password or token, or the node identity.
     fn keyed_names(
         &self,
         to_grantee: fn([u8; 32]) -> Grantee,
-        hash: &[u8; 32],
+        identity_hash: &[u8; 32],
         repository: &Repository,
     ) -> Vec<GranteeName> {
-        let text = [hash, repository.name.as_bytes()].concat();
-        let mut retired = self.facts.keys().credentials_keys();
-        retired.retain(|key| !self.keys.contains(key));
-        let keyed_names = |key| GranteeName {
-            in_repository: to_grantee(blake3::keyed_hash(key, &text).into()),
-            at_registry: to_grantee(blake3::keyed_hash(key, hash).into()),
-            is_secret_retired: retired.contains(key),
+        let identity_and_repository = [identity_hash, repository.name.as_bytes()].concat();
+        let mut retired_keys = self.facts.keys().credentials_keys();
+        retired_keys.retain(|key| !self.current_keys.contains(key));
+        let name_under = |key| GranteeName {
+            in_repository: to_grantee(blake3::keyed_hash(key, &identity_and_repository).into()),
+            at_registry: to_grantee(blake3::keyed_hash(key, identity_hash).into()),
+            is_secret_retired: retired_keys.contains(key),
         };
-        self.keys.iter().chain(&retired).map(keyed_names).collect()
+        self.current_keys.iter().chain(&retired_keys).map(name_under).collect()
     }
 }
 
-/// Returns the Argon2id hash. Stored grants depend on its parameters, so those must not change.
-fn slow_hash(credential: CredentialHash, salt: &[u8], memory_kib: u32) -> Option<[u8; 32]> {
-    let parameters = argon2::Params::new(memory_kib, 2, 1, None).ok()?;
+/// Returns the Argon2id hash of `password_hash`, which is a fast hash of the password. Stored
+/// grants depend on the parameters of Argon2id, so those must not change.
+fn slow_hash(password_hash: CredentialHash, salt: &[u8], memory_kib: u32) -> Option<[u8; 32]> {
+    let (iterations, lanes, default_output_length) = (2, 1, None);
+    let parameters =
+        argon2::Params::new(memory_kib, iterations, lanes, default_output_length).ok()?;
     let argon2 = Argon2::new(
         argon2::Algorithm::Argon2id,
         argon2::Version::V0x13,
         parameters,
     );
     let mut hash = [0; 32];
-    let hashed = argon2.hash_password_into(credential.as_bytes(), salt, &mut hash);
+    let hashed = argon2.hash_password_into(password_hash.as_bytes(), salt, &mut hash);
     hashed.ok().map(|()| hash)
 }
 
@@ -238,6 +251,7 @@ mod tests {
         let client = darter_testing::origin("https://r/", &[("authorization", "Basic YTpi")]);
         let hash = client.credential_hash();
         let bytes = |hex| *blake3::Hash::from_hex(hex).unwrap().as_bytes();
+        let token_expiry = 0;
         for (identity, expected) in [
             (
                 OutageIdentity::Credentials(hash),
@@ -249,7 +263,7 @@ mod tests {
                 .map(Grantee::Credentials),
             ),
             (
-                OutageIdentity::UntracedToken(hash, 0),
+                OutageIdentity::UntracedToken(hash, token_expiry),
                 [
                     "1fce95d13fd11e134ee68512894ee7d34eecf0ad5463a9e6fc62aa919ad5dbd2",
                     "d7422a260020106d18f03c41ec725d84945cd40a9c0b5ef028cdc3fbfc1e6567",
@@ -264,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_waiting_client_overtakes_deferred_work_except_its_own() {
+    async fn a_waiting_client_overtakes_deferred_hashes_and_runs_the_work_for_its_password() {
         let secrets = [Redacted::new(b"secret".into())];
         let hasher = PasswordHasher::new(
             &secrets,
@@ -276,21 +290,23 @@ mod tests {
             name: "app".into(),
             when_registry_down: WhenRegistryDown::Seen,
         };
+        // A URL's query counts as credentials, so each number gives a different password hash.
         let user = |number: u32| {
-            let bare = CredentialHash::anonymous();
-            OutageIdentity::Credentials(bare.with_query(Some(&number.to_string())))
+            let anonymous = CredentialHash::anonymous();
+            OutageIdentity::Credentials(anonymous.with_query(Some(&number.to_string())))
         };
-        let done = Arc::new(Mutex::new(Vec::new()));
+        let users_called_back = Arc::new(Mutex::new(Vec::new()));
         let flood = join_all((0..20).map(|number| {
-            let done = done.clone();
-            let then = move |_| lock(&done).push(number);
-            hasher.run_once_names_are_known(repository.clone(), user(number), then)
+            let users_called_back = users_called_back.clone();
+            let callback = move |_| lock(&users_called_back).push(number);
+            hasher.run_once_names_are_known(repository.clone(), user(number), callback)
         }));
         tokio::select! {
             biased;
             _ = flood => {}
             names = hasher.compute_grantee_names(&repository, user(19)) => assert_eq!(names.len(), 1),
         }
-        assert_eq!(*lock(&done), [0, 19]);
+        // The hash for user 0 had begun before the client with the password of user 19 arrived.
+        assert_eq!(*lock(&users_called_back), [0, 19]);
     }
 }

@@ -5,9 +5,9 @@
 //! there without any credentials:
 //! <https://github.com/ollama/ollama/blob/v0.5.7/server/download.go>
 //!
-//! A sealed URL gives those requests the credentials of the request that got the `Location`, for
-//! that URL only. The registry authorizes them like any other request. Only this agent, and the
-//! agents that replace it, have the key.
+//! A sealed URL gives those range requests the credentials of the request that got the `Location`,
+//! for that blob's URL only. The registry authorizes a range request like any other. Only this
+//! agent, and the agents that replace it, have the key that decrypts the credentials.
 
 use std::time::Duration;
 
@@ -20,13 +20,14 @@ use http::{HeaderMap, Uri};
 use crate::client_request::ClientRequest;
 use crate::seal::SealKey;
 
-/// The query parameter that holds the sealed credentials. It is always the last one.
+/// The start of the query parameter with the sealed credentials. It is always a URL's last
+/// parameter.
 const PARAMETER: &str = "darter-ticket=";
 
 /// How long a sealed URL is valid. It serves one download, which may have hundreds of gigabytes.
 const SEALED_URL_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// Issues and opens sealed URLs.
+/// Issues sealed URLs, and decrypts their credentials.
 pub(crate) struct SealedUrls {
     key: SealKey,
 }
@@ -36,7 +37,8 @@ impl SealedUrls {
         Self { key: SealKey(key) }
     }
 
-    /// Returns the `Location` for a client that has been granted a blob, if it needs one.
+    /// Returns the `Location` for a client that has been granted a blob, if the client needs that
+    /// header.
     pub(crate) fn location(&self, client_request: &ClientRequest) -> Option<String> {
         let is_blob = matches!(client_request.registry_resource(), Some(Resource::Blob(_)));
         if !is_blob
@@ -46,7 +48,7 @@ impl SealedUrls {
             return None;
         }
         let path = client_request.requested_url.path_and_query()?.as_str();
-        // The stored form of the headers also has the credentials with which the agent signs in for
+        // These headers include the delegation: the credentials with which the agent signs in for
         // the client.
         let mut credentials = client_request
             .upstream_request
@@ -71,10 +73,10 @@ impl SealedUrls {
 
 /// Removes the parameter with the sealed credentials from a URL, and returns its value.
 pub(super) fn take_credentials(url: &mut Uri) -> Option<String> {
-    let (rest, sealed) = url.path_and_query()?.as_str().rsplit_once(PARAMETER)?;
+    let (before_parameter, sealed) = url.path_and_query()?.as_str().rsplit_once(PARAMETER)?;
     let mut parts = url.clone().into_parts();
     let sealed = sealed.to_owned();
-    parts.path_and_query = Some(rest.strip_suffix(['?', '&'])?.parse().ok()?);
+    parts.path_and_query = Some(before_parameter.strip_suffix(['?', '&'])?.parse().ok()?);
     *url = Uri::from_parts(parts).ok()?;
     Some(sealed)
 }
@@ -87,18 +89,21 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sealed_credentials_are_valid_for_one_url_and_key_and_day() {
         let headers = [("authorization", "Basic a"), ("x-a", "1"), ("x-a", "")];
-        let [own, other] =
-            ["https://r/a", "https://r/b"].map(|it| darter_testing::origin(it, &headers));
+        // `origin` builds an `UpstreamRequest`.
+        let [request, other_request] =
+            ["https://r/a", "https://r/b"].map(|url| darter_testing::origin(url, &headers));
         let urls = SealedUrls::new([1; 32]);
         let sealed = urls
             .key
-            .seal(&own.headers, &own.url.to_string(), SEALED_URL_TTL)
+            .seal(&request.headers, &request.url.to_string(), SEALED_URL_TTL)
             .unwrap();
-        assert_eq!(urls.unseal(&sealed, &own.url), Some(own.headers));
-        assert_eq!(urls.unseal(&sealed, &other.url), None);
-        assert_eq!(urls.unseal(&sealed[4..], &own.url), None);
-        assert_eq!(SealedUrls::new([2; 32]).unseal(&sealed, &own.url), None);
+        assert_eq!(urls.unseal(&sealed, &request.url), Some(request.headers));
+        assert_eq!(urls.unseal(&sealed, &other_request.url), None);
+        let damaged = &sealed[4..];
+        assert_eq!(urls.unseal(damaged, &request.url), None);
+        let with_other_key = SealedUrls::new([2; 32]);
+        assert_eq!(with_other_key.unseal(&sealed, &request.url), None);
         tokio::time::advance(SEALED_URL_TTL).await;
-        assert_eq!(urls.unseal(&sealed, &own.url), None);
+        assert_eq!(urls.unseal(&sealed, &request.url), None);
     }
 }

@@ -1,6 +1,4 @@
-//! A pull's open sessions, and its outstanding requests to neighbours. A *session* is the stream on
-//! which two neighbours tell each other which pieces they have. A *turn* is a neighbour's offer to
-//! upload now, and a *batch* is the consecutive pieces that travel on one turn.
+//! A pull's open sessions, and its outstanding requests to neighbours.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -26,31 +24,33 @@ pub(crate) struct SessionId(u64);
 /// The open sessions.
 #[derive(Default)]
 pub(super) struct Sessions {
+    /// The queue of each session's outgoing frames.
     open: BTreeMap<(NodeId, SessionId), mpsc::Sender<SessionFrame>>,
-    next: u64,
+    next_id: u64,
     /// The tokio tasks that send the frames. Each ends when its session is dropped.
-    senders: JoinSet<()>,
+    send_tasks: JoinSet<()>,
 }
 
 impl Sessions {
-    /// Starts sending to a neighbour, beginning with the frame `first`. That is this node's offer
-    /// of its pieces, or `None` if this node has opened the session and so has sent it already.
+    /// Starts sending to a neighbour, beginning with `first_frame`, which offers this node's
+    /// pieces. It is `None` if this node has opened the session, and so has sent its offer already.
     pub(super) fn begin(
         &mut self,
         peer: NodeId,
         sender: FrameSender,
-        first: Option<SessionFrame>,
+        first_frame: Option<SessionFrame>,
     ) -> SessionId {
         let (frames, queue) = mpsc::channel(FRAME_QUEUE_MAX);
-        if let Some(first) = first {
-            // The queue is new and empty.
-            let _ = frames.try_send(first);
+        if let Some(first_frame) = first_frame {
+            // This cannot fail, because the queue is new and empty.
+            let _ = frames.try_send(first_frame);
         }
-        let session = SessionId(self.next);
-        self.next += 1;
+        let session = SessionId(self.next_id);
+        self.next_id += 1;
         self.open.insert((peer, session), frames);
-        while self.senders.try_join_next().is_some() {}
-        self.senders.spawn(send_frames(sender, queue));
+        // This frees the tokio tasks of sessions that have ended.
+        while self.send_tasks.try_join_next().is_some() {}
+        self.send_tasks.spawn(send_frames(sender, queue));
         session
     }
 
@@ -62,7 +62,8 @@ impl Sessions {
         self.open.is_empty()
     }
 
-    /// Announces pieces to `peers`. A neighbour that does not read its frames is disconnected.
+    /// Announces pieces to `peers`. A session is closed if its queue is full, because that
+    /// neighbour does not read its frames.
     pub(super) fn announce(&mut self, peers: &[NodeId], pieces: &[PieceRange]) {
         self.open.retain(|(peer, _), frames| {
             !peers.contains(peer) || frames.try_send(SessionFrame::Have(pieces.to_vec())).is_ok()
@@ -72,32 +73,32 @@ impl Sessions {
     /// Closes all sessions after their queued frames are sent.
     pub(super) async fn close(&mut self) {
         self.open.clear();
-        while self.senders.join_next().await.is_some() {}
+        while self.send_tasks.join_next().await.is_some() {}
     }
 }
 
 /// This pull's outstanding requests to neighbours.
 #[derive(Default)]
 pub(super) struct PendingTurns {
-    /// Pending requests for turns.
+    /// The tokio tasks that each wait for a turn from one peer.
     pub(super) requests: BTreeMap<NodeId, AbortHandle>,
-    /// The streams on which this node asks peers for turns. They are kept for reuse, with the time
-    /// since which each is idle.
-    streams: BTreeMap<NodeId, (TurnStream, Instant)>,
-    /// Batches in transit, by their first piece.
+    /// The streams on which this node has asked peers for turns, and which the next request can
+    /// reuse. Each has the time since which it is idle.
+    idle_streams: BTreeMap<NodeId, (TurnStream, Instant)>,
+    /// The tokio tasks that each download a batch, by the batch's sender and first piece.
     pub(super) batches_in_transit: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
 }
 
 impl PendingTurns {
     /// Cancels the request for a turn.
     pub(super) fn cancel_request(&mut self, peer: NodeId) {
-        if let Some(job) = self.requests.remove(&peer) {
-            job.abort();
+        if let Some(tokio_task) = self.requests.remove(&peer) {
+            tokio_task.abort();
         }
     }
 
-    /// Records that the batch that starts at `piece` has failed. Closes the turn stream to release
-    /// any unused turn, unless other batches from `peer` are in transit.
+    /// Records that the batch that starts at `piece` has failed. Closes the turn stream, which
+    /// gives any unused turn back to `peer`, unless other batches from it are in transit.
     pub(super) fn record_batch_failed(&mut self, peer: NodeId, piece: PieceIndex) {
         self.batches_in_transit.remove(&(peer, piece));
         if self
@@ -105,51 +106,53 @@ impl PendingTurns {
             .keys()
             .all(|(from, _)| *from != peer)
         {
-            self.streams.remove(&peer);
+            self.idle_streams.remove(&peer);
         }
     }
 
     /// Cancels the fetch of the batch that starts at `piece`.
     pub(super) fn cancel_batch(&mut self, peer: NodeId, piece: PieceIndex) {
-        if let Some(job) = self.batches_in_transit.remove(&(peer, piece)) {
-            job.abort();
+        if let Some(tokio_task) = self.batches_in_transit.remove(&(peer, piece)) {
+            tokio_task.abort();
         }
     }
 
     /// Takes the idle turn stream to `peer`, if there is one.
     pub(super) fn take_stream(&mut self, peer: NodeId) -> Option<TurnStream> {
-        self.streams
+        self.idle_streams
             .remove(&peer)
             .map(|(turn_stream, _)| turn_stream)
     }
 
-    /// Keeps a turn stream for the next request.
+    /// Saves a turn stream for the next request to `peer`.
     pub(super) fn keep_stream(&mut self, peer: NodeId, turn_stream: TurnStream, now: Instant) {
-        self.streams.insert(peer, (turn_stream, now));
+        self.idle_streams.insert(peer, (turn_stream, now));
     }
 
     /// Closes turn streams that have been idle for a second (`times::BACKOFF`). The peer would
     /// close them too, but only later.
     pub(super) fn drop_idle_streams(&mut self) {
-        self.streams
+        self.idle_streams
             .retain(|_, (_, since)| clock::since(*since) < times::BACKOFF);
     }
 
-    /// Cancels the requests for turns and pieces, and releases unused turns.
+    /// Cancels the requests for turns and pieces, and gives unused turns back by closing their
+    /// streams.
     pub(super) fn close(&mut self) {
-        let jobs = self
+        let tokio_tasks = self
             .requests
             .values()
             .chain(self.batches_in_transit.values());
-        for job in jobs {
-            job.abort();
+        for tokio_task in tokio_tasks {
+            tokio_task.abort();
         }
-        self.streams.clear();
+        self.idle_streams.clear();
     }
 }
 
-/// Sends the frames of a session's queue until it is closed, and then `Finished`. That frame says
-/// that this node needs no more updates, but still serves the pieces that it has offered.
+/// Sends the frames of a session's queue until the queue is closed, and then sends `Finished`. That
+/// frame says that this node needs no more updates, but still serves the pieces that it has
+/// offered.
 async fn send_frames(mut sender: FrameSender, mut frames: mpsc::Receiver<SessionFrame>) {
     while let Some(frame) = frames.recv().await {
         if sender.send(&frame).await.is_err() {
