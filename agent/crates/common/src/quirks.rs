@@ -267,8 +267,8 @@ impl Quirks {
     }
 }
 
-/// Returns the major and minor version that follow `program` in `user_agent`. A number that cannot be
-/// parsed counts as 0.
+/// Returns the major and minor version that follow `program` in `user_agent`. A number that cannot
+/// be parsed counts as 0.
 fn version_after(user_agent: &str, program: &str) -> Option<(u32, u32)> {
     let (_, version) = user_agent.split_once(program)?;
     let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));

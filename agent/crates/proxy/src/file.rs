@@ -2,9 +2,9 @@
 //! if one of the operator's rules (`identify::rules`) matches it, or if `darter get` requests it.
 //!
 //! Every request needs an *access check*, in which the agent asks the upstream with the client's
-//! own URL and headers. Only the short ranges of one client share a check, for a few seconds. A
-//! client therefore receives only files that the upstream would serve to it. A changed file is a
-//! new task, so versions never mix.
+//! own URL and headers. A client therefore receives only files that the upstream would serve to it.
+//! Only the short ranges of one client share a check, for a few seconds. A changed file is a new
+//! task, so versions never mix.
 //!
 //! The module `access` makes the checks, and `name` decides which requests share a task. `earlier`
 //! computes the task under which an earlier release of darter has cached a file.

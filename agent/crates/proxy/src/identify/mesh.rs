@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_meshs_headers_go_and_possible_credentials_stay() {
-        let unrelated = "traceparent x-consul-token x-forwarded-access-token x-forwarded-user";
+        // These are a trace ID and headers that may be credentials.
+        let others = "traceparent x-consul-token x-forwarded-access-token x-forwarded-user";
         for added in [
             "x-envoy-peer-metadata x-envoy-attempt-count x-forwarded-proto",
             "x-istio-attributes",
@@ -122,7 +123,7 @@ mod tests {
             "x-kuma-tags",
             "baggage sw8 sw8-correlation uberctx-pod",
         ] {
-            assert_eq!(remaining("/", &format!("{added} {unrelated}"), NO_AUTHORIZATION, ON_OTHER_PORT), unrelated);
+            assert_eq!(remaining("/", &format!("{added} {others}"), NO_AUTHORIZATION, ON_OTHER_PORT), others);
         }
     }
 
