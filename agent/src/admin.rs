@@ -1,13 +1,16 @@
 //! The admin port: the web page, health checks, metrics, traffic figures and process information.
 //!
-//! It listens on loopback by default (security rule S19). It is read-only except for four actions.
-//! A *preheat* downloads content to chosen nodes before any client asks for it, and can be
-//! cancelled. The other three remove a task from the cache, forget a cached tag, and *release* an
-//! image, so that nodes no longer keep it. `access` decides which clients may use it.
+//! The port listens on loopback by default (security rule S19), and `access` decides who may use
+//! it. It is read-only except for these actions: starting or cancelling a preheat, removing a task
+//! from the cache, forgetting a cached tag, and *releasing* an image, so that nodes no longer keep
+//! it.
 //!
-//! `server` has the table of paths, except those of `page` and of the preheats (`preheats`,
-//! `jobs`). `state` holds the parts of the agent that they use, and `response` builds responses.
-//! Each other module provides the data of one subject.
+//! `server` has the table of paths, except those of the web page (`page`) and of the two APIs for
+//! preheats (`preheats`, `jobs`). `state` has the parts of the agent that the handlers use, and
+//! `response` builds responses. Each other module provides the data of one subject. `missed` has
+//! the requests that failed or bypassed the swarm, `history` has the byte counts and pulls that
+//! outlast a restart, and `runtime` has the health checks of the container runtime. `why` collects
+//! what all nodes have recorded about one image, file or model, for `darter why`.
 
 mod access;
 mod certificates;

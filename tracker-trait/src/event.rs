@@ -2,7 +2,7 @@
 //!
 //! Events carry the state that must outlive a task's home. Each is signed by its author and is
 //! idempotent. An author's events are ordered by (epoch, sequence), and the last one on a subject
-//! wins. A task's progress, including its start and removal, is one subject, and its length is
+//! wins. A task's progress, including its start and removal, is one subject, and its geometry is
 //! another. The availability of individual pieces is never gossiped.
 
 use serde::{Deserialize, Serialize};
@@ -15,8 +15,8 @@ use crate::task::{Geometry, TaskId};
 pub struct GossipEvent {
     /// The member that published the event.
     pub author: NodeId,
-    /// The epoch with which the author's process has started. An epoch grows with each start of an
-    /// agent. This one stays the same if the author rejoins the cluster under a new epoch.
+    /// The epoch with which the author's process has started. A running agent that rejoins the
+    /// cluster takes a new epoch as a member, but its events still have this one.
     pub epoch: u64,
     /// Counts the author's events within the epoch.
     pub sequence: u64,
@@ -31,12 +31,12 @@ pub type Event = GossipEvent;
 /// The payload of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventBody {
-    /// Download start: the author is pulling a task and will serve the pieces it has.
+    /// The author is pulling a task and will serve the pieces it has.
     Start {
         /// The task.
         task: TaskId,
     },
-    /// Download progress: how much of a task the author holds.
+    /// How much of a task the author has.
     Progress {
         /// The task.
         task: TaskId,
@@ -48,12 +48,11 @@ pub enum EventBody {
         /// The task.
         task: TaskId,
     },
-    /// The length and piece layout of a task. A member that has not stored the task adopts this
-    /// layout.
+    /// The geometry of a task. A member that has not stored the task adopts it.
     Length {
         /// The task.
         task: TaskId,
-        /// Its piece layout.
+        /// Its length and piece size.
         geometry: Geometry,
     },
     /// The author has lost its state or is a new home, and asks holders to announce themselves

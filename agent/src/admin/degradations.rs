@@ -1,6 +1,5 @@
-//! Records failed starts, reloads and hot restarts. In a reload or a hot restart, a new agent, the
-//! *successor*, takes over from the running one. After such a failure, the agent runs in a degraded
-//! state, and not as its operator has asked.
+//! Records failed starts, reloads and hot restarts. After such a failure, the agent runs in a
+//! degraded state, and not as its operator has asked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,12 +8,13 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use tokio::time::Instant;
 
-/// A change that has failed. Each kind is a health check.
+/// A change that has failed. Each kind has a health check of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Degradation {
     /// The agent could not start with its configuration.
     Configuration,
-    /// A successor could not take over, in a reload or in a hot restart.
+    /// A new agent could not take over from the running one, in a hot restart or in a reload that
+    /// the operator has asked for. A reload starts the new agent within the same process.
     Successor,
     /// Changed certificates or secrets could not be used.
     CredentialReload,
@@ -55,22 +55,23 @@ pub struct Degradations(Arc<Mutex<BTreeMap<Degradation, DegradationRecord>>>);
 #[derive(Debug)]
 struct DegradationRecord {
     message: String,
-    /// When the record expires. Only the failure of a successor in another container expires.
+    /// Set only for the failure of a successor in another container.
     expires_at: Option<Instant>,
 }
 
 impl Degradations {
-    /// Records a degradation for `ttl`, or until it is cleared. Only the failure of a successor in
-    /// another container may have a `ttl`, because any record with one is taken for such a failure.
+    /// Records a degradation until it is cleared or its `ttl` ends. Only the failure of a successor
+    /// in another container may have a `ttl`, because `has_failed_container_successor` recognises
+    /// that failure by it.
     pub fn record(&self, degradation: Degradation, cause: &anyhow::Error, ttl: Option<Duration>) {
         let cause = Vec::from_iter(format!("{cause:#}").lines().map(str::trim)).join("; ");
         let message = format!("{}: {cause}", degradation.consequence());
         let mut records = lock(&self.0);
         // An unusable configuration is retried at intervals, so the same error is logged only once.
-        let is_known = records
+        let is_repeated = records
             .get(&degradation)
             .is_some_and(|record| record.message == message);
-        if !is_known || degradation != Degradation::Configuration {
+        if !is_repeated || degradation != Degradation::Configuration {
             tracing::error!("{message}");
         }
         let expires_at = ttl.map(|ttl| Instant::now() + ttl);
@@ -98,12 +99,12 @@ impl Degradations {
     /// Returns whether an agent in another container has recently failed to replace this one.
     #[must_use]
     pub fn has_failed_container_successor(&self) -> bool {
-        let is_current = |record: &DegradationRecord| {
+        let is_recent_container_failure = |record: &DegradationRecord| {
             record
                 .expires_at
                 .is_some_and(|expires_at| Instant::now() < expires_at)
         };
-        lock(&self.0).values().any(is_current)
+        lock(&self.0).values().any(is_recent_container_failure)
     }
 
     /// Clears the failure of an agent in another container, because that container is gone for
@@ -112,7 +113,7 @@ impl Degradations {
         lock(&self.0).retain(|_, record| record.expires_at.is_none());
     }
 
-    /// Returns the checks that fail, with their messages.
+    /// Returns the name and the message of each health check that fails.
     pub(super) fn failures(&self) -> Vec<(&'static str, String)> {
         let mut records = lock(&self.0);
         records.retain(|_, record| {

@@ -12,7 +12,6 @@ use tokio::time::{sleep, timeout};
 use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, connect, read_json_body, send};
 use super::types::{DaemonSet, DaemonSetStatus};
 
-/// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until a DaemonSet in the namespace of this process's own pod is ready on all its nodes,
@@ -39,22 +38,24 @@ pub async fn finish_and_count(name: &str) -> u32 {
     }
 }
 
-/// Deletes the DaemonSet if it is ready on all its nodes, and then returns their number.
+/// Deletes the DaemonSet if it is ready on all its nodes, and then returns the number of those
+/// nodes. Returns `None` if it is not ready yet.
 async fn delete_if_complete(name: &str) -> Result<Option<u32>, RequestError> {
-    let client = connect(None).await?;
-    let sets = Request::new(v1::DaemonSet::url_path(
+    let kubeconfig = None;
+    let client = connect(kubeconfig).await?;
+    let daemon_sets = Request::new(v1::DaemonSet::url_path(
         &(),
         Some(client.default_namespace()),
     ));
     let set: DaemonSet = read_json_body(
-        send(&client, sets.get(name, &GetParams::default())).await?,
+        send(&client, daemon_sets.get(name, &GetParams::default())).await?,
         OBJECT_BYTES_MAX,
     )
     .await?;
     if !is_complete(&set) {
         return Ok(None);
     }
-    send(&client, sets.delete(name, &DeleteParams::default())).await?;
+    send(&client, daemon_sets.delete(name, &DeleteParams::default())).await?;
     Ok(set.status.map(|status| status.number_ready.unsigned_abs()))
 }
 
@@ -76,18 +77,17 @@ mod tests {
 
     #[test]
     fn a_daemon_set_is_complete_when_every_node_has_a_ready_pod() {
-        let complete = |observed: i64, desired: i32, ready: i32| {
-            let status = json!({"observedGeneration": observed,
+        let (earlier_generation, current_generation) = (1, 2);
+        let complete = |observed_generation: i64, desired: i32, ready: i32| {
+            let status = json!({"observedGeneration": observed_generation,
                 "desiredNumberScheduled": desired, "numberReady": ready,
                 "currentNumberScheduled": desired, "numberMisscheduled": 0});
-            is_complete(
-                &serde_json::from_value(json!({"metadata": {"generation": 2}, "status": status}))
-                    .unwrap(),
-            )
+            let set = json!({"metadata": {"generation": current_generation}, "status": status});
+            is_complete(&serde_json::from_value(set).unwrap())
         };
-        assert!(complete(2, 3, 3) && complete(2, 0, 0));
-        assert!(!complete(2, 3, 2), "a node is missing");
-        assert!(!complete(1, 0, 0), "the controller has not looked yet");
+        assert!(complete(current_generation, 3, 3) && complete(current_generation, 0, 0));
+        assert!(!complete(current_generation, 3, 2), "a node is missing");
+        assert!(!complete(earlier_generation, 0, 0), "the controller has not looked yet");
         assert!(!is_complete(
             &serde_json::from_value(json!({"metadata": {"generation": 1}})).unwrap()
         ));

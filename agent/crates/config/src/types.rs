@@ -45,19 +45,19 @@ pub struct NodeConfig {
     pub name: String,
     /// Additional names that local clients may use for this host.
     pub host_names: Vec<HostPattern>,
-    /// The cluster's name. All encryption keys are derived from it and the secret, so other
-    /// clusters cannot read this node's datagrams.
+    /// The cluster's name. The keys for traffic between members are derived from it and the secret,
+    /// so other clusters cannot read this node's datagrams.
     pub cluster: String,
     /// The address that peers use for gossip and pieces. An agent without a secret has no peers,
     /// and may have a placeholder here.
     pub advertise: IpAddr,
-    /// Whether `advertise` was detected rather than configured. If so, the agent prefers the
-    /// address that routes to the bootstrap addresses, which it contacts to join the cluster.
+    /// Whether `advertise` was detected rather than configured. If so, the agent prefers the local
+    /// address from which it reaches the bootstrap addresses.
     pub is_advertise_detected: bool,
     /// The zone, for preferring nearby peers.
     pub zone: Option<String>,
-    /// The labels by which `hold` and `darter preheat --nodes` select this node, in addition to
-    /// those of the Kubernetes node.
+    /// The labels by which the section `hold` and `darter preheat --nodes` select this node, in
+    /// addition to those of the Kubernetes node.
     pub labels: Labels,
     /// The Kubernetes node that the agent runs on, which supplies the default zone.
     pub kubernetes_node: Option<String>,
@@ -67,8 +67,7 @@ pub struct NodeConfig {
     pub agent_image: Option<String>,
     /// The resolv.conf that names the Kubernetes cluster's DNS server. The file may be missing.
     pub cluster_resolv_conf: Option<PathBuf>,
-    /// Whether the agent is a seed or an ordinary node. A seed is a stable member that is preferred
-    /// as a home.
+    /// Whether the agent is a seed or an ordinary node.
     pub role: Role,
 }
 
@@ -103,7 +102,8 @@ impl PartialEq for TlsIdentity {
 
 impl Eq for TlsIdentity {}
 
-/// Section `peer`: the port on which members exchange pieces and call a blob's home.
+/// Section `peer`: the port on which members exchange pieces, and send their requests to a blob's
+/// home.
 #[derive(Clone, Debug)]
 pub struct PeerConfig {
     /// The listen address.
@@ -140,18 +140,19 @@ pub struct CacheConfig {
     /// The directory for held folders, or `None` for a directory within `dir`. A held folder has
     /// the files of an entry of the section `hold`, for pods to mount.
     pub held_folders_dir: Option<PathBuf>,
-    /// The file with the host's mounts, which shows which revisions of held folders are still in
+    /// The file that lists the host's mounts. It shows which revisions of held folders are still in
     /// use by pods.
     pub mount_table: Option<PathBuf>,
     /// The size limit.
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.
     pub min_free: DiskSpace,
-    /// How long an unused blob is kept, or `None` until its space is needed. Never zero.
+    /// How long an unused blob stays in the cache. With `None`, it stays until its space is needed.
+    /// The duration is never zero.
     pub idle_timeout: Option<Duration>,
     /// How often each blob is verified again, or `None` for never.
     pub scrub_interval: Option<Duration>,
-    /// The most bytes of new blobs to hold in memory.
+    /// The most bytes of new blobs to buffer in memory.
     pub write_buffer_bytes: u64,
     /// How long the agent waits after the latest piece before it writes new blobs to disk. With
     /// zero, every blob is written as it arrives.
@@ -171,11 +172,11 @@ pub struct CredentialProviderPaths {
     pub bin_dir: PathBuf,
 }
 
-/// Section `unpack`: containerd's snapshots of images that it has not pulled yet.
+/// Section `unpack`: containerd's snapshots of images that containerd has not pulled yet.
 #[derive(Clone, Copy, Debug)]
 pub struct UnpackConfig {
     /// Whether the agent may write such snapshots. If so, `cache` names containerd's socket and
-    /// blobs.
+    /// blob directory.
     pub enabled: bool,
     /// How long the snapshots are kept if containerd does not pull their image.
     pub ttl: Duration,
@@ -198,9 +199,10 @@ pub struct LimitsConfig {
 /// requests have only a path, and no absolute URL.
 #[derive(Clone, Debug)]
 pub struct RegistryMirror {
-    /// The registry, as scheme and authority, for requests that do not name one. containerd names
-    /// it in the query parameter `ns`. `None` refuses such requests. Unless the operator has set
-    /// the key, this is Docker Hub, and applies only to docker.
+    /// The registry, as scheme and authority, for requests that do not name one. A request names
+    /// one with the query parameter `ns`, as containerd's do. With `None`, requests that name none
+    /// are refused. The default, Docker Hub, applies only to docker. A value that the operator has
+    /// set applies to all clients.
     pub remote: Option<http::Uri>,
     /// Whether mirror requests bypass the swarm.
     pub direct: bool,
@@ -262,7 +264,7 @@ pub struct HijackConfig {
 }
 
 impl HijackConfig {
-    /// Returns the entries of `hosts` that take effect, which are those that are not
+    /// Returns the entries of `hosts` that take effect, which are those that are not in
     /// `unsignable_hosts`.
     #[must_use]
     pub fn signable_hosts(&self) -> Vec<HostPattern> {
@@ -271,7 +273,7 @@ impl HijackConfig {
         hosts
     }
 
-    /// Returns the cause and the remedy, if any host is `unsignable_hosts`.
+    /// Returns the cause and the remedy, if there are any `unsignable_hosts`.
     #[must_use]
     pub fn unsignable_hosts_problem(&self) -> Option<String> {
         let names = Vec::from_iter(self.unsignable_hosts.iter().map(ToString::to_string));
@@ -293,30 +295,33 @@ pub struct RegistryConfig {
     pub insecure_http: bool,
     /// A PEM file with CAs to trust for this registry, in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// The certificates from that file.
+    /// The certificates from `ca_file`.
     pub ca_certificates: Vec<CertificateDer<'static>>,
-    /// The TLS client certificate that the agent presents to the registry, for the requests of
-    /// clients on this node's loopback.
+    /// The TLS client certificate that the agent presents to the registry, on behalf of clients
+    /// that connect over loopback.
     pub client_tls_identity: Option<Arc<TlsIdentity>>,
-    /// How long its responses for tags may be reused. `None` uses the top-level `tag_ttl`.
+    /// How long the registry's responses for tags may be reused. `None` uses the top-level
+    /// `tag_ttl`.
     pub tag_ttl: Option<Duration>,
-    /// The pull-through cache that receives mirrored requests for this registry. Its path replaces
-    /// `/v2`; it is never empty and has no trailing slash.
+    /// The pull-through cache that receives mirrored requests for this registry. The URL's path
+    /// replaces the `/v2` of a request. That path is never empty and has no trailing slash.
     pub via: Option<http::Uri>,
     /// The file with the agent's own credentials for `via`.
     pub via_credentials_file: Option<PathBuf>,
-    /// The access policy while it is down. `None` uses the top-level `when_registry_down`.
+    /// The access policy while the registry is down. `None` uses the top-level
+    /// `when_registry_down`.
     pub when_registry_down: Option<WhenRegistryDown>,
 }
 
 /// The policy for stale responses: who may have cached content while its registry is down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WhenRegistryDown {
-    /// Serve public images to anybody, and others to credentials that the registry has accepted for
-    /// their repository.
+    /// Serve public images to anybody, and private images to credentials that the registry has
+    /// accepted for their repository.
     #[default]
     Seen,
-    /// Serve any client, if the registry has ever confirmed that the blob is in this repository.
+    /// Serve any client, if the registry has ever confirmed that the blob is in the requested
+    /// repository.
     Allow,
     /// Serve nothing.
     Deny,
@@ -325,7 +330,8 @@ pub enum WhenRegistryDown {
 /// The verification required before bytes are sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerifyMode {
-    /// Send each piece once it is verified, but the last only after the whole blob is.
+    /// Send each piece once it is verified, but the last only after the whole blob has matched its
+    /// digest.
     Streaming,
     /// Send nothing until the whole blob is verified. A file that is shared in parts, and a bypass,
     /// are streamed all the same.

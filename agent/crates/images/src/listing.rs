@@ -1,7 +1,7 @@
 //! Lists the images of all nodes, each with its `forecast`: the prediction of what an outage would
 //! do to it. The list has two sources: each node's inventory of its own images, and the images that
 //! `pulled` finds among the facts. Each member is asked for its images, its tasks and its facts,
-//! and gets a further request for every 512 manifests that it reads for this node.
+//! and then for the contents of manifests that it has, up to 512 per request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -28,8 +28,8 @@ use crate::pulled::{self, PulledImage, PulledRepository};
 /// How long members may take to list their images.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most platforms that the forecast considers of one node's copy of an image. More would not
-/// fit into a frame, the unit of a message between members.
+/// The most manifests, one per platform, that a node reports for its copy of an image. More would
+/// not fit into a frame, the unit of a message between members.
 const MANIFESTS_MAX: usize = 64;
 
 /// The images of the cluster.
@@ -40,7 +40,7 @@ pub struct ImageListing {
     pub images: Vec<ListedImage>,
     /// Members that did not reply, or whose release does not support images.
     pub silent: Vec<SocketAddr>,
-    /// The agent's own image, which a new node needs before it can get any from its peers.
+    /// The agent's own image, which a new node needs before it can get other images from its peers.
     #[serde(default)]
     pub agent_image: Option<ImageName>,
 }
@@ -55,16 +55,16 @@ pub struct ListedImage {
     /// The size of its manifests and blobs. If the nodes have different platforms of it, the
     /// largest sum counts.
     pub bytes: u64,
-    /// The number of members, of any role, that have all of it. Even if that is zero, several
-    /// members may have its blobs between them.
+    /// The number of members, including seeds, that have the whole image. Even if that is zero,
+    /// several members may have its blobs between them.
     pub nodes: usize,
-    /// The number of those nodes that keep it, which means that they pin it under an order of
-    /// `keep`. For an index, the platform with the fewest keepers counts.
+    /// The number of those nodes that keep the image (see `keep`). For an index, the platform with
+    /// the fewest keepers counts.
     pub kept: usize,
     /// The platforms of an index that the nodes have.
     #[serde(default)]
     pub platforms: Vec<String>,
-    /// Who could start it on a new node while its registry is down.
+    /// Which clients could pull the image to a new node while its registry is down.
     #[serde(default)]
     pub outage: OutageForecast,
 }
@@ -78,27 +78,27 @@ struct CopyTotals {
     is_in_inventory: bool,
     /// The manifests whose blobs the nodes have between them, each with the repository whose
     /// clients could read those blobs.
-    complete: BTreeSet<(Scope, Digest)>,
-    /// The number of nodes that keep the image, and list no platforms for it.
-    keepers: usize,
+    complete_manifests: BTreeSet<(Scope, Digest)>,
+    /// The number of nodes that keep the image and list no platforms for it.
+    keepers_without_platform: usize,
     /// The number of keepers of each platform.
     platform_keepers: BTreeMap<String, usize>,
     details: CopyDetails,
     /// Whether a member of an earlier release has a copy, and so has sent no details.
-    is_on_earlier_release: bool,
+    is_on_member_of_old_release: bool,
 }
 
 impl CopyTotals {
     /// Adds the copy in the inventory of `node`, or of this node if that is `None`.
-    fn add(&mut self, node: Option<NodeId>, copy: ImageCopy) {
+    fn add_inventory_copy(&mut self, node: Option<NodeId>, copy: ImageCopy) {
         self.bytes = self.bytes.max(copy.summary.bytes);
         self.nodes.insert(node);
         self.is_in_inventory = true;
-        self.keepers += usize::from(copy.summary.is_kept && copy.platforms.is_empty());
+        self.keepers_without_platform += usize::from(copy.summary.is_kept && copy.platforms.is_empty());
         for (platform, is_kept) in copy.platforms {
             *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
         }
-        self.is_on_earlier_release |= copy.details.is_none();
+        self.is_on_member_of_old_release |= copy.details.is_none();
         // A member of an earlier release serves every image that it lists, but does not say when
         // the image got its name. With the earliest possible time, its image loses to any other of
         // that name.
@@ -130,7 +130,7 @@ impl CopyTotals {
             }
         }
         let complete = image.complete_manifests.into_iter();
-        self.complete
+        self.complete_manifests
             .extend(complete.map(|manifest| (image.scope.clone(), manifest)));
     }
 }
@@ -138,7 +138,6 @@ impl CopyTotals {
 /// The totals of each image, by its name and the digest of its manifest or index.
 type Totals = BTreeMap<(ImageName, Digest), CopyTotals>;
 
-/// Lists images.
 pub(crate) struct Lister<'a> {
     pub(crate) repositories: &'a RepositoryPolicies,
     pub(crate) inventory: &'a Inventory,
@@ -149,19 +148,19 @@ impl Lister<'_> {
     /// Returns the images of all nodes.
     pub(crate) async fn list_cluster_images(
         &self,
-        proxy: &dyn PullRoutes,
+        routes: &dyn PullRoutes,
         agent_image: Option<ImageName>,
     ) -> ImageListing {
         let all_facts = FactFilter::all();
         let ((mut totals, silent), mut holdings, facts) = tokio::join!(
-            self.totals(),
+            self.inventory_totals(),
             Holdings::collect(&self.inventory.content, self.members),
             self.inventory.facts.collect_from_cluster(&all_facts)
         );
-        let pulled = self.pulled(proxy, &facts, &mut holdings, &totals).await;
+        let pulled = self.pulled_images(routes, &facts, &mut holdings, &totals).await;
         add_pulled(&mut totals, pulled);
         let located = located_images(&totals, &holdings);
-        let forecaster = Forecaster::new(self.repositories, proxy, &located);
+        let forecaster = Forecaster::new(self.repositories, routes, &located);
         let mut images = Vec::new();
         for (image, total) in located.into_iter().zip(totals.into_values()) {
             images.push(ListedImage {
@@ -170,10 +169,11 @@ impl Lister<'_> {
                 digest: image.root.to_string(),
                 bytes: total.bytes,
                 nodes: total.nodes.len(),
-                kept: total.keepers + total.platform_keepers.values().min().unwrap_or(&0),
+                kept: total.keepers_without_platform + total.platform_keepers.values().min().unwrap_or(&0),
                 platforms: total.platform_keepers.into_keys().collect(),
             });
-            // There may be thousands of forecasts, and none of them awaits anything.
+            // There may be thousands of forecasts, and none of them awaits anything, so the loop
+            // must yield to other tokio tasks.
             tokio::task::consume_budget().await;
         }
         ImageListing {
@@ -184,36 +184,37 @@ impl Lister<'_> {
     }
 
     /// Returns the images that clients have pulled through any agent.
-    async fn pulled(
+    async fn pulled_images(
         &self,
-        proxy: &dyn PullRoutes,
+        routes: &dyn PullRoutes,
         facts: &FactStore,
         holdings: &mut Holdings,
         totals: &Totals,
     ) -> Vec<PulledImage> {
         let known_names: Vec<&ImageName> = totals.keys().map(|(name, _)| name).collect();
-        let repositories = pulled::repositories(facts, proxy, known_names.into_iter());
+        let repositories = pulled::repositories(facts, routes, known_names.into_iter());
         let manifests = repositories.iter().flat_map(PulledRepository::manifests);
         let manifests = manifests.collect();
-        let entries = holdings
+        let manifest_entries = holdings
             .read_manifests(&self.inventory.content, self.members, manifests)
             .await;
         let mut images = Vec::new();
         for repository in &repositories {
-            images.extend(repository.images(holdings, &entries));
+            images.extend(repository.images(holdings, &manifest_entries));
             tokio::task::consume_budget().await;
         }
         images
     }
 
-    /// Sums up the members' lists as they arrive. Also returns the members that have sent none.
-    async fn totals(&self) -> (Totals, Vec<SocketAddr>) {
+    /// Sums up the inventories of all nodes as they arrive. Also returns the members that have sent
+    /// none.
+    async fn inventory_totals(&self) -> (Totals, Vec<SocketAddr>) {
         let totals = Mutex::new(Totals::new());
         let add = &|node: Option<NodeId>, copies: Vec<ImageCopy>| {
             let mut totals = lock(&totals);
             for copy in copies {
                 let key = (copy.summary.name.clone(), copy.summary.digest);
-                totals.entry(key).or_default().add(node, copy);
+                totals.entry(key).or_default().add_inventory_copy(node, copy);
             }
         };
         let ask = |member: Member| async move {
@@ -223,11 +224,12 @@ impl Lister<'_> {
             );
             Some(member.peer_address)
         };
-        let (own, answered) = tokio::join!(
+        let (own_copies, answered) = tokio::join!(
             self.own_copies(),
             self.members.query_all(LISTING_TIMEOUT, ask)
         );
-        add(None, own);
+        let this_node = None;
+        add(this_node, own_copies);
         let addresses = self
             .members
             .others()
@@ -255,11 +257,13 @@ impl Lister<'_> {
 
     async fn own_details(&self) -> BTreeMap<(ImageName, Digest), CopyDetails> {
         let is_shared = |repository: &str| self.repositories.policy(repository).shared;
-        let shared = self.inventory.images(is_shared, |_| true).await;
-        let shared = BTreeSet::from_iter(shared.into_iter().map(|image| image.name));
+        let any_name = |_: &ImageName| true;
+        let shared_images = self.inventory.images(is_shared, any_name).await;
+        let shared_names = BTreeSet::from_iter(shared_images.into_iter().map(|image| image.name));
         let mut details = BTreeMap::new();
-        // Unlike `images`, `shown_images` includes the images that the pod's init container has
-        // found in containerd. Those are not served until a registry has confirmed them.
+        // Unlike `images`, `shown_images` includes the images that the init container of the
+        // agent's pod has found in containerd. Those are not served until a registry has confirmed
+        // them.
         for image in self.inventory.shown_images().await {
             let Some(root) = image.root() else { continue };
             let mut manifests = BTreeMap::from_iter(
@@ -267,26 +271,27 @@ impl Lister<'_> {
                     .child_manifests()
                     .map(|digest| (digest, digest.to_string())),
             );
-            let mut named = self.inventory.content.platform_manifests(root).await;
-            named.retain(|(item, _)| image.contents.contains(item));
+            let mut with_platform = self.inventory.content.platform_manifests(root).await;
+            with_platform.retain(|(item, _)| image.contents.contains(item));
             // If an index has entries with a platform, its other entries are attestations.
-            if !named.is_empty() {
-                manifests = named
+            if !with_platform.is_empty() {
+                manifests = with_platform
                     .into_iter()
-                    .map(|(item, name)| (item.digest, name))
+                    .map(|(item, platform)| (item.digest, platform))
                     .collect();
             }
-            let copy = CopyDetails {
+            let copy_details = CopyDetails {
                 manifests: manifests.into_iter().take(MANIFESTS_MAX).collect(),
-                named_at_if_shared: shared.contains(&image.name).then_some(image.named_at),
+                named_at_if_shared: shared_names.contains(&image.name).then_some(image.named_at),
             };
-            details.insert((image.name, root.digest), copy);
+            details.insert((image.name, root.digest), copy_details);
         }
         details
     }
 }
 
-/// Adds the pulled images to those of the inventories. A digest gets no line of its own if it is a
+/// Adds the pulled images to those of the inventories. Each entry of `totals` becomes one *line* of
+/// the listing. An image that is named by a digest gets no line of its own if that digest is a
 /// tag's target, or a platform of an index.
 fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     // A tag may have moved to an image that no node has. That image gets no line if an inventory
@@ -294,33 +299,33 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     // move.
     let names: BTreeSet<&ImageName> = totals.keys().map(|(name, _)| name).collect();
     pulled.retain(|image| image.has_root || !names.contains(&image.name));
-    // The names by digest that another line already covers.
-    let mut included = BTreeSet::new();
-    let mut include = |name: &ImageName, root: Digest, platforms: &BTreeMap<Digest, String>| {
+    // The names of the form `REPOSITORY@DIGEST` that another line already covers.
+    let mut covered_names = BTreeSet::new();
+    let mut mark_covered = |name: &ImageName, root: Digest, platforms: &BTreeMap<Digest, String>| {
         let digests = platforms.keys().copied().chain(name.tag().map(|_| root));
-        included.extend(digests.map(|digest| name.with_digest(digest)));
+        covered_names.extend(digests.map(|digest| name.with_digest(digest)));
     };
     for ((name, root), total) in totals.iter() {
-        include(name, *root, &total.details.manifests);
+        mark_covered(name, *root, &total.details.manifests);
     }
     for image in &pulled {
-        include(&image.name, image.root, &image.platforms);
+        mark_covered(&image.name, image.root, &image.platforms);
     }
-    // An inventory may list an image under a tag that has moved, or under another tag. What is
-    // known of the image's digest holds for those lines of the listing too.
+    // An inventory may list an image under a tag that has moved, or under another tag. Such a line
+    // also gets the data of the pulled images that are named by the line's digest.
     let mut by_digest = BTreeMap::new();
     for image in pulled {
         if image.name.tag().is_none() {
             by_digest.insert((image.name.clone(), image.scope.clone()), image.clone());
         }
-        if !included.contains(&image.name) {
+        if !covered_names.contains(&image.name) {
             let key = (image.name.clone(), image.root);
             totals.entry(key).or_default().add_pulled(image);
         }
     }
     for ((name, root), total) in totals.iter_mut() {
         let digest_name = name.with_digest(*root);
-        // The empty scope sorts before all others.
+        // A `Scope` names a server and a repository. The empty one sorts before all others.
         let first = (digest_name.clone(), Scope::for_server(""));
         let in_all_scopes = by_digest.range(first..).map(|(_, image)| image);
         for image in in_all_scopes.take_while(|image| image.name == digest_name) {
@@ -331,9 +336,9 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
 
 /// Converts the totals into the input of the forecast, in the same order.
 fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
-    // A *shared* repository is one whose images the nodes serve even if the registry lacks them.
-    // There, a name resolves to the image that got it last on any node. `named_at_if_shared` is
-    // that time, and is set only if a node serves the image to others.
+    // In a shared repository, a name resolves to the image that got that name most recently on any
+    // node. `named_at_if_shared` is that time, and is set only if a node serves the image to
+    // others.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {
         let entry = latest.entry(name).or_insert(None);
@@ -348,11 +353,11 @@ fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
         root: *root,
         platforms: total.details.manifests.clone(),
         is_in_inventory: total.is_in_inventory,
-        complete_manifests: total.complete.clone(),
+        complete_manifests: total.complete_manifests.clone(),
         lacks_member_replies: holdings.lacks_replies,
         is_shared_by_digest: total.details.named_at_if_shared.is_some(),
         shared_digest_for_name: latest[name].map(|(_, digest)| digest),
-        is_on_member_of_old_release: total.is_on_earlier_release,
+        is_on_member_of_old_release: total.is_on_member_of_old_release,
     };
     totals.iter().map(image).collect()
 }

@@ -1,6 +1,6 @@
-//! Sends the requests with which `darter_images::confirm` has registries confirm the images that
-//! containerd already has. A confirmation is a HEAD of the image's manifest. Its facts let the
-//! cluster serve the image in an outage.
+//! Sends the requests of `darter_images::confirm`, which asks registries to confirm the images that
+//! containerd already has. Each request is a HEAD of an image's manifest. The facts from its
+//! response let the cluster serve the image in an outage.
 //!
 //! These requests go through the same pipeline as containerd's own, so the facts are recorded where
 //! containerd's next pull looks for them.
@@ -29,13 +29,15 @@ use crate::pipeline::Pipeline;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Registries for Proxy {
-    /// Any server can claim to have a digest, so the agent serves containerd's blobs only on the
-    /// confirmation of a trusted registry, which is one in the configuration.
+    /// Any server can claim to have a digest, so the agent serves containerd's blobs only if a
+    /// trusted registry has confirmed them.
     fn may_serve_offline(&self, name: &ImageName) -> bool {
         let identifier = &self.pipeline.identifier;
-        let identify =
-            |head| identifier.identify(head, None, FileHints::default(), &confirmation_inbound());
-        let Some(Ok((client_request, _))) = manifest_request(name).map(identify) else {
+        let identify = |request| {
+            let body = None;
+            identifier.identify(request, body, FileHints::default(), &confirmation_inbound())
+        };
+        let Some(Ok((client_request, _via_request))) = manifest_request(name).map(identify) else {
             return false;
         };
         client_request.is_upstream_trusted
@@ -44,17 +46,14 @@ impl Registries for Proxy {
     }
 
     async fn head(&self, name: &ImageName) -> HeadResult {
-        let Some(head) = manifest_request(name) else {
+        let Some(request) = manifest_request(name) else {
             // No request can be built for this name, so a retry would change nothing.
             return HeadResult::NoRetryNeeded;
         };
-        match timeout(TIMEOUT, Box::pin(send(&self.pipeline, head))).await {
+        match timeout(TIMEOUT, Box::pin(send(&self.pipeline, request))).await {
             Ok(Ok(_)) => HeadResult::NoRetryNeeded,
-            // The repository needs credentials that the agent lacks.
             Ok(Err(failure)) if failure.challenge().is_some() => HeadResult::NeedsCredentials,
             Ok(Err(failure)) => match failure.error_class() {
-                // `UnusableByAgent` is a response that the agent cannot use. A retry would change
-                // nothing.
                 Some(ErrorClass::Refused | ErrorClass::UnusableByAgent) => {
                     HeadResult::NoRetryNeeded
                 }
@@ -64,25 +63,28 @@ impl Registries for Proxy {
                 // Zero means that the registry has asked for no pause.
                 _ => HeadResult::Failed(Duration::ZERO),
             },
-            Err(_) => HeadResult::Failed(Duration::ZERO),
+            Err(_timed_out) => HeadResult::Failed(Duration::ZERO),
         }
     }
 }
 
 /// Sends a request without credentials, to which the pipeline adds the node identity if there is
 /// one. After a Bearer challenge, repeats it with an anonymous token.
-async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
+async fn send(pipeline: &Pipeline, request: Parts) -> Outcome {
+    let no_body = || None;
     let (_, outcome) = pipeline
-        .produce_outcome(head.clone(), None, &confirmation_inbound())
+        .produce_outcome(request.clone(), no_body(), &confirmation_inbound())
         .await?;
     if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
         return outcome;
     }
-    let delegating = Inbound {
+    let with_sign_in = Inbound {
         agent_signs_in: true,
         ..confirmation_inbound()
     };
-    let (_, outcome) = pipeline.produce_outcome(head, None, &delegating).await?;
+    let (_, outcome) = pipeline
+        .produce_outcome(request, no_body(), &with_sign_in)
+        .await?;
     outcome
 }
 
@@ -102,6 +104,7 @@ fn manifest_request(name: &ImageName) -> Option<Parts> {
     Some(head)
 }
 
+/// An `Inbound` tells the pipeline how a request has reached the agent.
 fn confirmation_inbound() -> Inbound {
     Inbound {
         is_image_confirmation: true,

@@ -1,16 +1,16 @@
-//! The URLs and the tokens of the agent's own realm, which is the token service through which
-//! clients fetch their tokens.
+//! The URLs and the tokens of the agent's own realm, a token service through which clients fetch a
+//! registry's tokens.
 //!
 //! A URL of this realm contains the realm of the registry's own challenge, and is signed. A request
 //! can therefore not make the agent send a password anywhere else.
 //!
-//! If the agent gets no token from the registry's realm, it issues a *substitute token*. That
-//! contains the client's password, *sealed* (encrypted so that only an agent can read it). When the
-//! client uses the token, the agent signs in with that password.
+//! If the agent gets no token from the registry's realm, it issues a *substitute token*. That token
+//! contains the client's password in sealed form. When the client uses the token, the agent signs
+//! in with that password.
 //!
-//! Each URL is signed twice, and each such password is sealed twice. The first time uses the
-//! cluster's secret, so that any member accepts the result. The second uses the node's own key, so
-//! that this node still accepts it if the secret is rotated during a pull.
+//! Each URL is signed twice, and each such password is sealed twice. One signature or seal uses the
+//! cluster's secret, so that any member accepts the URL or token. The other uses the node's own
+//! key, so that this node still accepts the URL or token if the secret is rotated during a pull.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,8 @@ pub(crate) struct RealmTarget {
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for a request for `/v2/`.
     pub(crate) repository_name: String,
-    /// The realm of that challenge, or `None` if the agent has generated the challenge itself.
+    /// The realm of the registry's challenge, or `None` if the agent has generated the challenge
+    /// itself.
     pub(crate) realm: Option<Uri>,
     /// The signature of the client's credentials other than `Authorization`, or empty if it has
     /// none. See [`RealmKeys::client_signature`].
@@ -67,10 +68,12 @@ pub(crate) struct RealmTarget {
 pub(crate) struct RealmKeys {
     /// The keys of the cluster's first secret, with which this agent signs and seals.
     current: DerivedKeys,
-    /// Those of the cluster's other secrets, whose URLs and tokens clients may still have.
+    /// The keys of the cluster's other secrets. Clients may still have URLs and tokens that were
+    /// made with them.
     accepted: Vec<DerivedKeys>,
-    /// Those of the node's own key.
-    own: DerivedKeys,
+    /// The keys that are derived from the node's own key.
+    node: DerivedKeys,
+    /// Stores the key of the last node password (see `open_node_password`).
     facts: Arc<FactStore>,
 }
 
@@ -97,7 +100,7 @@ impl RealmKeys {
         Self {
             current: DerivedKeys::derive(secrets.next().unwrap_or_default()),
             accepted: secrets.map(DerivedKeys::derive).collect(),
-            own: DerivedKeys::derive(facts.keys().own_key()),
+            node: DerivedKeys::derive(facts.keys().own_key()),
             facts,
         }
     }
@@ -106,8 +109,8 @@ impl RealmKeys {
     /// build its challenge from such a header, so the realm's URL includes this signature. The
     /// agent recognises a client at that URL only if the client sends the same credentials there.
     pub(crate) fn client_signature(&self, client: &UpstreamRequest) -> String {
-        match other_credentials(client) {
-            Some(text) => format!("{}.{}", self.current.sign(&text), self.own.sign(&text)),
+        match other_credentials_text(client) {
+            Some(text) => format!("{}.{}", self.current.sign(&text), self.node.sign(&text)),
             None => String::new(),
         }
     }
@@ -118,14 +121,14 @@ impl RealmKeys {
         target: &RealmTarget,
         client: &UpstreamRequest,
     ) -> bool {
-        let Some(text) = other_credentials(client) else {
+        let Some(text) = other_credentials_text(client) else {
             return target.client_signature.is_empty();
         };
         let mut signatures = target.client_signature.split('.');
-        signatures.any(|signature| self.is_signature(signature, &text))
+        signatures.any(|signature| self.is_valid_signature(signature, &text))
     }
 
-    /// Returns the path for a target.
+    /// Returns the path of the agent's realm that stands for `target`.
     pub(crate) fn signed_path(&self, target: &RealmTarget) -> String {
         let RealmTarget {
             registry,
@@ -137,10 +140,10 @@ impl RealmKeys {
         } = target;
         let realm = realm.as_ref().map(Uri::to_string).unwrap_or_default();
         let fields = format!("{registry} {prefix} {base_path} {name} {realm}");
-        let own_signature = self.own.sign(format!("{fields} {client}").as_bytes());
-        // The signature with the node's own key is appended to the realm's URL as a fragment. An
-        // agent of a release without this signature takes the fragment for part of that URL, and so
-        // ignores it.
+        let own_signature = self.node.sign(format!("{fields} {client}").as_bytes());
+        // The signature with the node's own key is appended to the last field, the URL of the
+        // registry's realm, as a fragment. An agent of an earlier release parses it as part of that
+        // URL, where a fragment has no effect.
         let text = format!("{fields}#{own_signature} {client}");
         let signature = self.current.sign(text.as_bytes());
         format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text))
@@ -150,25 +153,26 @@ impl RealmKeys {
     pub(crate) fn verified_target(&self, path: &str) -> Option<RealmTarget> {
         let (signature, text) = path.strip_prefix(REALM_PATH)?.split_once('/')?;
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
-        let [registry, prefix, base_path, name, realm, client] =
+        let [registry, path_before_v2, base_path, repository, realm, client_signature] =
             text.split(' ').collect::<Vec<_>>()[..]
         else {
             return None;
         };
-        let (realm, own_signature) = realm.split_once('#').unwrap_or((realm, ""));
-        let own_text = [registry, prefix, base_path, name, realm, client].join(" ");
-        if !self.is_signature(signature, text.as_bytes())
-            && !self.is_signature(own_signature, own_text.as_bytes())
+        let (realm, node_signature) = realm.split_once('#').unwrap_or((realm, ""));
+        let node_signed_text =
+            [registry, path_before_v2, base_path, repository, realm, client_signature].join(" ");
+        if !self.is_valid_signature(signature, text.as_bytes())
+            && !self.is_valid_signature(node_signature, node_signed_text.as_bytes())
         {
             return None;
         }
         Some(RealmTarget {
             registry: registry.parse().ok()?,
-            path_before_v2: prefix.to_owned(),
+            path_before_v2: path_before_v2.to_owned(),
             base_path: base_path.to_owned(),
-            repository_name: name.to_owned(),
+            repository_name: repository.to_owned(),
             realm: realm.parse().ok(),
-            client_signature: client.to_owned(),
+            client_signature: client_signature.to_owned(),
         })
     }
 
@@ -180,36 +184,41 @@ impl RealmKeys {
     ) -> Option<String> {
         let headers = HeaderMap::from_iter(password.map(|value| (AUTHORIZATION, value.clone())));
         let audience = registry.to_string();
-        let shared = self
+        let sealed_for_cluster = self
             .current
             .tokens
             .seal(&headers, &audience, SUBSTITUTE_TOKEN_TTL)?;
-        let own = self
-            .own
+        let sealed_for_node = self
+            .node
             .tokens
             .seal(&headers, &audience, SUBSTITUTE_TOKEN_TTL)?;
-        Some(format!("{SUBSTITUTE_PREFIX}{shared}~{own}"))
+        Some(format!(
+            "{SUBSTITUTE_PREFIX}{shared}~{own}",
+            shared = sealed_for_cluster,
+            own = sealed_for_node
+        ))
     }
 
-    /// Returns the delegation in a substitute token, if that is valid for `registry`.
+    /// Returns the delegation in a substitute token, if the token is valid for `registry`.
     pub(crate) fn open_substitute_token(
         &self,
         registry: &Server,
         token: &str,
     ) -> Option<Delegation> {
-        let mut copies = token.strip_prefix(SUBSTITUTE_PREFIX)?.splitn(2, '~');
+        let mut sealed_passwords = token.strip_prefix(SUBSTITUTE_PREFIX)?.splitn(2, '~');
         let audience = registry.to_string();
         let open = |sealed| {
-            self.all()
+            self.cluster_and_node_keys()
                 .find_map(|keys| keys.tokens.unseal(sealed, &audience))
         };
-        let password = copies.find_map(open)?.remove(AUTHORIZATION);
+        let password = sealed_passwords.find_map(open)?.remove(AUTHORIZATION);
         // The client has got this token by sending all its credentials to the agent's realm, so the
         // registry's token service may get them all too.
         Some(Delegation::new(Owner::ClientWithHeaders, password))
     }
 
-    /// If the request has a substitute token for `registry`, makes the agent sign in for it.
+    /// If the request has a substitute token for `registry`, makes the agent sign in with the
+    /// delegation in that token.
     pub(crate) fn use_substitute_token(&self, registry: &Server, request: &mut UpstreamRequest) {
         if let Some(token) = bearer_token(&request.headers)
             && let Some(delegation) = self.open_substitute_token(registry, token)
@@ -218,7 +227,7 @@ impl RealmKeys {
         }
     }
 
-    /// Seals a node's password for `server`.
+    /// Seals a node password for `server`.
     pub(crate) fn seal_node_password(
         &self,
         server: &Server,
@@ -229,18 +238,18 @@ impl RealmKeys {
         key.seal_without_expiry(&headers, &server.to_string())
     }
 
-    /// Returns the node's password that was sealed for `server`.
+    /// Returns the node password that was sealed for `server`.
     ///
     /// The runtime's configuration files keep a sealed value after the secret that sealed it has
-    /// been retired. So the node stores the key of the last value that it has opened. The stored
-    /// key is masked with that sealed value, so unmasking it with any other value gives a useless
-    /// key.
+    /// been retired. So the node stores the key that has opened the last value for each server. The
+    /// stored key is masked with that sealed value, so unmasking it with any other value gives a
+    /// useless key.
     pub(crate) fn open_node_password(&self, server: &Server, sealed: &str) -> Option<HeaderValue> {
         let scope = Scope::for_server(server);
         let subject = Subject::Document("node login".to_owned());
         let stored = self.facts.get(&scope, &subject);
         let open = |key: &SealKey| key.unseal(sealed, &scope.server)?.remove(AUTHORIZATION);
-        for keys in self.shared() {
+        for keys in self.cluster_keys() {
             if let Some(password) = open(&keys.node_passwords) {
                 let SealKey(key) = keys.node_passwords;
                 let masked = FactValue::Text(URL_SAFE_NO_PAD.encode(self.mask(key, sealed)));
@@ -260,24 +269,24 @@ impl RealmKeys {
 
     /// Masks or unmasks a key, by XOR with a pad that depends on both this node's key and `sealed`.
     fn mask(&self, key: [u8; 32], sealed: &str) -> [u8; 32] {
-        let SealKey(own_key) = &self.own.node_passwords;
-        let pad = blake3::keyed_hash(own_key, sealed.as_bytes());
+        let SealKey(node_key) = &self.node.node_passwords;
+        let pad = blake3::keyed_hash(node_key, sealed.as_bytes());
         std::array::from_fn(|at| key[at] ^ pad.as_bytes()[at])
     }
 
-    fn is_signature(&self, signature: &str, text: &[u8]) -> bool {
-        let mut expected = self.all().map(|keys| keys.sign(text));
+    fn is_valid_signature(&self, signature: &str, text: &[u8]) -> bool {
+        let mut expected = self.cluster_and_node_keys().map(|keys| keys.sign(text));
         expected
             .any(|valid| verify_slices_are_equal(signature.as_bytes(), valid.as_bytes()).is_ok())
     }
 
     /// Returns the keys of all the cluster's secrets.
-    fn shared(&self) -> impl Iterator<Item = &DerivedKeys> {
+    fn cluster_keys(&self) -> impl Iterator<Item = &DerivedKeys> {
         [&self.current].into_iter().chain(&self.accepted)
     }
 
-    fn all(&self) -> impl Iterator<Item = &DerivedKeys> {
-        self.shared().chain([&self.own])
+    fn cluster_and_node_keys(&self) -> impl Iterator<Item = &DerivedKeys> {
+        self.cluster_keys().chain([&self.node])
     }
 }
 
@@ -296,19 +305,20 @@ impl DerivedKeys {
 }
 
 /// Returns the text to sign for a client's credentials other than `Authorization`, if it has any.
-fn other_credentials(client: &UpstreamRequest) -> Option<Vec<u8>> {
+fn other_credentials_text(client: &UpstreamRequest) -> Option<Vec<u8>> {
     let others = client.without_authorization();
     if !others.has_credentials() {
         return None;
     }
-    // The same keys sign URLs, and the text of a URL never begins with a zero byte.
+    // The same keys sign URLs, and the text of a URL never begins with a zero byte. Neither
+    // signature can therefore pass for the other.
     Some([b"\0", &others.credential_hash().as_bytes()[..]].concat())
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use darter_testing::origin;
+    use darter_testing::origin as upstream_request;
 
     use super::*;
 
@@ -338,18 +348,17 @@ mod tests {
                 Some(target)
             );
         }
-        let real = keys.signed_path(&real);
+        let real_path = keys.signed_path(&real);
         let other_path = keys_of(&["secret"]).signed_path(&other);
-        let signed = real.rsplit_once('/');
-        let text = other_path.rsplit_once('/');
+        let (signature, text) = real_path.rsplit_once('/').unwrap();
+        let (_, other_text) = other_path.rsplit_once('/').unwrap();
         assert!(
             keys_of(&["next", "secret"])
-                .verified_target(&real)
+                .verified_target(&real_path)
                 .is_some()
         );
-        let spliced = format!("{}/{}", signed.unwrap().0, text.unwrap().1);
+        let spliced = format!("{}/{}", signature, other_text);
         assert_eq!(keys.verified_target(&spliced), None);
-        let (signature, text) = signed.unwrap();
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text).unwrap()).unwrap();
         let edited = URL_SAFE_NO_PAD.encode(text.replace("auth.", "other."));
         assert_eq!(keys.verified_target(&format!("{signature}/{edited}")), None);
@@ -360,42 +369,42 @@ mod tests {
     }
 
     #[test]
-    fn a_url_outlasts_its_secret_for_its_own_client_and_target() {
-        let before = keys_of(&["old"]);
-        let after = RealmKeys::with_node_key([&b"new"[..]], before.facts.clone());
-        let [tenant, other] = ["a", "b"].map(|it| origin("https://r/", &[("x-tenant", it)]));
+    fn a_url_survives_a_rotation_of_the_secret_but_only_for_its_client_and_target() {
+        let old_keys = keys_of(&["old"]);
+        let new_keys = RealmKeys::with_node_key([&b"new"[..]], old_keys.facts.clone());
+        let [tenant, other_tenant] = ["a", "b"].map(|it| upstream_request("https://r/", &[("x-tenant", it)]));
         let real = RealmTarget {
-            client_signature: before.client_signature(&tenant),
+            client_signature: old_keys.client_signature(&tenant),
             ..target("https://auth.example/")
         };
-        let path = before.signed_path(&real);
-        assert_eq!(after.verified_target(&path).as_ref(), Some(&real));
-        assert!(after.matches_client_signature(&real, &tenant));
+        let path = old_keys.signed_path(&real);
+        assert_eq!(new_keys.verified_target(&path).as_ref(), Some(&real));
+        assert!(new_keys.matches_client_signature(&real, &tenant));
         assert!(
-            !after.matches_client_signature(&real, &other)
-                && !after.matches_client_signature(&real, &origin("https://r/", &[]))
+            !new_keys.matches_client_signature(&real, &other_tenant)
+                && !new_keys.matches_client_signature(&real, &upstream_request("https://r/", &[]))
         );
 
         let text = URL_SAFE_NO_PAD.decode(path.rsplit_once('/').unwrap().1);
         let text = String::from_utf8(text.unwrap())
             .unwrap()
             .replace("auth.", "other.");
-        let signature = before.current.sign(text.as_bytes());
+        let signature = old_keys.current.sign(text.as_bytes());
         let forged = format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text));
         assert!(
-            before.verified_target(&forged).is_some() && after.verified_target(&forged).is_none()
+            old_keys.verified_target(&forged).is_some() && new_keys.verified_target(&forged).is_none()
         );
     }
 
     #[test]
-    fn a_substitute_token_holds_its_password_for_one_registry() {
+    fn a_substitute_token_yields_its_password_only_for_its_registry() {
         let keys = keys_of(&["secret"]);
         let [real, other] = ["https://r.example", "http://r.example"].map(|it| it.parse().unwrap());
         let password = HeaderValue::from_static("Basic YTpi");
         let token = keys.substitute_token(&real, Some(&password)).unwrap();
         let redeemed = |registry| {
             let bearer = format!("Bearer {token}");
-            let mut request = origin("https://r/", &[("authorization", &bearer)]);
+            let mut request = upstream_request("https://r/", &[("authorization", &bearer)]);
             keys_of(&["next", "secret"]).use_substitute_token(registry, &mut request);
             Some(request.as_sent_by_delegation_owner()?.headers[AUTHORIZATION].clone())
         };

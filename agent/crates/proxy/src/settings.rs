@@ -39,12 +39,13 @@ pub struct ProxySettings {
     pub(crate) endpoints: Vec<(EndpointKind, EndpointSettings)>,
     /// The S3 stores whose objects are shared.
     pub s3: S3Stores,
-    /// Rules for proxied GETs. Without rules, the swarm may serve every blob requested by digest.
+    /// Rules for proxied GETs. Without rules, the swarm may serve every blob that is requested by
+    /// digest.
     pub rules: Vec<RuleConfig>,
     /// The hosts for TLS interception, and its certificate.
     pub hijack: Option<HijackSettings>,
     /// The trusted registries. A client that is not known to be on this machine may name only
-    /// these, the mirrored and intercepted hosts, and the hosts to which rules redirect.
+    /// these, the mirrored and intercepted hosts, and the replacement hosts of rules.
     pub trusted_registries: Vec<HostPattern>,
     /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
     /// They may be plain file servers, so they are not trusted as registries.
@@ -53,8 +54,8 @@ pub struct ProxySettings {
     /// service, and not through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long credentials stay valid for an outage after the upstream has last accepted them.
-    /// This is the setting `login_ttl`. `None` means without a limit for the images that they have
-    /// pulled, and a day for other content.
+    /// This is the setting `login_ttl`. With `None`, they stay valid without a limit for the images
+    /// that they have pulled, and for a day for other content.
     pub credentials_ttl: Option<Duration>,
     /// The kubelet's image credential providers, which issue the passwords of the node's cloud role
     /// (the node identity).
@@ -70,7 +71,7 @@ pub struct ProxySettings {
     pub grant_sharing: Option<GrantSharing>,
     /// The admin address, where clients can follow a file's progress.
     pub admin_address: Option<SocketAddr>,
-    /// How long clients have to finish at shutdown.
+    /// How long the proxy waits at shutdown for its clients' transfers.
     pub drain_timeout: Duration,
 }
 
@@ -91,9 +92,9 @@ pub enum ProxyError {
     Hijack(#[from] HijackError),
 }
 
-/// Returns each registry's settings under all of its names. A name's own entry comes before those
-/// of its aliases.
-fn registries(config: &Config) -> Vec<(HostPort, &RegistryConfig)> {
+/// Returns each registry's settings under all of its names, of which Docker Hub has several. The
+/// configured names come first, and their aliases follow.
+fn registries_with_aliases(config: &Config) -> Vec<(HostPort, &RegistryConfig)> {
     let mut all: Vec<_> = config
         .registries
         .iter()
@@ -112,14 +113,15 @@ fn registries(config: &Config) -> Vec<(HostPort, &RegistryConfig)> {
 #[must_use]
 pub fn upstream(config: &Config) -> UpstreamSettings {
     let mut policies = BTreeMap::<HostPattern, ConnectionPolicy>::new();
-    for (host, registry) in registries(config) {
+    for (host, registry) in registries_with_aliases(config) {
         let policy = policies.entry(host.into()).or_default();
-        // A host's own entry comes first, and an alias fills in only if that entry has set nothing.
+        // A host's own entry comes first. The entry of another of its names applies only if its own
+        // has set nothing.
         if *policy == ConnectionPolicy::default() {
             policy.insecure_http = registry.insecure_http;
             policy.ca_certificates.clone_from(&registry.ca_certificates);
-            let client = registry.client_tls_identity.as_ref();
-            policy.client_certificate = client.and_then(|identity| {
+            let client_identity = registry.client_tls_identity.as_ref();
+            policy.client_certificate = client_identity.and_then(|identity| {
                 ClientCertificate::new(&identity.chain, identity.key.expose())
             });
         }
@@ -146,11 +148,11 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         .filter_map(|url| url.authority()?.as_str().parse().ok());
     hosts_allowed_local_addresses.extend(configured_hosts);
     hosts_allowed_local_addresses.extend(config.endpoints.s3_hosts.iter().cloned());
-    let redirects = config
+    let replacement_hosts = config
         .rules
         .iter()
         .filter_map(|rule| rule.replacement_host.clone());
-    hosts_allowed_local_addresses.extend(redirects.map(HostPattern::from));
+    hosts_allowed_local_addresses.extend(replacement_hosts.map(HostPattern::from));
     // `darter_upstream::dial` never connects to the agent's own listeners.
     let main_listeners = [
         config.proxy.listen,
@@ -184,7 +186,7 @@ fn per_registry<T>(
     default: T,
     override_of: fn(&RegistryConfig) -> Option<T>,
 ) -> PerRegistry<T> {
-    let mut overrides: Vec<(HostPattern, T)> = registries(config)
+    let mut overrides: Vec<(HostPattern, T)> = registries_with_aliases(config)
         .into_iter()
         .filter_map(|(host, registry)| Some((host.into(), override_of(registry)?)))
         .collect();
@@ -206,25 +208,24 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         key: identity.key.expose().clone_key(),
     };
     let hosts = config.intercepted_hosts();
-    let hijack = config.hijack.identity.as_deref();
-    let hijack = hijack.map(|identity| HijackSettings {
+    let hijack_identity = config.hijack.identity.as_deref();
+    let hijack = hijack_identity.map(|identity| HijackSettings {
         certificate_pair: pair(identity),
         hosts,
     });
     let mirror = &config.registry_mirror;
     let listeners = mirror.listeners.iter();
     // `api_server` replaces `docker.io` with the host of its API, and leaves other servers alone.
-    let listeners =
+    let mirror_port_servers =
         listeners.map(|listener| Server::from_url(&listener.remote).and_then(api_server));
     Ok(ProxySettings {
         tls: config.proxy.tls.as_deref().map(pair),
         mirror: MirrorSettings {
             remote: mirror.remote.as_ref().map(ToString::to_string),
             is_remote_explicit: config.is_set_explicitly("registry_mirror.remote"),
-            // `bypasses_swarm` keeps mirrored blobs out of the swarm.
             bypasses_swarm: mirror.direct,
             accepted_host_names: HostNames::new(&config.node.name, &config.node.host_names),
-            via: registries(config)
+            via: registries_with_aliases(config)
                 .into_iter()
                 .filter_map(|(host, registry)| Some((host.into(), registry.via.clone()?)))
                 .collect(),
@@ -256,8 +257,9 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         } else {
             config.secrets.clone()
         },
-        // The secret keys the hashes of credentials under which grants are shared. An agent without
-        // a secret has no peers, so its hashes stay in the process, and an empty secret will do.
+        // Grants are shared under hashes of credentials, and the secret is the key of those hashes.
+        // An agent without a secret has no peers, so its hashes stay in the process, and an empty
+        // secret will do.
         grant_sharing: GrantSharing::new(
             config.manifest_ttl,
             config.secrets.first().map_or(&[], |secret| secret.expose()),
@@ -266,11 +268,11 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         sealed_url_key: rand::random(),
         admin_address: Some(config.admin.listen),
         drain_timeout: config.drain_timeout,
-        trusted_registries: registries(config)
+        trusted_registries: registries_with_aliases(config)
             .into_iter()
             .map(|(host, _)| host.into())
             .collect(),
-        mirror_port_upstreams: listeners
+        mirror_port_upstreams: mirror_port_servers
             .map(|remote| Ok(remote?.address().into()))
             .collect::<anyhow::Result<_>>()?,
     })
@@ -289,15 +291,16 @@ mod tests {
         Config::parse("f.yaml", text, std::iter::empty())
     }
 
-    /// A file with the defaults that darter prints must not count as a choice of
-    /// `registry_mirror.remote`, because a chosen remote receives the clients' credentials.
+    /// A configuration file that has only the defaults, as darter prints them, must not count as
+    /// setting `registry_mirror.remote`, because a remote that the operator has set receives the
+    /// clients' credentials.
     #[test]
     fn the_default_remote_is_not_an_explicit_choice() {
-        let given = "registry_mirror: {remote: 'https://index.docker.io'}";
+        let explicit_remote = "registry_mirror: {remote: 'https://index.docker.io'}";
         for (text, is_explicit) in [
             ("", false),
             (defaults::yaml().as_str(), false),
-            (given, true),
+            (explicit_remote, true),
         ] {
             let mirror = proxy(&parse(text).unwrap()).unwrap().mirror;
             assert_eq!(
@@ -327,25 +330,26 @@ mod tests {
     #[test]
     fn docker_hub_settings_apply_to_all_its_names() {
         for configured in DOCKER_HUB_HOSTS {
-            let other = if configured == DOCKER_HUB_HOSTS[0] {
+            let other_name = if configured == DOCKER_HUB_HOSTS[0] {
                 DOCKER_HUB_HOSTS[1]
             } else {
                 DOCKER_HUB_HOSTS[0]
             };
             let text = format!(
                 "registries: {{{configured}: {{tag_ttl: 1h, insecure_http: true}}, {other}: {{via: \
-                 'https://a.org/v2/b'}}}}"
+                 'https://a.org/v2/b'}}}}",
+                other = other_name
             );
             let config = parse(&text).unwrap();
             let ttls = tag_ttls(&config);
             let settings = proxy(&config).unwrap();
             let policies = upstream(&config).policies;
             for name in DOCKER_HUB_HOSTS {
-                let endpoint = Server::https(name).unwrap();
+                let server = Server::https(name).unwrap();
                 let ttl = ttls
                     .registries
                     .iter()
-                    .find(|(host, _)| endpoint.matches(host));
+                    .find(|(host, _)| server.matches(host));
                 assert_eq!(
                     ttl.unwrap().1,
                     Duration::from_secs(3600),
@@ -355,7 +359,7 @@ mod tests {
                     settings
                         .trusted_registries
                         .iter()
-                        .any(|host| endpoint.is_allowed_by(host)),
+                        .any(|host| server.is_allowed_by(host)),
                     "{configured} {name}"
                 );
                 assert!(
@@ -363,7 +367,7 @@ mod tests {
                         .mirror
                         .via
                         .iter()
-                        .any(|(host, _)| endpoint.matches(host)),
+                        .any(|(host, _)| server.matches(host)),
                     "{configured} {name}"
                 );
                 assert!(
@@ -375,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn registries_of_extra_listeners_are_allowed() {
+    fn clients_may_name_the_upstreams_of_mirror_ports() {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
@@ -399,9 +403,12 @@ mod tests {
         );
     }
 
-    /// Returns the rules imported from a Dragonfly v1 file.
-    fn rules_of(dfdaemon: &str) -> Rules {
-        let imported = dfdaemon::import("d.yml", dfdaemon, false).unwrap();
+    /// Returns the rules that are imported from the configuration of dfdaemon, the proxy of
+    /// Dragonfly v1, another peer-to-peer distributor.
+    fn rules_of(dfdaemon_yaml: &str) -> Rules {
+        let skips_file_and_address_checks = false;
+        let imported =
+            dfdaemon::import("d.yml", dfdaemon_yaml, skips_file_and_address_checks).unwrap();
         Rules::new(&proxy(&parse(&imported.yaml).unwrap()).unwrap().rules)
     }
 

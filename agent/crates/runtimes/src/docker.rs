@@ -1,5 +1,5 @@
-//! dockerd: a unit drop-in that sets `HTTPS_PROXY`, and the agent's CA for the hosts whose TLS the
-//! agent intercepts.
+//! Makes dockerd pull through the agent. A drop-in for its systemd unit sets `HTTPS_PROXY`, and
+//! dockerd gets the agent's CA for the hosts whose TLS the agent intercepts.
 //!
 //! `registry-mirrors` is not used, because docker only uses mirrors for Docker Hub, and without
 //! credentials. See `lookupV2Endpoints` in
@@ -37,11 +37,11 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let config = &setup.config;
     let root = &setup.root;
     let no_proxy = &setup.args.no_proxy;
-    let plain = plain_http_registries(root, config, no_proxy)?;
+    let plain_http = plain_http_registries(root, config, no_proxy)?;
     let over_tls: Vec<_> = setup
         .registries
         .iter()
-        .filter(|host| !lists_host(&plain, host))
+        .filter(|host| !lists_host(&plain_http, host))
         .cloned()
         .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
@@ -50,33 +50,34 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
              `darter gen-ca`, and set hijack in the agent's configuration"
         );
     }
-    let daemon = read_daemon_json(root)?;
-    let registries = intercepted_registries(config, over_tls, &daemon)?;
-    if let Some(both) = no_proxy
+    let daemon_json = read_daemon_json(root)?;
+    let registries = intercepted_registries(config, over_tls, &daemon_json)?;
+    if let Some(bypassed_registry) = no_proxy
         .iter()
         .find(|bypassed| registries.iter().any(|host| same_registry(host, bypassed)))
     {
         bail!(
             "{both} bypasses the agent (--no-proxy), so none of its images would be shared. \
-             Remove it from --no-proxy or from the registries"
+             Remove it from --no-proxy or from the registries",
+            both = bypassed_registry
         );
     }
     let unit = SystemdUnit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
-    proxy::refuse_other_proxy(setup, daemon_proxy(&daemon, "https-proxy").as_ref())?;
-    if let Some(no_proxy) = daemon_proxy(&daemon, "no-proxy") {
+    proxy::refuse_other_proxy(setup, daemon_json_proxy(&daemon_json, "https-proxy").as_ref())?;
+    if let Some(no_proxy) = daemon_json_proxy(&daemon_json, "no-proxy") {
         let cause = proxy::cause_from_no_proxy_list(setup, DAEMON, &no_proxy.value);
         plan.likely_test_failure_causes.extend(cause);
     }
-    let http_proxy = http_proxy_lines(setup, &unit, &daemon, &plain, &mut plan);
-    proxy::add_drop_in(setup, SERVICE, &unit, &http_proxy, &mut plan)?;
+    let extra_lines = http_proxy_lines(setup, &unit, &daemon_json, &plain_http, &mut plan);
+    proxy::add_drop_in(setup, SERVICE, &unit, &extra_lines, &mut plan)?;
     if let Some(identity) = &config.hijack.identity {
         let certificate = read_certificate(&identity.cert_file)?;
-        for name in proxy::folder_names_needing_ca(config, &registries) {
-            trust(root, &name, config, &certificate, &mut plan)?;
+        for directory_name in proxy::folder_names_needing_ca(config, &registries) {
+            trust_agent_ca(root, &directory_name, config, &certificate, &mut plan)?;
         }
     }
-    // The plan also notes the certificates that docker has for registries.
+    // The agent imports the certificates that docker has for registries, so the plan collects them.
     plan.tls.add_from_certs_dirs(root, &[CERTS_DIR.into()]);
     plan.tls
         .add_from_hosts_folders(root, &[CERTS_DIR.into()], &registries);
@@ -85,36 +86,36 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
 
 /// Returns the registries and networks that docker may reach over plain HTTP, where `HTTPS_PROXY`
 /// does not apply. Loopback hosts and those in `no_proxy` are excluded, because they bypass the
-/// agent. So are intercepted hosts, because docker tries TLS first.
+/// agent. Intercepted hosts are excluded too, because docker tries TLS first.
 pub(super) fn plain_http_registries(
     root: &FsRoot,
     config: &Config,
     no_proxy: &[HostPort],
 ) -> anyhow::Result<Vec<String>> {
-    let daemon = read_daemon_json(root)?;
-    let listed = daemon
+    let daemon_json = read_daemon_json(root)?;
+    let listed = daemon_json
         .get("insecure-registries")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    let mut plain: Vec<String> = listed
+    let mut plain_http: Vec<String> = listed
         .filter_map(|entry| Some(entry.as_str()?.to_owned()))
         .collect();
     let flags = SystemdUnit::read(root, SERVICE)?.command_line();
     for (index, flag) in flags.iter().enumerate() {
         match flag.strip_prefix("--insecure-registry") {
-            Some("") => plain.extend(flags.get(index + 1).cloned()),
-            Some(value) => plain.extend(value.strip_prefix('=').map(str::to_owned)),
+            Some("") => plain_http.extend(flags.get(index + 1).cloned()),
+            Some(value) => plain_http.extend(value.strip_prefix('=').map(str::to_owned)),
             None => {}
         }
     }
     // dockerd accepts an entry with a scheme, and ignores the scheme.
-    for entry in &mut plain {
+    for entry in &mut plain_http {
         if let Some((_, host)) = entry.split_once("://") {
             *entry = host.to_owned();
         }
     }
-    plain.retain(|entry| {
+    plain_http.retain(|entry| {
         let is_excluded = |host: HostPort| {
             is_intercepted(config, &host)
                 || no_proxy
@@ -123,7 +124,7 @@ pub(super) fn plain_http_registries(
         };
         !is_loopback(entry) && !entry.parse().is_ok_and(is_excluded)
     });
-    Ok(plain)
+    Ok(plain_http)
 }
 
 /// Returns whether an entry of `insecure-registries`, a host or a network, is on loopback.
@@ -134,10 +135,10 @@ fn is_loopback(entry: &str) -> bool {
     })
 }
 
-/// Returns whether a list of registries and networks names `host`.
+/// Returns whether a list of registries and networks includes `host`.
 fn lists_host(listed: &[String], host: &HostPort) -> bool {
     listed.iter().any(|entry| match entry.split_once('/') {
-        Some((network, bits)) => is_in_network(&host.host, network, bits) == Some(true),
+        Some((network, prefix_bits)) => is_in_network(&host.host, network, prefix_bits) == Some(true),
         None => entry
             .parse()
             .is_ok_and(|listed| same_registry(&listed, host)),
@@ -150,16 +151,16 @@ fn lists_host(listed: &[String], host: &HostPort) -> bool {
 fn intercepted_registries(
     config: &Config,
     mut registries: Vec<HostPort>,
-    daemon: &Value,
+    daemon_json: &Value,
 ) -> anyhow::Result<Vec<HostPort>> {
-    let hub = HostPort {
+    let docker_hub = HostPort {
         host: DOCKER_HUB_API_HOST.to_owned(),
         port: None,
     };
-    if is_intercepted(config, &hub) {
+    if is_intercepted(config, &docker_hub) {
         // Without containerd's image store, docker loads no certificate for Docker Hub, so every
         // pull from it would fail. See `lookupV2Endpoints`, linked at the top of this file.
-        if daemon.pointer("/features/containerd-snapshotter") != Some(&Value::Bool(true)) {
+        if daemon_json.pointer("/features/containerd-snapshotter") != Some(&Value::Bool(true)) {
             bail!(
                 "hijack.hosts includes Docker Hub, for which docker only accepts a custom CA with \
                  containerd's image store. If docker info shows io.containerd.snapshotter.v1, put \
@@ -168,8 +169,8 @@ fn intercepted_registries(
                 DOCKER_HUB_API_HOST
             );
         }
-        if !registries.iter().any(|host| same_registry(host, &hub)) {
-            registries.push(hub);
+        if !registries.iter().any(|host| same_registry(host, &docker_hub)) {
+            registries.push(docker_hub);
         }
     }
     match registries.iter().find(|host| !is_intercepted(config, host)) {
@@ -187,29 +188,30 @@ fn intercepted_registries(
     }
 }
 
-/// Makes docker trust the agent's CA for a registry.
+/// Makes docker trust the agent's CA for a registry. `name` is the name of the registry's directory
+/// in `CERTS_DIR`.
 ///
 /// With containerd's image store, docker reads the directory as containerd does. A `hosts.toml`
 /// then overrides the `*.crt` files beside it, so it must list the CA itself. See `RegistryHosts`
 /// in
 /// <https://github.com/moby/moby/blob/07bdfbdddc1b0d9b240f0631277429c32d156c2b/daemon/hosts.go>
-fn trust(
+fn trust_agent_ca(
     root: &FsRoot,
     name: &str,
     config: &Config,
     certificate: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let certs = Path::new(CERTS_DIR);
-    let hosts = HostsConfig::find(root, certs, &[], name)?;
-    let cert = certs.join(name).join(AGENT_CERT_FILE);
+    let certs_dir = Path::new(CERTS_DIR);
+    let hosts = HostsConfig::find(root, certs_dir, &[], name)?;
+    let cert_path = certs_dir.join(name).join(AGENT_CERT_FILE);
     plan.files
-        .push(DesiredFile::wholly_owned(&cert, certificate.to_owned()));
-    // The settings are inherited if they come from `_default`, and not from the registry's own
-    // directory.
+        .push(DesiredFile::wholly_owned(&cert_path, certificate.to_owned()));
+    // A registry without a directory of its own inherits the settings in the directory `_default`.
     let is_inherited = hosts.inherited_from().is_some();
-    // containerd's lookup prefers a directory named `HOST_PORT_`, so that one needs the CA too.
-    if hosts.folder != certs.join(name) {
+    // containerd's lookup prefers a directory named `HOST_PORT_` to `HOST:PORT`. If such a
+    // directory exists, it needs the CA too.
+    if hosts.folder != certs_dir.join(name) {
         plan.files.push(DesiredFile::wholly_owned(
             hosts.folder.join(AGENT_CERT_FILE),
             certificate.to_owned(),
@@ -242,21 +244,21 @@ fn trust(
             path.display()
         ));
     }
-    let cert = cert.display().to_string();
+    let cert_path = cert_path.display().to_string();
     if is_served_by_agent(
         document
             .get("server")
             .and_then(Item::as_str)
             .unwrap_or_default(),
     ) {
-        add_ca(document.as_table_mut(), &cert);
+        add_ca(document.as_table_mut(), &cert_path);
     }
     let entries = document.get_mut("host").and_then(Item::as_table_mut);
     for (url, entry) in entries.into_iter().flat_map(Table::iter_mut) {
         if let Some(entry) = entry.as_table_mut()
             && is_served_by_agent(url.get())
         {
-            add_ca(entry, &cert);
+            add_ca(entry, &cert_path);
         }
     }
     plan.files
@@ -264,15 +266,15 @@ fn trust(
     Ok(())
 }
 
-/// Adds a certificate to a host's trusted CAs.
-fn add_ca(host: &mut Table, cert: &str) {
+/// Adds a certificate file to the trusted CAs in a host's table of a `hosts.toml`.
+fn add_ca(host: &mut Table, cert_path: &str) {
     let existing = host.get("ca").and_then(Item::as_value);
     let mut trusted = match existing {
         Some(toml_edit::Value::Array(list)) => list.clone(),
-        one => one.and_then(toml_edit::Value::as_str).into_iter().collect(),
+        single_path => single_path.and_then(toml_edit::Value::as_str).into_iter().collect(),
     };
-    if !trusted.iter().any(|path| path.as_str() == Some(cert)) {
-        trusted.push(cert);
+    if !trusted.iter().any(|path| path.as_str() == Some(cert_path)) {
+        trusted.push(cert_path);
         let mut trusted = toml_edit::Value::from(trusted);
         if let Some(existing) = existing {
             *trusted.decor_mut() = existing.decor().clone();
@@ -282,22 +284,23 @@ fn add_ca(host: &mut Table, cert: &str) {
 }
 
 /// Returns the lines of the drop-in that send docker's plain HTTP requests through the agent.
-/// `plain` is the result of [`plain_http_registries`]. If docker has another HTTP proxy, there are
-/// no lines, and `plan` notes that proxy as the likely cause if those registries bypass the agent.
+/// `plain_http` comes from [`plain_http_registries`]. If docker has another HTTP proxy, there are
+/// no lines. `plan` then records that proxy as the likely cause, in case the later test pull from
+/// those registries bypasses the agent.
 fn http_proxy_lines(
     setup: &RuntimeSetup<'_>,
     unit: &SystemdUnit,
-    daemon: &Value,
-    plain: &[String],
+    daemon_json: &Value,
+    plain_http: &[String],
     plan: &mut RuntimePlan,
 ) -> String {
-    if plain.is_empty() {
+    if plain_http.is_empty() {
         return String::new();
     }
     let agent_url = setup.agent_url();
-    let other = daemon_proxy(daemon, "http-proxy").or(unit.proxy_variable("HTTP_PROXY").cloned());
-    let names = plain.join(", ");
-    let Some(Setting { file, value }) = other.filter(|other| other.value != agent_url) else {
+    let existing_proxy = daemon_json_proxy(daemon_json, "http-proxy").or(unit.proxy_variable("HTTP_PROXY").cloned());
+    let names = plain_http.join(", ");
+    let Some(Setting { file, value }) = existing_proxy.filter(|proxy| proxy.value != agent_url) else {
         return format!(
             "# For the insecure-registries of docker: {names}.\n\
              Environment=\"HTTP_PROXY={agent_url}\"\n"
@@ -311,7 +314,7 @@ fn http_proxy_lines(
         ),
         format!("remove the HTTP proxy from {file}"),
     );
-    let hosts: Vec<_> = plain
+    let hosts: Vec<_> = plain_http
         .iter()
         .filter_map(|entry| entry.parse().ok())
         .collect();
@@ -321,24 +324,24 @@ fn http_proxy_lines(
 }
 
 /// Returns a setting of `proxies` in `daemon.json`. It overrides docker's environment.
-fn daemon_proxy(daemon: &Value, key: &str) -> Option<Setting> {
+fn daemon_json_proxy(daemon_json: &Value, key: &str) -> Option<Setting> {
     Some(Setting {
         file: DAEMON.into(),
-        value: daemon["proxies"][key].as_str()?.to_owned(),
+        value: daemon_json["proxies"][key].as_str()?.to_owned(),
     })
 }
 
-/// Returns why a running docker may bypass the agent, most likely first. `info` is its own account
-/// of its settings, which `docker info` prints.
+/// Returns why a running docker may bypass the agent, most likely first. `info` has the settings
+/// that the running docker reports, as in `docker info`.
 pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<LikelyCause> {
     let agent_url = setup.agent_url();
-    let restart = LikelyCause::for_all(Problem::new(
+    let needs_restart = LikelyCause::for_all(Problem::new(
         "docker runs without the agent as its proxy. It reads that setting only when it starts"
             .to_owned(),
         restart_step(&setup.root),
     ));
     if info["HttpsProxy"] != agent_url {
-        return vec![restart];
+        return vec![needs_restart];
     }
     let no_proxy = info["NoProxy"].as_str().unwrap_or_default();
     let mut causes = Vec::from_iter(proxy::cause_from_no_proxy_list(
@@ -348,14 +351,14 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
     ));
     // The registries that are not intercepted use plain HTTP, and so depend on `HTTP_PROXY`.
     if info["HttpProxy"] != agent_url {
-        let mut plain = setup.registries.clone();
-        plain.retain(|host| !is_intercepted(&setup.config, host));
-        causes.push(LikelyCause::for_registries(&plain, restart.problem));
+        let mut plain_http = setup.registries.clone();
+        plain_http.retain(|host| !is_intercepted(&setup.config, host));
+        causes.push(LikelyCause::for_registries(&plain_http, needs_restart.problem));
     }
     causes
 }
 
-/// Reads `daemon.json`.
+/// Returns `Value::Null` if the file is missing or empty.
 fn read_daemon_json(root: &FsRoot) -> anyhow::Result<Value> {
     let Some(text) = root
         .read(Path::new(DAEMON))?
@@ -369,7 +372,7 @@ fn read_daemon_json(root: &FsRoot) -> anyhow::Result<Value> {
 /// Returns the instruction to restart docker, with its effect on running containers.
 pub(super) fn restart_step(root: &FsRoot) -> String {
     let step = "run `systemctl daemon-reload && systemctl restart docker`";
-    if live_restore(root).unwrap_or(false) {
+    if has_live_restore(root).unwrap_or(false) {
         return format!("{step} (containers keep running, because live-restore is on)");
     }
     format!(
@@ -379,7 +382,7 @@ pub(super) fn restart_step(root: &FsRoot) -> String {
 }
 
 /// Returns whether containers survive a restart of docker.
-fn live_restore(root: &FsRoot) -> anyhow::Result<bool> {
+fn has_live_restore(root: &FsRoot) -> anyhow::Result<bool> {
     if read_daemon_json(root)?.get("live-restore") == Some(&Value::Bool(true)) {
         return Ok(true);
     }

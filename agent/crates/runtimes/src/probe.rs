@@ -25,8 +25,8 @@ use super::names::{api_host, local_address, registry_name, same_registry};
 use super::proxy::is_intercepted;
 use super::setup::RuntimeSetup;
 
-/// The time allowed for a new agent to become ready. The agent first looks for members for up to
-/// three seconds.
+/// The time allowed for a new agent to become ready. Before it is ready, the agent looks for
+/// members for up to three seconds.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,10 +36,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CA_IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks that the agent is ready, that every registry responds through it, and that the `--probe`
-/// manifest is available. Returns the configured hosts that turn out not to be registries, each
-/// with an explanation. `has_new_cas` says that this command has just changed the CAs that the
-/// agent imports from the runtime.
+/// Checks that the agent is ready, that every registry responds through it, and that the manifest
+/// of the image in `--probe` is available. Returns the configured hosts that turn out not to be
+/// registries, each with an explanation. `has_new_cas` says that this command has just changed the
+/// CAs that the agent imports from the runtime.
 pub(super) async fn run(
     setup: &RuntimeSetup<'_>,
     has_new_cas: bool,
@@ -47,7 +47,8 @@ pub(super) async fn run(
     let runtime = setup.args.runtime;
     let registries = &setup.registries;
     let address = local_address(setup.config.admin.listen);
-    let admin = RegistryClient::direct(address, None);
+    let tls = None;
+    let admin = RegistryClient::direct(address, tls);
     let started = Instant::now();
     loop {
         match get_status(&admin, "/readyz", &format!("the agent at {address}")).await? {
@@ -63,14 +64,14 @@ pub(super) async fn run(
     for host in registries {
         let name = registry_name(host);
         let client = client_like_runtime(setup, host)?;
-        // The agent cannot reach a registry with a new CA until it has restarted, so a failure is
-        // retried for a while.
+        // The agent cannot reach a registry with a new CA until its hot restart has loaded that CA,
+        // so a failure is retried for a while.
         let status = loop {
             let status = get_status(&client, &request_path(runtime, &name, "/v2/"), &name).await;
-            let is_answered = status
+            let has_registry_responded = status
                 .as_ref()
                 .is_ok_and(|status| !status.is_server_error());
-            if is_answered || !has_new_cas || started.elapsed() > CA_IMPORT_TIMEOUT {
+            if has_registry_responded || !has_new_cas || started.elapsed() > CA_IMPORT_TIMEOUT {
                 break status?;
             }
             sleep(CA_IMPORT_POLL_INTERVAL).await;
@@ -86,10 +87,10 @@ pub(super) async fn run(
                     .registries
                     .contains(&RegistryChoice::One(host.clone())) =>
             {
-                let why = format!(
+                let explanation = format!(
                     "left out: {name} answers /v2/ with {status}, so it is treated as a file server"
                 );
-                non_registries.push((host.clone(), why));
+                non_registries.push((host.clone(), explanation));
             }
             _ if is_unreachable_insecure_registry(setup, host).await => print_error(&format!(
                 "{name} is an insecure registry of docker, but is down, so it was not probed"
@@ -101,10 +102,10 @@ pub(super) async fn run(
         }
     }
     if !setup.includes_unnamed_registries && non_registries.len() == registries.len() {
-        let all: Vec<_> = non_registries.into_iter().map(|(_, why)| why).collect();
+        let explanations: Vec<_> = non_registries.into_iter().map(|(_, text)| text).collect();
         bail!(
             "the agent's configuration names no registry\n{}",
-            all.join("\n")
+            explanations.join("\n")
         );
     }
     let Some(image) = &setup.args.probe else {
@@ -118,16 +119,16 @@ pub(super) async fn run(
         None
     };
     let image_registry: Option<HostPort> = image_registry.and_then(|host| host.parse().ok());
-    let parsed = registries.iter().chain(&image_registry).find_map(|host| {
+    let host_and_path = registries.iter().chain(&image_registry).find_map(|host| {
         manifest_path(image.strip_prefix(&registry_name(host))?).map(|path| (host, path))
     });
-    let Some((host, manifest)) = parsed else {
+    let Some((host, path)) = host_and_path else {
         bail!("{image} is not an image of a configured registry");
     };
     let client = client_like_runtime(setup, host)?;
     match get_status(
         &client,
-        &request_path(runtime, &registry_name(host), &manifest),
+        &request_path(runtime, &registry_name(host), &path),
         image,
     )
     .await?
@@ -147,16 +148,17 @@ async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<
     if !status.is_server_error() {
         return None;
     }
-    let missed = admin_port_client(setup).get("/api/v1/missed").await.ok()?;
-    let latest = missed
+    let misses = admin_port_client(setup).get("/api/v1/missed").await.ok()?;
+    let latest = misses
         .as_array()?
         .iter()
         .find(|miss| miss["reason"] == "Failed")?;
-    Some(format!(": {}", sanitized(latest["says"].as_str()?)))
+    let cause = latest["says"].as_str()?;
+    Some(format!(": {}", sanitized(cause)))
 }
 
-/// Returns whether only docker's list of insecure registries names a host, and docker cannot reach
-/// it without the agent either.
+/// Returns whether a host is probed only because docker lists it as an insecure registry, and it
+/// accepts no direct connection either.
 async fn is_unreachable_insecure_registry(setup: &RuntimeSetup<'_>, host: &HostPort) -> bool {
     let args = setup.args;
     // Without `--registry`, docker's registries are the intercepted hosts and those in its
@@ -164,11 +166,11 @@ async fn is_unreachable_insecure_registry(setup: &RuntimeSetup<'_>, host: &HostP
     let is_only_listed_as_insecure = args.runtime == RuntimeKind::Docker
         && args.registries.is_empty()
         && !is_intercepted(&setup.config, host);
-    let accepts = async |port: u16| {
-        let connect = TcpStream::connect((host.host.as_str(), host.port.unwrap_or(port)));
+    let is_reachable = async |default_port: u16| {
+        let connect = TcpStream::connect((host.host.as_str(), host.port.unwrap_or(default_port)));
         matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
     };
-    is_only_listed_as_insecure && !accepts(80).await && !accepts(443).await
+    is_only_listed_as_insecure && !is_reachable(80).await && !is_reachable(443).await
 }
 
 /// Converts `/REPOSITORY:TAG` or `/REPOSITORY@DIGEST` to a manifest path.
@@ -180,9 +182,9 @@ fn manifest_path(image: &str) -> Option<String> {
         .unwrap_or((image, "latest"));
     // In `REPOSITORY:TAG@DIGEST`, runtimes ignore the tag.
     let repository = repository.split(':').next()?;
-    let is_valid = |part: &str| {
-        !part.is_empty()
-            && part
+    let is_valid = |text: &str| {
+        !text.is_empty()
+            && text
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b"/._-:".contains(&b))
     };
@@ -204,14 +206,14 @@ pub(super) fn client_like_runtime(
     host: &HostPort,
 ) -> anyhow::Result<RegistryClient> {
     let config = &setup.config;
-    let proxy = setup.proxy_address();
+    let agent_address = setup.proxy_address();
     let is_proxied = setup.uses_agent_as_proxy() && is_intercepted(config, host);
     match setup.args.runtime {
-        RuntimeKind::Containerd => return mirror_client(setup, proxy),
+        RuntimeKind::Containerd => return mirror_client(setup, agent_address),
         RuntimeKind::Crio if !is_proxied => {
             let mut mirrors = crio::mirrors(config).into_iter();
             let mirror = mirrors.find(|mirror| same_registry(&mirror.registry, host));
-            return mirror_client(setup, mirror.map_or(proxy, |mirror| mirror.address));
+            return mirror_client(setup, mirror.map_or(agent_address, |mirror| mirror.address));
         }
         RuntimeKind::Crio | RuntimeKind::Docker => {}
     }
@@ -233,7 +235,7 @@ pub(super) fn client_like_runtime(
         host: api_host(host).to_owned(),
         port,
         tls,
-        proxy: Some(proxy),
+        proxy: Some(agent_address),
         credentials: None,
     })
 }
@@ -257,7 +259,7 @@ pub(super) fn admin_port_client(setup: &RuntimeSetup<'_>) -> AdminArgs {
 }
 
 /// Returns a TLS configuration that trusts the system's roots, the CAs of the registries, and
-/// `identity`. That is the agent's CA for TLS interception, or the certificate of its port.
+/// `identity`. `identity` is the agent's CA for TLS interception, or the certificate of its port.
 fn tls_config(
     identity: &TlsIdentity,
     config: &Config,
@@ -266,7 +268,7 @@ fn tls_config(
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(identity.chain.iter().cloned());
     // Until it is reloaded, the agent does not intercept the TLS of a newly configured registry.
-    // The probe then sees the registry's own certificate, and needs the CAs for that too.
+    // The probe then sees the registry's own certificate, and must trust the registry's CA too.
     let registries = config.registries.values();
     roots.add_parsable_certificates(
         registries.flat_map(|registry| registry.ca_certificates.clone()),

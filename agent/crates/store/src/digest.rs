@@ -19,23 +19,23 @@ use crate::verify::{BlobHasher, CorruptPiece, check_on_disk, read_and_verify_pie
 
 /// Resumes hashing on a blocking thread if there is data to hash and no thread is hashing.
 ///
-/// Does nothing outside a tokio runtime. The next operation on the blob runs inside a tokio runtime
-/// and calls this function again.
+/// Does nothing outside a tokio runtime. Hashing then resumes with the next use of the blob, which
+/// calls this function again.
 pub(crate) fn resume_hashing(blob: &Arc<Blob>) {
     if !blob.with_state(|state| state.can_hash()) || tokio::runtime::Handle::try_current().is_err()
     {
         return;
     }
-    let hashed = Arc::clone(blob);
-    // The store's `TaskTracker` owns the job. The job ends when it has hashed the stored prefix, or
-    // after one piece if the store stops.
+    let job_blob = Arc::clone(blob);
+    // The handle can be dropped, because `context.jobs` tracks the job. The job ends when it has
+    // hashed the stored prefix, or after one piece if the store stops.
     drop(
         blob.context
             .jobs
-            .spawn_blocking(move || match hashed.files() {
-                Ok(files) => hash_prefix(&hashed, &files),
+            .spawn_blocking(move || match job_blob.files() {
+                Ok(files) => hash_prefix(&job_blob, &files),
                 Err(error) => {
-                    tracing::debug!(task = %hashed.task(), %error, "a blob could not be hashed")
+                    tracing::debug!(task = %job_blob.task(), %error, "a blob could not be hashed")
                 }
             }),
     );
@@ -54,17 +54,18 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             return;
         };
         // All pieces are hashed, so the digest can be compared. A task without a digest always
-        // matches. The result is not settled if a piece was dropped meanwhile, or is dropped here.
+        // matches. The check is not final if a piece was dropped meanwhile, or is dropped here.
         let Some(piece) = piece else {
-            let is_settled = if hasher.matches_or_has_no_digest(blob.task().digest()) {
+            let is_check_final = if hasher.matches_or_has_no_digest(blob.task().digest()) {
                 publish::mark_complete_and_publish(blob, files, generation)
-            // The digest differs, but the disk may have caused that by corrupting a piece. No
-            // member is blamed then: the piece is fetched again.
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {
+                // The disk may have caused the mismatch, so no member is blamed, and the piece is
+                // fetched again.
                 publish::drop_corrupt_piece(blob, files, corrupt);
-                // The digest starts over with a new hasher, which has not advanced by any piece.
+                let new_hasher = BlobHasher::new(blob.task().digest());
+                let has_hashed_piece = false;
                 blob.with_state(|state| {
-                    state.end_hash_step(generation, BlobHasher::new(blob.task().digest()), false)
+                    state.end_hash_step(generation, new_hasher, has_hashed_piece)
                 });
                 false
             } else {
@@ -72,7 +73,7 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
                     state.record_digest_check(generation, BlobStatus::Poisoned)
                 })
             };
-            if is_settled {
+            if is_check_final {
                 return;
             }
             continue;
@@ -85,9 +86,8 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     }
 }
 
-/// Advances `hasher` over a piece, and records the piece's *midstates* if the hasher computes them.
-/// Those are the states of the blob's SHA-256 within that piece. Fails if the piece is corrupt on
-/// disk.
+/// Advances `hasher` over a piece, and records the piece's midstates if the hasher computes them.
+/// Fails if the piece is corrupt on disk.
 fn hash_piece(
     blob: &Blob,
     files: &BlobFiles,
@@ -95,16 +95,16 @@ fn hash_piece(
     piece: PieceIndex,
     hasher: &mut BlobHasher,
 ) -> Result<(), CorruptPiece> {
-    let cached = blob.piece_in_memory(piece);
+    let in_memory = blob.piece_in_memory(piece);
     // For a piece in memory, the journal is not read, so that the disk is not waited for.
-    let known_midstates = || match &cached {
-        Some(cached) => files.unsaved_midstates(piece, &cached.proof().digest),
+    let known_midstates = || match &in_memory {
+        Some(in_memory) => files.unsaved_midstates(piece, &in_memory.proof().digest),
         None => files.midstates(piece),
     };
     // A piece that is known to be intact need not be read if there is no digest to compute, or if
-    // its midstates start from the hasher's present state. The hasher can then jump to their last
-    // state.
-    if cached.is_some() || files.is_recently_checked(piece) {
+    // its midstates start from the hasher's present state. In the second case, the hasher jumps to
+    // the last midstate.
+    if in_memory.is_some() || files.is_recently_checked(piece) {
         if hasher.has_no_digest() {
             return Ok(());
         }
@@ -114,8 +114,8 @@ fn hash_piece(
             return Ok(());
         }
     }
-    let verified = match cached {
-        Some(cached) => cached,
+    let verified = match in_memory {
+        Some(in_memory) => in_memory,
         // This hasher will compute midstates. Peers rely on those, so they must come from freshly
         // verified bytes.
         None if hasher.computes_midstates() => read_and_verify_piece(files, piece)?,
@@ -123,17 +123,18 @@ fn hash_piece(
         None => read_piece(files, piece)?,
     };
     if let Some(states) = hasher.hash_recording_midstates(&[verified.bytes()]) {
-        let digest = verified.proof().digest;
+        let piece_digest = verified.proof().digest;
         let midstates = PieceMidstates::for_blob(states);
         // A new generation means that the piece may have been dropped and fetched again with other
-        // bytes. A piece is *unconfirmed* if it was checked only against midstates that a member
-        // has signed, and not yet against the hash in its proof (see `guarantees`). Such a piece
-        // keeps the midstates that it arrived with, because that member has signed only those.
+        // bytes. `is_digest_unconfirmed` means that the piece was checked only against midstates
+        // that a member has signed, and not yet against the piece's digest in its proof. Such a
+        // piece keeps the midstates that it arrived with, because that member has signed only
+        // those.
         blob.with_state(|state| {
             if state.hash_generation() == generation
                 && !state.guarantees.is_digest_unconfirmed(piece)
             {
-                lock(&files.midstates).insert(piece, &digest, &midstates);
+                lock(&files.midstates).insert(piece, &piece_digest, &midstates);
             }
         });
     }

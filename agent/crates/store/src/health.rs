@@ -1,9 +1,9 @@
-//! Monitors the disk under the cache. The disk is used while it works, and is checked every few
-//! seconds.
+//! Monitors the disk under the cache. The store uses the disk as long as it works, and checks it
+//! every few seconds.
 //!
 //! Users empty cache directories, and disks fill up or become read-only, both before and after
-//! startup. None of this stops the agent. Without a disk, nothing is cached and requests pass
-//! through.
+//! startup. None of this stops the agent. Without a disk, nothing is cached, and requests are
+//! forwarded to the upstream.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -28,16 +28,16 @@ const CHECKED_PER_SWEEP: usize = 2048;
 /// The health of the cache, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheHealth {
-    /// The reason why the cache keeps no new blobs, and the remedy: the disk is unwritable, hangs,
+    /// The reason why the cache stores no new blobs, and the remedy: the disk is unwritable, hangs,
     /// or is filled by other data. `None` if the cache is healthy.
     pub fault: Option<String>,
-    /// The total space of all blobs.
+    /// The space that all blobs take together.
     pub used_bytes: u64,
-    /// The limit on that size.
+    /// The limit on `used_bytes`.
     pub max_bytes: u64,
     /// The free bytes on the file system, if it reports them.
     pub free_bytes: Option<u64>,
-    /// The number of blobs that were not kept because the disk was too slow.
+    /// The number of blobs that were not stored because the disk was too slow.
     pub slow_disk_drop_count: u64,
 }
 
@@ -49,8 +49,8 @@ impl Store {
             .values()
             .map(|blob| blob.allocated_bytes())
             .sum();
-        let size = self.context.directory.disk_total_and_free_bytes().ok();
-        let free_bytes = size.map(|(_, free)| free);
+        let total_and_free = self.context.directory.disk_total_and_free_bytes().ok();
+        let free_bytes = total_and_free.map(|(_, free)| free);
         let CacheLimits {
             max_bytes,
             min_free_bytes,
@@ -58,14 +58,16 @@ impl Store {
         } = self
             .context
             .settings
-            .limits(size.map_or(0, |(total, _)| total));
-        // Disk pressure means that even an empty cache would leave no more than `min_free` bytes
+            .limits(total_and_free.map_or(0, |(total, _)| total));
+        // Disk pressure means that even an empty cache would leave no more than `min_free_bytes`
         // free.
-        let pressure = free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
+        let free_under_pressure = free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
         // Disk pressure is not a fault if the runtime keeps its layers after unpacking them. A
-        // kubelet lets a node run with less free space than `min_free` may ask for, so such a node
-        // is normal. The agent can still serve the images from the runtime's store.
-        let pressure = pressure.filter(|_| !self.runtime_keeps_layers()).map(|free| {
+        // kubelet lets a node run with less free space than `cache.min_free` may ask for, so disk
+        // pressure is normal on such a node. The agent can still serve the images from the
+        // runtime's store.
+        let free_under_pressure = free_under_pressure.filter(|_| !self.runtime_keeps_layers());
+        let pressure_fault = free_under_pressure.map(|free| {
             let path = self.context.directory.path().display();
             format!(
                 "no image is kept longer than it is pulled: {} are free on the disk of {path}, and \
@@ -75,15 +77,15 @@ impl Store {
                 ByteSize(min_free_bytes)
             )
         });
-        let hanging = self
+        let hang_fault = self
             .context
             .disk_latency
             .hangs()
             .then(|| describe_fault(&self.context.hang_error()));
         let fault = lock(&self.unwritable_reason)
             .clone()
-            .or(hanging)
-            .or(pressure);
+            .or(hang_fault)
+            .or(pressure_fault);
         CacheHealth {
             fault,
             used_bytes,
@@ -100,7 +102,8 @@ impl Store {
         }
         let directory = &self.context.directory;
         directory.open()?;
-        // If the listing fails, the next attempt starts over.
+        // If the recovery fails, the directory is closed, so that the next attempt opens and
+        // recovers it again.
         let mut found = recover::recover(&self.context).inspect_err(|_| directory.close())?;
         runtime_blobs::recover(&self.context, &mut found);
         tracing::info!(blobs = found.len(), dir = %directory.path().display(), "the cache is open");
@@ -153,53 +156,55 @@ impl Store {
 
     /// Sets the reason why the cache is unwritable, or clears it for `None`. Logs only changes.
     pub(super) fn set_fault(&self, error: Option<&StoreError>) {
-        let new = error.map(describe_fault);
+        let new_fault = error.map(describe_fault);
         let mut fault = lock(&self.unwritable_reason);
-        if *fault == new {
+        if *fault == new_fault {
             return;
         }
-        match &new {
+        match &new_fault {
             Some(fault) => tracing::warn!("{fault}"),
             None => tracing::info!("the cache can be written again"),
         }
-        *fault = new;
+        *fault = new_fault;
     }
 
-    /// Removes blobs whose files were deleted externally. Each call checks the next
-    /// [`CHECKED_PER_SWEEP`] blobs. It continues while most of those are missing, so an emptied
-    /// directory is noticed in one sweep. The caller holds the disk lock.
+    /// Removes blobs whose files another program has deleted. Each call checks the next
+    /// [`CHECKED_PER_SWEEP`] blobs. It goes on to further blobs as long as most of the checked ones
+    /// are missing, so an emptied directory is noticed in one sweep. The caller holds the disk
+    /// lock.
     pub(super) fn remove_blobs_with_deleted_files(&self) {
         let mut checked_up_to = lock(&self.files_checked_up_to);
         loop {
             let unused: Vec<Arc<Blob>> = {
                 let index = lock(&self.index);
                 let start = checked_up_to.map_or(Bound::Unbounded, Bound::Excluded);
-                let rest = index.range((start, Bound::Unbounded));
-                let before = checked_up_to.iter().flat_map(|last| index.range(..=last));
-                let blobs = rest.chain(before).map(|(_, blob)| blob);
+                let after_last_checked = index.range((start, Bound::Unbounded));
+                let wrapped_around = checked_up_to.iter().flat_map(|last| index.range(..=last));
+                let blobs = after_last_checked.chain(wrapped_around).map(|(_, blob)| blob);
                 // A blob in use is skipped, because its open files work even after their deletion.
                 let unused = blobs.filter(|blob| !in_use(blob));
                 unused.take(CHECKED_PER_SWEEP).map(Arc::clone).collect()
             };
             *checked_up_to = unused.last().map(|blob| *blob.task());
-            if self.remove_missing_of(unused) <= CHECKED_PER_SWEEP / 2 {
+            if self.remove_missing_among(unused) <= CHECKED_PER_SWEEP / 2 {
                 return;
             }
         }
     }
 
-    /// Removes those of the blobs whose files were deleted, and returns their number.
-    fn remove_missing_of(&self, mut missing: Vec<Arc<Blob>>) -> usize {
+    /// Removes each of `blobs` whose files were deleted, and returns how many it has removed.
+    fn remove_missing_among(&self, blobs: Vec<Arc<Blob>>) -> usize {
+        let mut missing = blobs;
         missing.retain(|blob| !blob.exists_on_disk());
-        // A container runtime is free to delete its own blobs, so a missing external blob, whose
-        // bytes were outside the cache, causes no warning.
-        let removed = missing
+        // A container runtime is free to delete its own blobs, so only a blob whose bytes were in
+        // the cache's own files causes a warning.
+        let missing_from_cache = missing
             .iter()
             .filter(|blob| !blob.is_in_runtime_or_held_file())
             .count();
-        if removed > 0 {
+        if missing_from_cache > 0 {
             tracing::warn!(
-                blobs = removed,
+                blobs = missing_from_cache,
                 "the files of blobs were removed from the cache"
             );
         }
@@ -209,20 +214,20 @@ impl Store {
         missing.len()
     }
 
-    /// Removes a blob whose files were deleted, and notifies listeners. The caller holds the disk
-    /// lock.
+    /// Removes a blob whose files were deleted, and notifies those who subscribe to removals. The
+    /// caller holds the disk lock.
     pub(super) fn remove_missing(&self, task: &TaskId) {
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
             self.delete_blob_files(&blob);
-            // Having no listener is not an error.
+            // Having no subscriber is not an error.
             let _ = self.removal_sender.send(*task);
         }
     }
 
     /// Removes a blob whose files are missing or damaged. Blocking. Takes the disk lock.
     pub(super) fn remove_invalid(&self, blob: &Blob) {
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_guard = lock(&self.context.disk_lock);
         if self.is_indexed(blob) {
             self.remove_missing(blob.task())
         } else {

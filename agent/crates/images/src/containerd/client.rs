@@ -1,4 +1,4 @@
-//! The calls with which the agent unpacks layers in containerd's namespace for Kubernetes. The
+//! The gRPC calls with which the agent unpacks layers in containerd's namespace for Kubernetes. The
 //! messages have only those fields of containerd's API that are needed here.
 //!
 //! A `Digest` that names a snapshot is the OCI chain ID of the layers in it.
@@ -30,8 +30,8 @@ const EXPIRE_LABEL: &str = "containerd.io/gc.expire";
 /// The most bytes of a blob in one message. containerd accepts 16 MiB.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// Two values of containerd's `WriteAction`. A request with the default value only opens the
-/// writer.
+/// `WRITE` and `COMMIT` are values of containerd's `WriteAction`. A request with the default
+/// action, 0, only opens the writer.
 const WRITE: i32 = 1;
 const COMMIT: i32 = 2;
 
@@ -59,20 +59,21 @@ impl RuntimeClient {
     pub(crate) async fn snapshotter_directory(&self) -> io::Result<PathBuf> {
         let method = "runtime.v1.ImageService/ImageFsInfo";
         let info: ImageFsInfo = self.channel.call(method, ()).await?;
-        let first = info
+        // The ID of a file system is the path of its directory.
+        let first_id = info
             .filesystems
             .into_iter()
             .next()
             .and_then(|filesystem| filesystem.id);
-        Ok(first.unwrap_or_default().text.into())
+        Ok(first_id.unwrap_or_default().text.into())
     }
 
     /// Returns the image names of the containers that use a repository whose path ends in `path`,
     /// such as `team/app`, on any registry.
     pub(crate) async fn container_images(&self, path: &str) -> io::Result<Vec<String>> {
-        let text = format!("image~=\"/{path}[:@]\"");
+        let filter = format!("image~=\"/{path}[:@]\"");
         let method = "containers.v1.Containers/List";
-        let list: ContainerList = self.call(method, TextMessage { text }).await?;
+        let list: ContainerList = self.call(method, TextMessage { text: filter }).await?;
         Ok(list
             .containers
             .into_iter()
@@ -83,9 +84,9 @@ impl RuntimeClient {
     /// Returns the leases that have an expiry. The leases of containerd's pulls have one, and the
     /// leases of pods do not.
     pub(crate) async fn expiring_leases(&self) -> io::Result<Vec<RuntimeLease>> {
-        let text = format!("labels.\"{EXPIRE_LABEL}\"");
+        let filter = format!("labels.\"{EXPIRE_LABEL}\"");
         let method = "leases.v1.Leases/List";
-        let list: LeaseList = self.call(method, TextMessage { text }).await?;
+        let list: LeaseList = self.call(method, TextMessage { text: filter }).await?;
         let convert = |lease: LeaseMessage| {
             Some(RuntimeLease {
                 created_at: lease.created_at?.time()?,
@@ -95,7 +96,8 @@ impl RuntimeClient {
         Ok(list.leases.into_iter().filter_map(convert).collect())
     }
 
-    /// Creates a lease. The lease protects everything that the returned client creates.
+    /// Creates a lease, and returns a client that works under it. The lease protects everything
+    /// that this client creates.
     pub(crate) async fn create_lease(&self, id: String, until: SystemTime) -> io::Result<Self> {
         let until = humantime::format_rfc3339_seconds(until).to_string();
         let request = LeaseMessage {
@@ -113,13 +115,13 @@ impl RuntimeClient {
     pub(crate) async fn delete_lease(&self, id: String) -> io::Result<()> {
         let request = DeleteLeaseRequest { id, sync: true };
         let deleted = self.call("leases.v1.Leases/Delete", request).await;
-        tolerate(deleted, ErrorKind::NotFound).map(drop)
+        false_on_error_kind(deleted, ErrorKind::NotFound).map(drop)
     }
 
     /// Adds a blob and a snapshot to this client's lease. Neither has to exist yet.
     pub(crate) async fn add_to_lease(&self, blob: Digest, snapshot: Digest) -> io::Result<()> {
-        let snapshots = format!("snapshots/{SNAPSHOTTER}");
-        for (id, kind) in [(blob, "content".to_owned()), (snapshot, snapshots)] {
+        let snapshot_kind = format!("snapshots/{SNAPSHOTTER}");
+        for (id, kind) in [(blob, "content".to_owned()), (snapshot, snapshot_kind)] {
             let id = id.to_string();
             let request = AddResourceRequest {
                 lease: self.channel.containerd_lease_id.clone().unwrap_or_default(),
@@ -134,7 +136,7 @@ impl RuntimeClient {
     pub(crate) async fn has_blob(&self, digest: Digest) -> io::Result<bool> {
         let text = digest.to_string();
         let info = self.call("content.v1.Content/Info", TextMessage { text });
-        tolerate(info.await, ErrorKind::NotFound)
+        false_on_error_kind(info.await, ErrorKind::NotFound)
     }
 
     /// Stores a blob. containerd refuses it unless it has this digest and length.
@@ -145,8 +147,8 @@ impl RuntimeClient {
         chunks: impl Stream<Item = io::Result<Bytes>>,
     ) -> io::Result<()> {
         let blob_description = WriteRequest {
-            // containerd locks a writer by its name. With a name of our own, a pull of the same
-            // blob never waits for this write.
+            // containerd locks a writer by its name. The lease's ID makes the name unique, so
+            // containerd's own pull of the same blob never waits for this write.
             name: format!(
                 "{}-{digest}",
                 self.channel
@@ -159,21 +161,21 @@ impl RuntimeClient {
             ..WriteRequest::default()
         };
         let (sender, mut receiver) = mpsc::channel(1);
-        let feed = async {
+        let send_requests = async {
             // A send fails only if the call has ended, and then the call reports the error.
             let _ = sender.send(blob_description.clone()).await;
             let mut chunks = pin!(chunks);
             let mut offset = 0;
             while let Some(chunk) = chunks.try_next().await? {
-                for part in chunk.chunks(WRITE_BYTES_MAX) {
+                for slice in chunk.chunks(WRITE_BYTES_MAX) {
                     let write = WriteRequest {
                         action: WRITE,
                         offset,
-                        data: chunk.slice_ref(part),
+                        data: chunk.slice_ref(slice),
                         ..WriteRequest::default()
                     };
                     let _ = sender.send(write).await;
-                    offset += part.len() as u64;
+                    offset += slice.len() as u64;
                 }
             }
             let commit = WriteRequest {
@@ -187,33 +189,35 @@ impl RuntimeClient {
         let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
         let method = "containerd.services.content.v1.Content/Write";
         tokio::select! {
-            Err(error) = feed => Err(error),
+            Err(error) = send_requests => Err(error),
             written = self.channel.call_with_request_stream(method, requests) => {
-                tolerate(written, ErrorKind::AlreadyExists).map(drop)
+                false_on_error_kind(written, ErrorKind::AlreadyExists).map(drop)
             }
         }
     }
 
     pub(crate) async fn has_snapshot(&self, name: Digest) -> io::Result<bool> {
-        let request = SnapshotRequest::new(&name.to_string(), "");
+        let no_parent_or_key = "";
+        let request = SnapshotRequest::new(&name.to_string(), no_parent_or_key);
         let info = self.call("snapshots.v1.Snapshots/Stat", request);
-        tolerate(info.await, ErrorKind::NotFound)
+        false_on_error_kind(info.await, ErrorKind::NotFound)
     }
 
     /// Returns the snapshot of the top layer of each image that containerd has pulled. At the end
     /// of a pull, containerd names that snapshot in a label on the image's configuration blob.
     pub(crate) async fn pulled_top_snapshots(&self) -> io::Result<BTreeSet<Digest>> {
         let label = format!("containerd.io/gc.ref.snapshot.{SNAPSHOTTER}");
-        let text = format!("labels.\"{label}\"");
+        let filter = format!("labels.\"{label}\"");
         let method = "content.v1.Content/List";
-        let list: BlobList = self.call(method, TextMessage { text }).await?;
-        let top = |blob: &BlobMessage| blob.labels.get(&label)?.parse().ok();
-        Ok(list.blobs.iter().filter_map(top).collect())
+        let list: BlobList = self.call(method, TextMessage { text: filter }).await?;
+        let top_snapshot = |blob: &BlobMessage| blob.labels.get(&label)?.parse().ok();
+        Ok(list.blobs.iter().filter_map(top_snapshot).collect())
     }
 
-    /// Extracts a stored layer into a new snapshot with the temporary name `key`, under which no
-    /// pull can find it. Returns the digest and the length of the uncompressed archive that
-    /// containerd has read. That digest is the layer's OCI diff ID.
+    /// Extracts the stored layer with this `digest` into a new snapshot on top of `parent`. The
+    /// snapshot has the temporary name `key`, under which no pull can find it. Returns the digest
+    /// and the length of the uncompressed archive that containerd has read. The returned digest is
+    /// the layer's OCI diff ID.
     pub(crate) async fn extract_layer(
         &self,
         key: &str,
@@ -244,7 +248,7 @@ impl RuntimeClient {
     pub(crate) async fn commit_snapshot(&self, name: Digest, key: &str) -> io::Result<()> {
         let request = SnapshotRequest::new(&name.to_string(), key);
         let committed = self.call("snapshots.v1.Snapshots/Commit", request);
-        tolerate(committed.await, ErrorKind::AlreadyExists).map(drop)
+        false_on_error_kind(committed.await, ErrorKind::AlreadyExists).map(drop)
     }
 
     async fn call<T: Message + Default>(&self, name: &str, request: impl Message) -> io::Result<T> {
@@ -253,9 +257,9 @@ impl RuntimeClient {
     }
 }
 
-/// Returns `true` for a success and `false` for an error of the expected kind, and passes on
-/// others.
-fn tolerate(result: io::Result<()>, expected: ErrorKind) -> io::Result<bool> {
+/// Returns `true` for a success and `false` for an error of the `expected` kind. Other errors are
+/// passed on.
+fn false_on_error_kind(result: io::Result<()>, expected: ErrorKind) -> io::Result<bool> {
     match result {
         Err(error) if error.kind() == expected => Ok(false),
         result => result.map(|()| true),
@@ -325,6 +329,7 @@ struct LeaseMessage {
 struct DeleteLeaseRequest {
     #[prost(string, tag = "1")]
     id: String,
+    /// Whether containerd runs its garbage collector before it responds.
     #[prost(bool, tag = "2")]
     sync: bool,
 }
@@ -349,10 +354,13 @@ struct ResourceMessage {
 struct WriteRequest {
     #[prost(int32, tag = "1")]
     action: i32,
+    /// The name of the writer.
     #[prost(string, tag = "2")]
     name: String,
+    /// The blob's length in bytes.
     #[prost(uint64, tag = "3")]
     total: u64,
+    /// The blob's digest.
     #[prost(string, tag = "4")]
     expected: String,
     #[prost(uint64, tag = "5")]
@@ -368,18 +376,18 @@ struct SnapshotRequest {
     snapshotter: String,
     #[prost(string, tag = "2")]
     name: String,
-    /// The parent of a prepared snapshot, or the key that is committed. It is empty for `Stat`, and
-    /// for a bottom layer.
+    /// For `Prepare`, the parent snapshot, which a bottom layer lacks. For `Commit`, the snapshot's
+    /// temporary name (its key). Otherwise it is empty.
     #[prost(string, tag = "3")]
     source: String,
 }
 
 impl SnapshotRequest {
-    fn new(name: &str, source: &str) -> Self {
+    fn new(name: &str, parent_or_key: &str) -> Self {
         Self {
             snapshotter: SNAPSHOTTER.to_owned(),
             name: name.to_owned(),
-            source: source.to_owned(),
+            source: parent_or_key.to_owned(),
         }
     }
 }
@@ -397,7 +405,8 @@ struct ApplyRequest {
     diff: Option<DescriptorMessage>,
     #[prost(bytes = "vec", repeated, tag = "2")]
     mounts: Vec<Vec<u8>>,
-    /// Without it, a power failure can leave a committed snapshot with empty files.
+    /// Makes containerd flush the extracted files. Otherwise a power failure can leave a committed
+    /// snapshot with empty files.
     #[prost(bool, tag = "4")]
     sync_fs: bool,
 }

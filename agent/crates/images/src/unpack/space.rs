@@ -15,8 +15,8 @@ use crate::plan::UnpackStep;
 /// default.
 const INODES_FREE_PERCENT_MIN: u64 = 10;
 
-/// A layer usually needs this many times its length: once as a blob, and thrice unpacked. No
-/// manifest has the true figure, so the disk is also watched during the work.
+/// A layer usually needs this many times its length: its length as a blob, and three times that
+/// when unpacked. No manifest has the true figure, so the disk is also watched during the work.
 const SPACE_PER_LAYER_BYTE: u64 = 4;
 
 /// The directories of containerd's blobs and snapshots, and the space to leave free there.
@@ -26,36 +26,39 @@ pub(super) struct RuntimeDisks {
     pub(super) min_free: DiskSpace,
 }
 
-/// The free and the total amount of each resource of a file system.
 #[derive(Clone, Copy)]
 struct DiskUsage {
-    bytes: (u64, u64),
-    inodes: (u64, u64),
+    free_bytes: u64,
+    total_bytes: u64,
+    free_inodes: u64,
+    total_inodes: u64,
 }
 
 impl RuntimeDisks {
-    /// Returns whether these layers are likely to fit. If `steps` is empty, returns whether enough
-    /// is free now.
+    /// Returns whether the layers of `steps` are likely to fit. If `steps` is empty, returns
+    /// whether the required minimum of bytes and inodes is free now.
     pub(super) async fn have_room(&self, steps: &[UnpackStep<'_>]) -> io::Result<bool> {
         let lengths = steps.iter().map(|step| step.layer.length);
-        let needed = lengths
+        let needed_bytes = lengths
             .fold(0, u64::saturating_add)
             .saturating_mul(SPACE_PER_LAYER_BYTE);
-        let fits = |usage: DiskUsage| usage.has_room(needed, self.min_free);
-        // An agent in a container may not see the snapshots, which are usually on the same disk.
+        let fits = |usage: DiskUsage| usage.has_room(needed_bytes, self.min_free);
+        // An agent in a container may be unable to see the snapshots. They are usually on the same
+        // disk as the blobs.
         let snapshots = DiskUsage::measure(self.snapshots_dir.clone()).await.ok();
         match DiskUsage::measure(self.blobs_dir.clone()).await {
             Ok(blobs) => Ok(fits(blobs) && snapshots.is_none_or(fits)),
-            // containerd creates the directory with its first blob.
+            // `blobs_dir` does not exist until containerd has stored a blob.
             Err(error) => snapshots.map(fits).ok_or(error),
         }
     }
 
-    /// Makes freed space count as free. btrfs shows it only after its next commit.
+    /// Makes freed space count as free. btrfs reports freed space only after it has committed a
+    /// transaction.
     pub(super) async fn sync(&self) {
         for directory in [self.snapshots_dir.clone(), self.blobs_dir.clone()] {
             let sync = move || io::Result::Ok(rustix::fs::syncfs(File::open(directory)?)?);
-            // The agent may see only one of them.
+            // Errors are ignored, because the agent may see only one of the directories.
             let _ = tokio::task::spawn_blocking(sync).await;
         }
     }
@@ -65,7 +68,8 @@ impl RuntimeDisks {
         DiskUsage::measure(self.snapshots_dir.clone()).await.is_ok()
     }
 
-    /// Returns whether a blob is in the directory that is taken to be containerd's.
+    /// Returns whether a blob is in `blobs_dir`. For a blob that containerd has just stored, this
+    /// shows whether `blobs_dir` really is containerd's directory.
     pub(super) async fn has_blob(&self, digest: Digest) -> bool {
         let path = self.blobs_dir.join(digest.algorithm()).join(digest.hex());
         tokio::fs::try_exists(path).await.unwrap_or(false)
@@ -81,16 +85,16 @@ impl DiskUsage {
         let stat = stat.await??;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         Ok(Self {
-            bytes: (bytes(stat.f_bavail), bytes(stat.f_blocks)),
-            inodes: (stat.f_favail, stat.f_files),
+            free_bytes: bytes(stat.f_bavail),
+            total_bytes: bytes(stat.f_blocks),
+            free_inodes: stat.f_favail,
+            total_inodes: stat.f_files,
         })
     }
 
-    fn has_room(self, needed: u64, min_free: DiskSpace) -> bool {
-        let (free_bytes, total_bytes) = self.bytes;
-        let (free_inodes, total_inodes) = self.inodes;
-        free_bytes >= needed.saturating_add(min_free.bytes(total_bytes))
-            && free_inodes >= total_inodes / 100 * INODES_FREE_PERCENT_MIN
+    fn has_room(self, needed_bytes: u64, min_free: DiskSpace) -> bool {
+        self.free_bytes >= needed_bytes.saturating_add(min_free.bytes(self.total_bytes))
+            && self.free_inodes >= self.total_inodes / 100 * INODES_FREE_PERCENT_MIN
     }
 }
 
@@ -100,7 +104,7 @@ mod tests {
 
     #[test]
     fn bytes_and_inodes_must_stay_free() {
-        for (needed, inodes, fits) in [
+        for (needed_bytes, inodes, fits) in [
             (100, (100, 1000), true),
             (101, (100, 1000), false),
             (u64::MAX, (100, 1000), false),
@@ -108,9 +112,15 @@ mod tests {
             // btrfs counts no inodes.
             (0, (0, 0), true),
         ] {
-            let bytes = (300, 1000);
-            let has_room = DiskUsage { bytes, inodes }.has_room(needed, DiskSpace::Percent(20));
-            assert_eq!(has_room, fits, "{needed} {inodes:?}");
+            let (free_inodes, total_inodes) = inodes;
+            let usage = DiskUsage {
+                free_bytes: 300,
+                total_bytes: 1000,
+                free_inodes,
+                total_inodes,
+            };
+            let has_room = usage.has_room(needed_bytes, DiskSpace::Percent(20));
+            assert_eq!(has_room, fits, "{needed} {inodes:?}", needed = needed_bytes);
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Remembers each registry's challenges (its `WWW-Authenticate` headers), and whether the agent can
-//! reach the token services that they name. In an outage, `registry::sign_in` replays those
-//! challenges.
+//! Remembers each registry's challenges, and whether the agent can reach the token services that
+//! they name. In an outage, `registry::sign_in` replays those challenges.
 //!
-//! Nothing here is taken from another member, because a client sends its password to the realm,
-//! which is the URL of the token service that a challenge names.
+//! Nothing here is taken from another member, because a client sends its password to the realm that
+//! a challenge names, so a wrong challenge would leak the password.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -23,8 +22,7 @@ use crate::outage::monitor::UpstreamMonitor;
 use crate::outage::probe::ProbeTarget;
 use darter_common::single_flight::SingleFlight;
 
-/// The size of each table. The least recently used entry is evicted, and no challenge is replayed
-/// for it.
+/// The capacity of each table of `Challenges`. A full table forgets its least recently used entry.
 const ENTRIES_MAX: usize = 4096;
 
 /// Matches the `scope` parameter of a challenge, which names a repository, and the adjacent comma
@@ -32,8 +30,8 @@ const ENTRIES_MAX: usize = 4096;
 static SCOPE: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r#"(?i)\s*,\s*scope="[^"]*"|\bscope="[^"]*"\s*,?\s*"#).ok());
 
-/// A registry, its path prefix, the name of a repository (empty for `/v2/`), and the hash of the
-/// client's credentials other than `Authorization`.
+/// A registry, the path before its `/v2/`, the name of a repository (empty for a request for `/v2/`
+/// itself, the *root*), and the hash of the client's credentials other than `Authorization`.
 type ChallengeKey = (Server, String, String, CredentialHash);
 
 /// A registry and its token service.
@@ -43,14 +41,14 @@ type RealmKey = (Server, Server);
 pub(crate) struct Challenges {
     /// The latest challenges to clients without `Authorization`. An empty list means that the
     /// registry has served such a client without a challenge.
-    last: LruTable<ChallengeKey, Vec<HeaderValue>, ENTRIES_MAX>,
+    latest: LruTable<ChallengeKey, Vec<HeaderValue>, ENTRIES_MAX>,
     /// Whether clients get a token service's tokens through the agent, as opposed to going there
-    /// directly, and until when that holds.
-    realms: LruTable<RealmKey, (bool, Instant), ENTRIES_MAX>,
-    /// The running probes that decide an entry of `realms`.
+    /// directly, and when that entry expires.
+    tokens_through_agent: LruTable<RealmKey, (bool, Instant), ENTRIES_MAX>,
+    /// The running probes that decide an entry of `tokens_through_agent`.
     pub(super) realm_probes: SingleFlight<RealmKey, Option<bool>>,
-    /// The URL of an anonymous token, at the token service that each registry has last named
-    /// without a client's influence.
+    /// For each registry, the URL at which to request an anonymous token. It comes from the latest
+    /// challenge whose realm no client's header can have chosen.
     token_urls: LruTable<Server, Uri, ENTRIES_MAX>,
 }
 
@@ -58,36 +56,37 @@ pub(crate) struct Challenges {
 /// (`/v2/`) or of a repository's content, without `Authorization`. A request from which the agent
 /// has removed the client's credentials does not count.
 pub(super) fn is_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
-    let has_no_authorization = client_request.is_read()
+    let is_read_without_authorization = client_request.is_read()
         && !client_request.upstream_request.has_authorization()
         && !client_request.is_anonymized();
-    has_no_authorization
+    is_read_without_authorization
         && (path.is_content() || matches!(path.resource, Resource::Root | Resource::Referrers(_)))
 }
 
-/// Returns the keys of the request and of its root, if it [`is_before_sign_in`].
+/// Returns the key of the request's repository and the key of the registry's root, if the request
+/// [`is_before_sign_in`].
 fn keys(client_request: &ClientRequest, path: &RegistryPath) -> Option<[ChallengeKey; 2]> {
     let key = |name: &str| {
-        let credential = client_request.upstream_request.credential_hash();
+        let credential_hash = client_request.upstream_request.credential_hash();
         (
             client_request.contacted_server.clone(),
             path.prefix.clone(),
             name.to_owned(),
-            credential,
+            credential_hash,
         )
     };
     is_before_sign_in(client_request, path).then(|| [key(&path.name), key("")])
 }
 
 impl Challenges {
-    /// Records that the registry has served the request.
+    /// Records that the registry has served the request without a challenge.
     pub(super) fn record_served(&self, client_request: &ClientRequest, path: &RegistryPath) {
         if let Some([key, _]) = keys(client_request, path) {
-            self.last.insert(key, Vec::new());
+            self.latest.insert(key, Vec::new());
         }
     }
 
-    /// Records the headers of the registry's 401.
+    /// Records the challenges among the `headers` of the registry's 401.
     pub(super) fn record(
         &self,
         client_request: &ClientRequest,
@@ -97,18 +96,18 @@ impl Challenges {
         let challenges = headers.get_all(WWW_AUTHENTICATE);
         let challenges: Vec<HeaderValue> = challenges.iter().filter_map(without_scope).collect();
         if !challenges.is_empty()
-            && let Some([key, root]) = keys(client_request, path)
+            && let Some([key, root_key]) = keys(client_request, path)
         {
-            let mut last = self.last.lock();
-            // This stands for the root's challenge until a client requests the root.
-            last.get_or_insert(root, || challenges.clone());
-            last.put(key, challenges);
+            let mut latest = self.latest.lock();
+            // These challenges also serve as the root's, until a client requests the root.
+            latest.get_or_insert(root_key, || challenges.clone());
+            latest.put(key, challenges);
         }
     }
 
     /// Learns a registry's token service from a challenge. If the client's headers may have chosen
-    /// the challenge's realm, only the challenge to the agent's own probe of `root` counts. Returns
-    /// `None` if nothing was learned.
+    /// the challenge's realm, the agent probes the registry's `root` itself, and uses the challenge
+    /// that it gets there. Returns `None` if nothing was learned.
     pub(super) async fn learn_token_service(
         &self,
         monitor: &UpstreamMonitor,
@@ -131,14 +130,14 @@ impl Challenges {
     }
 
     /// Returns the latest challenges for the request's repository, or else those for the root. An
-    /// empty list means a 200.
+    /// empty list means that the registry has served such a request without a challenge.
     pub(super) fn last(
         &self,
         client_request: &ClientRequest,
         path: &RegistryPath,
     ) -> Option<Vec<HeaderValue>> {
         let keys = keys(client_request, path)?;
-        keys.iter().find_map(|key| self.last.get(key))
+        keys.iter().find_map(|key| self.latest.get(key))
     }
 
     /// Returns the registry's token service, if a challenge has named one.
@@ -154,29 +153,31 @@ impl Challenges {
     pub(super) fn record_tokens_through_agent(
         &self,
         key: RealmKey,
-        is_used: bool,
+        is_through_agent: bool,
         lifetime: Duration,
     ) {
-        self.realms
-            .insert(key, (is_used, Instant::now() + lifetime));
+        self.tokens_through_agent
+            .insert(key, (is_through_agent, Instant::now() + lifetime));
     }
 
-    /// Returns what [`Self::record_tokens_through_agent`] has recorded, if that still holds.
+    /// Returns what [`Self::record_tokens_through_agent`] has recorded, unless it has expired.
     pub(super) fn gets_tokens_through_agent(&self, key: &RealmKey) -> Option<bool> {
-        let (is_used, until) = self.realms.get(key)?;
-        (Instant::now() < until).then_some(is_used)
+        let (is_through_agent, expires_at) = self.tokens_through_agent.get(key)?;
+        (Instant::now() < expires_at).then_some(is_through_agent)
     }
 }
 
-/// Returns whether a request may have chosen the realm of its challenge. Nexus takes the realm's
-/// host from a gateway's header, and distribution 3.0.0 takes its scheme from `X-Forwarded-Proto`:
+/// Returns whether a request's headers may have chosen the realm of its challenge. The Nexus
+/// registry takes the realm's host from a header that gateways set, and CNCF Distribution 3.0.0
+/// takes the realm's scheme from `X-Forwarded-Proto`:
 /// <https://github.com/distribution/distribution/blob/v3.0.0/registry/auth/token/accesscontroller.go#L110>
-fn may_influence_realm(request: &HeaderMap) -> bool {
-    // Any header that the agent does not know counts as a credential, and so stays in `others`.
-    let mut others = request.clone();
-    retain_only_credentials(&mut others);
-    others.remove(AUTHORIZATION);
-    !others.is_empty() || request.contains_key(FORWARDED_SCHEME)
+fn may_influence_realm(headers: &HeaderMap) -> bool {
+    // Any header that the agent does not know counts as a credential, and so stays in
+    // `other_credentials`.
+    let mut other_credentials = headers.clone();
+    retain_only_credentials(&mut other_credentials);
+    other_credentials.remove(AUTHORIZATION);
+    !other_credentials.is_empty() || headers.contains_key(FORWARDED_SCHEME)
 }
 
 /// Removes the scope, so that the challenge fits any repository of the registry. Other clients must

@@ -1,5 +1,5 @@
-//! Lets the agent's systemd unit read containerd's blobs, so that it keeps no second copy of a
-//! layer. containerd's directory is closed to other users, so the blobs are bind-mounted.
+//! Lets the agent's systemd unit read containerd's blobs, so that the agent stores no second copy
+//! of a layer. containerd's directory is closed to other users, so the blobs are bind-mounted.
 
 use std::path::{Path, PathBuf};
 
@@ -18,60 +18,63 @@ const AGENT_UNIT_FILES: [&str; 3] = [
 /// The drop-in for the agent's unit that `darter node configure` writes.
 const DROP_IN: &str = "/etc/systemd/system/darter.service.d/containerd-blobs.conf";
 
-/// The blobs, below containerd's root directory.
+/// The directory of the blobs, relative to containerd's root directory.
 const BLOBS: &str = "io.containerd.content.v1.content/blobs";
 
-/// The blobs, as the agent sees them.
+/// The path at which the agent's unit mounts containerd's blobs.
 const MOUNT: &str = "/run/containerd-blobs";
 
-/// The environment variable for the key `cache.runtime_blobs`.
+/// The environment variable for the agent's configuration key `cache.runtime_blobs`.
 const BLOBS_VARIABLE: &str = "DARTER_CACHE_RUNTIME_BLOBS";
 
-/// Adds the unit's drop-in, unless there is no unit, `--no-runtime-blobs` is given, the operator
-/// has already set `cache.runtime_blobs`, or containerd's root cannot be written into a unit file.
+/// Adds the drop-in for the agent's unit to `plan`, unless there is no unit, `--no-runtime-blobs`
+/// is given, the operator has already set `cache.runtime_blobs`, or the path of containerd's root
+/// directory cannot be written into a unit file.
 pub(super) fn plan(
     setup: &RuntimeSetup<'_>,
-    kind: ContainerdFlavour,
+    flavour: ContainerdFlavour,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let root = &setup.root;
+    let host_fs = &setup.root;
     let drop_in = Path::new(DROP_IN);
     anyhow::ensure!(
-        !(setup.args.no_runtime_blobs && root.locate(drop_in).exists()),
+        !(setup.args.no_runtime_blobs && host_fs.locate(drop_in).exists()),
         "{DROP_IN} already gives the agent containerd's blobs: run `darter node configure \
          --runtime containerd --undo` first"
     );
-    let mut units: Vec<PathBuf> = AGENT_UNIT_FILES.iter().map(PathBuf::from).collect();
-    // A masked unit is a link to a device.
-    units.retain(|unit| root.locate(unit).is_file());
-    if units.is_empty()
+    let mut unit_files: Vec<PathBuf> = AGENT_UNIT_FILES.iter().map(PathBuf::from).collect();
+    // This also drops a masked unit, which is a symlink to `/dev/null`.
+    unit_files.retain(|unit| host_fs.locate(unit).is_file());
+    if unit_files.is_empty()
         || setup.args.no_runtime_blobs
         || setup.config.cache.runtime_blobs_dir.is_some()
     {
         return Ok(());
     }
-    // The operator may also have set the key by its variable, in the unit or in another drop-in.
-    units.extend(root.files_with_extension(&drop_in.with_file_name(""), "conf")?);
-    for file in units.iter().filter(|file| *file != drop_in) {
-        if root.locate(file).is_file()
-            && root
+    // The operator may also have set `cache.runtime_blobs` with `BLOBS_VARIABLE`, in the unit or in
+    // another drop-in.
+    unit_files.extend(host_fs.files_with_extension(&drop_in.with_file_name(""), "conf")?);
+    for file in unit_files.iter().filter(|file| *file != drop_in) {
+        if host_fs.locate(file).is_file()
+            && host_fs
                 .read(file)?
                 .is_some_and(|text| text.contains(BLOBS_VARIABLE))
         {
             return Ok(());
         }
     }
-    let data_folder = match kind {
+    let data_folder = match flavour {
         ContainerdFlavour::System => {
-            let settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()])?;
+            let settings = ContainerdSettings::read(host_fs, &[MAIN_CONFIG_FILE.into()])?;
             settings
                 .data_dir()
-                .unwrap_or(kind.layout().data_dir)
+                .unwrap_or(flavour.layout().data_dir)
                 .to_owned()
         }
-        _ => kind.layout().data_dir.to_owned(),
+        _ => flavour.layout().data_dir.to_owned(),
     };
-    // The path goes into a unit file, where systemd may give other characters a special meaning.
+    // The path goes into a unit file, where systemd may give a special meaning to any character
+    // that is not allowed here.
     let is_plain =
         |character: char| character.is_ascii_alphanumeric() || "/._-".contains(character);
     if !data_folder.starts_with('/') || !data_folder.chars().all(is_plain) {
@@ -90,7 +93,7 @@ pub(super) fn plan(
          BindReadOnlyPaths=-{blobs}:{MOUNT}\n\
          Environment={BLOBS_VARIABLE}={MOUNT}\n"
     );
-    if root.read(drop_in)?.as_ref() != Some(&text) {
+    if host_fs.read(drop_in)?.as_ref() != Some(&text) {
         plan.notes.push(
             "for the agent to use containerd's blobs instead of a second copy: systemctl \
              daemon-reload && systemctl restart darter"

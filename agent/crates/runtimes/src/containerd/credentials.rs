@@ -4,9 +4,9 @@
 //! mirror. See `c.config.Registry.Configs[host]` in containerd 2.2.0:
 //! <https://github.com/containerd/containerd/blob/v2.2.0/internal/cri/server/images/image_pull.go>
 //!
-//! So this module seals (encrypts) them for that host with the cluster's secret, and adds them as a
-//! header to the agent's entry in a `hosts.toml`. The agent signs in with them for each request
-//! that carries the header.
+//! So this module seals them for that host with the cluster's secret, and adds them as a header to
+//! the *agent's entry*, which is the table of a `hosts.toml` that names the agent as a mirror. The
+//! agent signs in with them for each request that carries the header.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -20,13 +20,13 @@ use super::settings::ContainerdSettings;
 use crate::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, registry_name, same_registry};
 use crate::problem::Problem;
 
-const HEADER: &str = "Authorization";
+const AUTHORIZATION_HEADER: &str = "Authorization";
 
 /// The credentials in containerd's configuration, and the key to seal them for the agent.
 #[derive(Default)]
 pub(super) struct NodeCredentials {
-    /// The Basic `Authorization` for each host, in the order of the files. If a host appears twice,
-    /// the later entry takes precedence.
+    /// The Basic `Authorization` for each host, in the order of containerd's configuration files.
+    /// If a host appears twice, the later entry takes precedence.
     credentials: Vec<(HostPort, HeaderValue)>,
     /// `None` only in the default value, which has no credentials.
     sealer: Option<PasswordSealer>,
@@ -47,14 +47,16 @@ impl NodeCredentials {
         let credentials = settings
             .credentials()
             .into_iter()
-            .filter_map(|(key, credentials)| {
-                let name = key.split_once("://").map_or(key, |(_, rest)| rest);
-                let host: HostPort = name.split('/').next()?.parse().ok()?;
+            .filter_map(|(host_or_url, auth_table)| {
+                let without_scheme = host_or_url
+                    .split_once("://")
+                    .map_or(host_or_url, |(_, rest)| rest);
+                let host: HostPort = without_scheme.split('/').next()?.parse().ok()?;
                 // containerd looks credentials up by the host that it contacts, so for Docker Hub
                 // only `DOCKER_HUB_API_HOST` matches.
                 let is_used =
                     registry_name(&host) != DOCKER_HUB_NAME || host.host == DOCKER_HUB_API_HOST;
-                is_used.then_some((host, basic_header(credentials)?))
+                is_used.then_some((host, basic_header(auth_table)?))
             });
         Ok(Self {
             credentials: credentials.collect(),
@@ -75,10 +77,11 @@ impl NodeCredentials {
         registry: &HostPort,
         config: &Config,
     ) -> Option<(Server, &HeaderValue)> {
-        let mut named = config.registries.iter();
-        let named = named.find(|(name, _)| same_registry(name, registry));
-        // The agent has credentials of its own for this registry's pull-through cache.
-        if named
+        let mut registries = config.registries.iter();
+        let configured = registries.find(|(name, _)| same_registry(name, registry));
+        // The agent needs none of containerd's credentials if it has its own for this registry's
+        // pull-through cache.
+        if configured
             .is_some_and(|(_, entry)| entry.via.is_some() && entry.via_credentials_file.is_some())
         {
             return None;
@@ -121,30 +124,31 @@ impl NodeCredentials {
     }
 }
 
-/// Converts an `auth` table into a Basic `Authorization` header. As in containerd's `ParseAuth`,
-/// `username` takes precedence over `identitytoken`, and `identitytoken` over `auth`.
-fn basic_header(credentials: &Item) -> Option<HeaderValue> {
+/// Converts a registry's `auth` table in containerd's configuration into a Basic `Authorization`
+/// header. As in containerd's `ParseAuth`, `username` takes precedence over `identitytoken`, and
+/// `identitytoken` over the key `auth`, which has `USER:PASSWORD` in Base64.
+fn basic_header(auth_table: &Item) -> Option<HeaderValue> {
     let text = |key: &str| {
-        credentials
+        auth_table
             .get(key)?
             .as_str()
             .filter(|text| !text.is_empty())
     };
-    let pair = match (text("username"), text("identitytoken")) {
+    let user_and_password = match (text("username"), text("identitytoken")) {
         (Some(user), _) => format!("{user}:{}", text("password").unwrap_or_default()).into_bytes(),
         (None, Some(token)) => format!(":{token}").into_bytes(),
         (None, None) => STANDARD.decode(text("auth")?).ok()?,
     };
-    format!("Basic {}", STANDARD.encode(pair)).parse().ok()
+    format!("Basic {}", STANDARD.encode(user_and_password)).parse().ok()
 }
 
 /// Sets or removes the sealed credentials in the agent's entry, unless the operator has put an
-/// `Authorization` header there. Returns whether the entry now holds the credentials.
+/// `Authorization` header there. Returns whether the entry now has the credentials.
 pub(super) fn set_in_agent_entry(entry: &mut Table, credentials: Option<&str>) -> bool {
     if credentials.is_some() && !entry.contains_key("header") {
         entry.insert("header", value(InlineTable::new()));
     }
-    let Some(table) = entry.get_mut("header").and_then(Item::as_table_like_mut) else {
+    let Some(headers) = entry.get_mut("header").and_then(Item::as_table_like_mut) else {
         return false;
     };
     let is_sealed = |header: &Item| {
@@ -152,15 +156,15 @@ pub(super) fn set_in_agent_entry(entry: &mut Table, credentials: Option<&str>) -
             .as_str()
             .is_some_and(|value| value.starts_with(SEALED_PASSWORD_PREFIX))
     };
-    let is_operators =
-        |(name, header): (&str, &Item)| name.eq_ignore_ascii_case(HEADER) && !is_sealed(header);
-    if table.iter().any(is_operators) {
+    let is_set_by_operator =
+        |(name, header): (&str, &Item)| name.eq_ignore_ascii_case(AUTHORIZATION_HEADER) && !is_sealed(header);
+    if headers.iter().any(is_set_by_operator) {
         return false;
     }
     match credentials {
-        Some(_) if table.get(HEADER).and_then(Item::as_str) == credentials => {}
-        Some(credentials) => _ = table.insert(HEADER, value(credentials)),
-        None => _ = table.remove(HEADER),
+        Some(_) if headers.get(AUTHORIZATION_HEADER).and_then(Item::as_str) == credentials => {}
+        Some(credentials) => _ = headers.insert(AUTHORIZATION_HEADER, value(credentials)),
+        None => _ = headers.remove(AUTHORIZATION_HEADER),
     }
     credentials.is_some()
 }

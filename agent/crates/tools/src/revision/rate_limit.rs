@@ -1,5 +1,5 @@
-//! Waits for the end of a hub's rate limit, so that a download which needs more requests than the
-//! hub allows in one time window still finishes.
+//! Waits for the end of a model hub's rate limit, so that a download which needs more requests than
+//! the hub allows in one time window still finishes.
 
 use std::time::Duration;
 
@@ -7,22 +7,23 @@ use std::time::Duration;
 /// the same token can use up the next window too.
 const WAITS_MAX: u32 = 3;
 
-/// The hub rounds the time of the reset to seconds, so a request at that time may be too early.
+/// The time that is added to each wait. The hub rounds the end of its limit to seconds, so a
+/// request at exactly that time may be too early.
 const MARGIN: Duration = Duration::from_secs(1);
 
 /// An error that may be a rate limit.
 pub trait RateLimited {
-    /// Returns the time until the limit ends, if this is a 429 that names it.
+    /// Returns the time until the limit ends, if this is a 429 that states that time.
     fn reset(&self) -> Option<Duration>;
 
     /// Returns the pause after which the request can succeed, if this is a 429 that names the end
     /// of its limit.
     fn pause(&self) -> Option<Duration> {
-        self.reset().map(|reset| reset + MARGIN)
+        self.reset().map(|until_reset| until_reset + MARGIN)
     }
 }
 
-/// Counts how often one request has waited.
+/// Counts how often one request has been told to wait.
 #[derive(Default)]
 pub struct RateLimitWaits(u32);
 

@@ -1,4 +1,4 @@
-//! A connection to an upstream, over any combination of TCP, TLS and a proxy.
+//! A connection to an upstream, over any combination of TCP, TLS and a forward proxy.
 
 use std::io;
 use std::pin::Pin;
@@ -17,7 +17,8 @@ use tokio_rustls::client::TlsStream;
 pub enum UpstreamStream {
     /// Plain TCP.
     Plain(TcpStream),
-    /// TLS. There are two layers of it if the proxy itself uses TLS.
+    /// TLS. There are two layers of TLS if the connection goes through a proxy that itself uses
+    /// TLS.
     Tls(Box<TlsStream<BufReader<UpstreamStream>>>),
     /// A connection to a proxy, for requests with `http` URLs. These need the absolute URL in the
     /// request line.
@@ -29,19 +30,19 @@ impl UpstreamStream {
         match self {
             Self::Plain(stream) => stream,
             Self::Tls(stream) => {
-                let (buffered, _session) = stream.get_ref();
+                let (buffered, _tls_state) = stream.get_ref();
                 buffered.get_ref().socket()
             }
-            Self::Proxy(link) => link.socket(),
+            Self::Proxy(inner) => inner.socket(),
         }
     }
 
     /// Makes the kernel close the connection when data or keep-alive probes go unacknowledged for
-    /// `max`. A host that is merely slow to respond still acknowledges them.
-    pub(crate) fn set_ack_timeout(&self, max: Duration) -> io::Result<()> {
+    /// `timeout`. A host that is merely slow to respond still acknowledges them.
+    pub(crate) fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
         let socket = self.socket();
-        sockopt::set_tcp_user_timeout(socket, u32::try_from(max.as_millis()).unwrap_or(u32::MAX))?;
-        sockopt::set_tcp_keepidle(socket, max)?;
+        sockopt::set_tcp_user_timeout(socket, u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX))?;
+        sockopt::set_tcp_keepidle(socket, timeout)?;
         sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
         sockopt::set_socket_keepalive(socket, true)?;
         Ok(())
@@ -51,7 +52,7 @@ impl UpstreamStream {
         match self {
             Self::Plain(stream) => Pin::new(stream),
             Self::Tls(stream) => Pin::new(stream),
-            Self::Proxy(link) => link.stream(),
+            Self::Proxy(inner) => inner.stream(),
         }
     }
 }
@@ -102,9 +103,9 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let link = UpstreamStream::Proxy(Box::new(UpstreamStream::Plain(stream)));
-        link.set_ack_timeout(Duration::from_secs(5)).unwrap();
-        assert_eq!(sockopt::tcp_user_timeout(link.socket()).unwrap(), 5000);
-        assert!(sockopt::socket_keepalive(link.socket()).unwrap());
+        let stream = UpstreamStream::Proxy(Box::new(UpstreamStream::Plain(stream)));
+        stream.set_ack_timeout(Duration::from_secs(5)).unwrap();
+        assert_eq!(sockopt::tcp_user_timeout(stream.socket()).unwrap(), 5000);
+        assert!(sockopt::socket_keepalive(stream.socket()).unwrap());
     }
 }
