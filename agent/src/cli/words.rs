@@ -6,10 +6,10 @@ use darter_common::readable::sanitized;
 use serde::Serialize;
 use serde_json::json;
 
-/// The length of an abbreviated digest: `sha256:` and twelve digits.
+/// The length of an abbreviated digest: `sha256:` and twelve hexadecimal digits.
 const SHORT_DIGEST_CHARS: usize = 19;
 
-/// Formats a duration to a tenth of a second, or to a second from one minute on.
+/// Formats a duration in tenths of a second. From one minute on, it uses minutes and whole seconds.
 pub(super) fn format_duration_ms(ms: u64) -> String {
     let seconds = ms / 1000;
     if seconds >= 60 {
@@ -19,13 +19,14 @@ pub(super) fn format_duration_ms(ms: u64) -> String {
     format!("{:.1} s", (ms as f64 / 1000.0).max(0.1))
 }
 
-/// Returns a number with its noun, whose plural must be regular.
+/// Returns a number with its noun, whose plural must be formed with an s.
 pub(super) fn count_with_noun(number: u64, noun: &str) -> String {
     let ending = if number == 1 { "" } else { "s" };
     format!("{number} {noun}{ending}")
 }
 
-/// Returns a name for the terminal, with its digest abbreviated.
+/// Returns a name such as an image's in a form that is safe for a terminal. A digest after an `@`
+/// is abbreviated.
 pub(super) fn short_name(name: &str) -> String {
     let name = sanitized(name);
     match name.split_once('@') {
@@ -42,16 +43,18 @@ pub(super) fn json_name(variant: impl Serialize) -> String {
 }
 
 /// Abbreviates a digest or the name of a task.
-pub(super) fn abbreviate(task: &str) -> &str {
-    task.get(..SHORT_DIGEST_CHARS).unwrap_or(task)
+pub(super) fn abbreviate(digest_or_task: &str) -> &str {
+    digest_or_task
+        .get(..SHORT_DIGEST_CHARS)
+        .unwrap_or(digest_or_task)
 }
 
 /// Renders a table with columns sized to fit.
 pub(super) fn table<const N: usize>(
-    head: [&str; N],
+    headings: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned))
+    let rows: Vec<[String; N]> = std::iter::once(headings.map(str::to_owned))
         .chain(rows)
         .collect();
     let widths: [usize; N] = std::array::from_fn(|column| {
@@ -73,7 +76,8 @@ pub(super) fn table<const N: usize>(
 mod tests {
     use super::*;
 
-    /// Measuring each column again for each row would take this test minutes.
+    /// The table is long, so that this test would take minutes if `table` measured each column
+    /// again for each row.
     #[test]
     fn a_long_table_is_aligned() {
         let rows = (0..100_000).map(|row| [row.to_string(), "x".to_owned()]);

@@ -1,5 +1,5 @@
-//! The responses of `/preheats`, which the agent writes and `darter preheat` reads. A field that an
-//! earlier release lacks has a default.
+//! The responses of the admin port's `/preheats`, which the agent writes and `darter preheat`
+//! reads. A field that an earlier release lacks has a default.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ pub struct PreheatReply {
     /// The HTTP status. It is absent if the preheat is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<u16>,
-    /// The reason that the request has failed, or that a finished preheat is not repeated.
+    /// The reason that the request has failed, or a note that the same preheat has just finished
+    /// and is not repeated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -30,11 +31,12 @@ pub enum PreheatPhase {
     Running,
     /// Everything is cached.
     Success,
-    /// It has ended early. Downloaded data is kept.
+    /// It has ended early. Downloaded data stays in the cache.
     Failed,
 }
 
-/// A preheat's status in the format of Dragonfly v1, extended with its progress.
+/// A preheat's status in the format of Dragonfly v1, another peer-to-peer distributor. The fields
+/// from `bytes` on are darter's additions.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PreheatStatus {
@@ -46,7 +48,7 @@ pub struct PreheatStatus {
     /// The end, in the same format.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finish_time: Option<String>,
-    /// Whether it has ended.
+    /// Whether the preheat has ended, and how.
     pub status: PreheatPhase,
     /// The reason of a failure, or empty.
     pub error_msg: String,
@@ -59,7 +61,7 @@ pub struct PreheatStatus {
     /// The number of target nodes, including this one.
     #[serde(default)]
     pub nodes: u64,
-    /// The number of those that have everything.
+    /// The number of target nodes that have all of the content.
     #[serde(default)]
     pub nodes_done: u64,
     /// The nodes that were asked to unpack the image into containerd's snapshots.
@@ -88,7 +90,7 @@ impl NodeUnpack {
 
     /// Returns a line for each state, with the nodes that are in it.
     pub fn summary<'a>(nodes: impl IntoIterator<Item = &'a Self>) -> Vec<String> {
-        let mut groups = BTreeMap::<String, Vec<&str>>::new();
+        let mut nodes_by_state = BTreeMap::<String, Vec<&str>>::new();
         for Self { node, state } in nodes {
             let state = match state {
                 UnpackState::Waiting => "waiting for a pull or another image".to_owned(),
@@ -102,13 +104,13 @@ impl NodeUnpack {
                 UnpackState::Skipped(reason) => format!("only cached: {reason}"),
                 UnpackState::Failed(reason) => reason.clone(),
             };
-            groups.entry(state).or_default().push(node);
+            nodes_by_state.entry(state).or_default().push(node);
         }
-        groups.values_mut().for_each(|nodes| nodes.sort_unstable());
+        nodes_by_state.values_mut().for_each(|nodes| nodes.sort_unstable());
         let line = |(state, nodes)| {
             sanitized(&format!("{}: {state}", abbreviated_list(nodes))).into_owned()
         };
-        groups.into_iter().map(line).collect()
+        nodes_by_state.into_iter().map(line).collect()
     }
 }
 
@@ -118,8 +120,8 @@ mod tests {
 
     #[test]
     fn nodes_in_one_state_share_a_line() {
-        let off = UnpackState::Skipped("off\x1b".to_owned());
-        let nodes = [("a", off.clone()), ("b", UnpackState::Done), ("c", off)];
+        let skipped = UnpackState::Skipped("off\x1b".to_owned());
+        let nodes = [("a", skipped.clone()), ("b", UnpackState::Done), ("c", skipped)];
         let nodes = nodes.map(|(node, state)| NodeUnpack {
             node: node.to_owned(),
             state,

@@ -1,42 +1,42 @@
-//! Tracks which pieces are held, which are wanted, and how many neighbours offer each.
+//! Tracks which pieces this node has stored, which are wanted, and how many neighbours offer each.
 //!
-//! If readers want only some ranges of a blob, only those are fetched, and only until the readers
-//! leave.
+//! If readers want only some ranges of a blob, the node fetches only the pieces of those ranges,
+//! and only until the readers leave.
 
 use darter_tracker::{Bitmap, PieceIndex};
 
 /// The pieces of a task.
 #[derive(Debug)]
 pub(super) struct Pieces {
-    held: Bitmap,
-    /// Pieces that are neither held nor requested from a peer. A piece that is being fetched from
-    /// the registry still counts as unrequested.
-    unrequested: Bitmap,
+    stored: Bitmap,
+    /// The missing pieces that are not requested from a peer. A piece that is being fetched from
+    /// the upstream still counts as unrequested.
+    missing_and_unrequested: Bitmap,
     /// Pieces that no reader wants. `None` while the whole blob is wanted.
     pub(super) unwanted: Option<Bitmap>,
     /// The number of neighbours that offer each piece.
-    offers: Vec<u32>,
+    offer_counts: Vec<u32>,
 }
 
 impl Pieces {
     /// Creates the state in which every missing piece is wanted and none is offered.
-    pub(super) fn new(held: Bitmap) -> Self {
-        let mut unrequested = Bitmap::full(held.pieces());
-        unrequested.remove_all(&held);
+    pub(super) fn new(stored: Bitmap) -> Self {
+        let mut missing_and_unrequested = Bitmap::full(stored.pieces());
+        missing_and_unrequested.remove_all(&stored);
         Self {
-            unrequested,
+            missing_and_unrequested,
             unwanted: None,
-            offers: vec![0; held.pieces() as usize],
-            held,
+            offer_counts: vec![0; stored.pieces() as usize],
+            stored,
         }
     }
 
     pub(super) fn stored(&self) -> &Bitmap {
-        &self.held
+        &self.stored
     }
 
     pub(super) fn missing_and_unrequested(&self) -> &Bitmap {
-        &self.unrequested
+        &self.missing_and_unrequested
     }
 
     pub(super) fn unwanted(&self) -> Option<&Bitmap> {
@@ -45,35 +45,35 @@ impl Pieces {
 
     /// Records a received piece and returns whether it is new.
     pub(super) fn mark_stored(&mut self, piece: PieceIndex) -> bool {
-        self.unrequested.remove(piece);
-        self.held.insert(piece)
+        self.missing_and_unrequested.remove(piece);
+        self.stored.insert(piece)
     }
 
     /// Records that `piece` was requested from a peer.
     pub(super) fn mark_requested(&mut self, piece: PieceIndex) {
-        self.unrequested.remove(piece);
+        self.missing_and_unrequested.remove(piece);
     }
 
     /// Records that no request for `piece` is pending any more.
     pub(super) fn mark_unrequested(&mut self, piece: PieceIndex) {
-        if !self.held.contains(piece) {
-            self.unrequested.insert(piece);
+        if !self.stored.contains(piece) {
+            self.missing_and_unrequested.insert(piece);
         }
     }
 
     /// Counts a neighbour's offer.
     pub(super) fn add_offer(&mut self, piece: PieceIndex) {
-        self.offers[piece.0 as usize] += 1;
+        self.offer_counts[piece.0 as usize] += 1;
     }
 
     /// Removes a neighbour's offer.
     pub(super) fn remove_offer(&mut self, piece: PieceIndex) {
-        self.offers[piece.0 as usize] -= 1;
+        self.offer_counts[piece.0 as usize] -= 1;
     }
 
     /// The number of neighbours that offer `piece`.
     pub(super) fn offer_count(&self, piece: PieceIndex) -> u32 {
-        self.offers
+        self.offer_counts
             .get(piece.0 as usize)
             .copied()
             .unwrap_or_default()

@@ -1,21 +1,25 @@
-//! The syntax of `log` and `DARTER_LOG`: comma-separated levels, global or per module.
+//! The syntax of the configuration key `log` and the variable `DARTER_LOG`. A filter is a
+//! comma-separated list of *directives*. Each sets the global level, as in `debug`, or the level of
+//! one module, as in `module=debug`.
 //!
 //! Any filter that env_logger and `EnvFilter` accept is valid. Both treat a word that is not a
-//! level as a module to log in full. Such a word may be a typo, so [`possible_typos`] finds such
-//! words for a warning.
+//! level as a module to log at every level. Such a word may be a typo, so [`possible_typos`] finds
+//! it for a warning.
+//!
+//! `moved` maps the module paths of earlier releases to the current ones.
 
 mod moved;
 
 use tracing_subscriber::EnvFilter;
 
 /// The default filter. It limits libraries to warnings, because their other messages only help
-/// their authors. kube's client is silenced: it logs every API server failure as an error, and
-/// discovery already logs those failures.
+/// their authors. kube's client is silenced: it logs every API server failure as an error, and the
+/// crate `discovery` already logs those failures.
 const DEFAULT: &str =
     "info,quinn=warn,quinn_proto=warn,foca=warn,rustls=warn,hyper=warn,kube_client=off";
 
 /// The prefix of all of darter's modules. Filters match modules by prefix.
-const PROGRAM: &str = "darter";
+const DARTER_MODULE_PREFIX: &str = "darter";
 
 /// The *components*: names that a filter may write after `darter_agent::` although their code is in
 /// another crate, each with the module that has that code. The first match wins, so a longer path
@@ -67,7 +71,7 @@ pub enum FilterError {
 }
 
 /// Parses a filter such as `debug`, `warning` or `info,darter_agent::pull=debug`. Without a global
-/// level, the default applies to all unnamed modules.
+/// level, the default filter applies to all modules that the text does not name.
 ///
 /// # Errors
 /// Fails on an unknown level or invalid syntax.
@@ -76,14 +80,14 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
         .split(',')
         .map(str::trim)
         .filter(|word| !word.is_empty());
-    let given = words.map(directive).collect::<Result<Vec<_>, _>>()?;
+    let given = words.map(normalize_directive).collect::<Result<Vec<_>, _>>()?;
     let mut directives = Vec::new();
-    let has_global_level = given.iter().any(|directive| level(directive).is_some());
+    let has_global_level = given.iter().any(|directive| parse_level(directive).is_some());
     if !has_global_level {
         directives.push(DEFAULT.to_owned());
     }
     // The last directive for a module wins, so the operator's own come last.
-    directives.extend(for_moved_modules(&given));
+    directives.extend(directives_for_moved_modules(&given));
     directives.extend(given);
     EnvFilter::try_new(directives.join(",")).map_err(|_| FilterError::Unreadable {
         word: text.to_owned(),
@@ -95,19 +99,20 @@ pub fn possible_typos(text: &str) -> impl Iterator<Item = &str> {
     let words = text
         .split(',')
         .map(str::trim)
-        .filter(|word| !word.is_empty() && !word.starts_with(PROGRAM));
-    words.filter(|word| !word.contains(['=', '[']) && !word.contains("::") && level(word).is_none())
+        .filter(|word| !word.is_empty() && !word.starts_with(DARTER_MODULE_PREFIX));
+    words.filter(|word| !word.contains(['=', '[']) && !word.contains("::") && parse_level(word).is_none())
 }
 
-/// Returns additional directives for renamed modules. A directive is one item of a filter, such as
-/// `module=debug`. If it names a path from an earlier release, it is copied for the current path.
-fn for_moved_modules(directives: &[String]) -> Vec<String> {
+/// Returns additional directives for renamed modules. If a directive names a path from an earlier
+/// release, it is copied for the current path.
+fn directives_for_moved_modules(directives: &[String]) -> Vec<String> {
     let mut directives: Vec<_> = directives
         .iter()
         .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
         .filter(|(module, _)| !module.is_empty())
         .collect();
-    // A directive for a module overrides one for its parent, and so must their copies.
+    // A directive for a module overrides one for its parent module. Their copies may name the same
+    // path, so the copy of the more specific directive must come later.
     directives.sort_by_key(|(module, _)| module.len());
     let mut copies = Vec::new();
     for (module, span_and_level) in directives {
@@ -118,16 +123,16 @@ fn for_moved_modules(directives: &[String]) -> Vec<String> {
     copies
 }
 
-/// Normalizes one directive to the syntax of `EnvFilter`. One with a span, as in `module[span]`,
-/// is passed on with only its module replaced.
-fn directive(word: &str) -> Result<String, FilterError> {
+/// Normalizes one directive to the syntax of `EnvFilter`. One with a span, as in `module[span]`, is
+/// passed on unchanged, apart from its module's path.
+fn normalize_directive(word: &str) -> Result<String, FilterError> {
     if let Some((name, span)) = word.split_once('[') {
-        return Ok(format!("{}[{span}", module(name)));
+        return Ok(format!("{}[{span}", logged_module_path(name)));
     }
     match word.split_once('=') {
-        None => Ok(level(word).map_or_else(|| module(word), str::to_owned)),
+        None => Ok(parse_level(word).map_or_else(|| logged_module_path(word), str::to_owned)),
         Some((name, level_text)) => {
-            let no_level = || FilterError::Level {
+            let unknown_level = || FilterError::Level {
                 word: level_text.to_owned(),
                 module: name.to_owned(),
             };
@@ -135,27 +140,27 @@ fn directive(word: &str) -> Result<String, FilterError> {
             let level = if level_text.trim().is_empty() {
                 "trace"
             } else {
-                level(level_text.trim()).ok_or_else(no_level)?
+                parse_level(level_text.trim()).ok_or_else(unknown_level)?
             };
-            Ok(format!("{}={level}", module(name.trim())))
+            Ok(format!("{}={level}", logged_module_path(name.trim())))
         }
     }
 }
 
 /// Returns the path under which the module `name` logs. `darter_agent` means the whole program. A
 /// name in [`COMPONENTS`] is replaced by its module, and any other name is returned unchanged.
-fn module(name: &str) -> String {
+fn logged_module_path(name: &str) -> String {
     match name.strip_prefix("darter_agent") {
-        Some("") => PROGRAM.to_owned(),
+        Some("") => DARTER_MODULE_PREFIX.to_owned(),
         Some(path) => {
-            let rest = |component: &str| {
+            let path_below = |component: &str| {
                 path.strip_prefix("::")?
                     .strip_prefix(component)
                     .filter(|rest| rest.is_empty() || rest.starts_with("::"))
             };
             let found = COMPONENTS
                 .iter()
-                .find_map(|(component, module)| Some(format!("{module}{}", rest(component)?)));
+                .find_map(|(component, module)| Some(format!("{module}{}", path_below(component)?)));
             found.unwrap_or_else(|| name.to_owned())
         }
         None => name.to_owned(),
@@ -163,7 +168,7 @@ fn module(name: &str) -> String {
 }
 
 /// Parses a level case-insensitively, including the aliases and numbers that other programs use.
-fn level(word: &str) -> Option<&'static str> {
+fn parse_level(word: &str) -> Option<&'static str> {
     match word.to_ascii_lowercase().as_str() {
         "off" | "0" => Some("off"),
         "error" | "err" | "1" => Some("error"),
@@ -181,10 +186,10 @@ mod tests {
     use super::*;
 
     /// Returns the directives of a filter, sorted so that their order does not matter.
-    fn parts(filter: &str) -> Vec<String> {
-        let mut parts: Vec<_> = filter.split(',').map(str::to_owned).collect();
-        parts.sort_unstable();
-        parts
+    fn sorted_directives(filter: &str) -> Vec<String> {
+        let mut directives: Vec<_> = filter.split(',').map(str::to_owned).collect();
+        directives.sort_unstable();
+        directives
     }
 
     #[test]
@@ -207,8 +212,8 @@ mod tests {
             ("info,[pull]=debug", "info,[pull]=debug"),
         ] {
             assert_eq!(
-                parts(&parse(text).unwrap().to_string()),
-                parts(expected),
+                sorted_directives(&parse(text).unwrap().to_string()),
+                sorted_directives(expected),
                 "{text:?}"
             );
         }
@@ -221,15 +226,15 @@ mod tests {
             "darter_exchange::pull=debug,",
         ] {
             let expected = format!("{DEFAULT},darter_exchange::pull=debug");
-            assert_eq!(parts(&parse(text).unwrap().to_string()), parts(&expected));
+            assert_eq!(sorted_directives(&parse(text).unwrap().to_string()), sorted_directives(&expected));
         }
         let expected = format!("{DEFAULT},darter_store=trace");
         assert_eq!(
-            parts(&parse("darter_store").unwrap().to_string()),
-            parts(&expected)
+            sorted_directives(&parse("darter_store").unwrap().to_string()),
+            sorted_directives(&expected)
         );
         assert_eq!(
-            parts(&parse("off,foca=debug").unwrap().to_string()),
+            sorted_directives(&parse("off,foca=debug").unwrap().to_string()),
             ["foca=debug", "off"]
         );
     }
@@ -237,7 +242,7 @@ mod tests {
     #[test]
     fn env_logger_and_env_filter_syntax_is_accepted() {
         for (text, expected) in [
-            // env_logger's.
+            // The syntax of env_logger.
             ("info,darter_store", "info,darter_store=trace"),
             ("darter_store,info", "info,darter_store=trace"),
             ("info,darter_store=", "info,darter_store=trace"),
@@ -250,7 +255,7 @@ mod tests {
                 "error,darter_store=warn,hyper=off",
             ),
             ("INFO,darter_store=DEBUG", "info,darter_store=debug"),
-            // EnvFilter's.
+            // The syntax of `EnvFilter`.
             ("2,darter_store=4", "warn,darter_store=debug"),
             ("info,[pull]", "info,[pull]=trace"),
             ("info,[pull]=debug", "info,[pull]=debug"),
@@ -282,8 +287,8 @@ mod tests {
     #[test]
     fn a_typo_keeps_the_default_and_is_reported() {
         assert_eq!(
-            parts(&parse("verbose").unwrap().to_string()),
-            parts(&format!("{DEFAULT},verbose=trace"))
+            sorted_directives(&parse("verbose").unwrap().to_string()),
+            sorted_directives(&format!("{DEFAULT},verbose=trace"))
         );
         let typos = |text| possible_typos(text).collect::<Vec<_>>();
         assert_eq!(typos("verbose, warn;info,debug"), ["verbose", "warn;info"]);
@@ -337,7 +342,7 @@ mod tests {
                 "darter_facts::store=off",
             ),
         ] {
-            let filter = parts(&parse(text).unwrap().to_string());
+            let filter = sorted_directives(&parse(text).unwrap().to_string());
             assert!(filter.contains(&expected.to_owned()), "{text}: {filter:?}");
         }
     }

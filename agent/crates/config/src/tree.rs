@@ -1,7 +1,8 @@
 //! A YAML document as a tree in which every key and value has its line and column.
 //!
 //! Typed deserialisation stops at the first error, but a tree can be walked to the end. Scalars
-//! keep their text as written, so 1.10 stays 1.10 and each key's parser interprets it.
+//! keep their text as written, so 1.10 stays 1.10 and the parser of each configuration key
+//! interprets that text.
 
 use std::fmt;
 
@@ -30,17 +31,18 @@ pub(super) enum YamlValue {
     Map(Vec<YamlEntry>),
 }
 
-/// One `key: value` of a mapping, in file order. Duplicates are kept, so that `read::TreeReader`
-/// can report them.
+/// One `key: value` of a mapping. A mapping has its entries in file order, including those with
+/// duplicate keys, so that `read::TreeReader` can report them.
 #[derive(Clone, Debug)]
 pub(super) struct YamlEntry {
     pub(super) key: String,
+    /// The position of the key.
     pub(super) location: ConfigLocation,
     pub(super) node: YamlNode,
 }
 
 impl YamlNode {
-    /// Returns the entries of a mapping, or none for other values.
+    /// Returns the entries of a mapping, or an empty slice for other values.
     pub(super) fn entries(&self) -> &[YamlEntry] {
         if let YamlValue::Map(entries) = &self.value {
             entries
@@ -81,38 +83,41 @@ impl YamlValue {
 
 /// Parses a document. An empty document is [`YamlValue::Null`].
 ///
-/// # Errors
-/// Fails if the text is not YAML. This problem hides all others.
+/// # Errors Fails if the text is not YAML. There is then no tree, so no other problem can be
+/// reported.
 pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
     let options = serde_saphyr::options! {
-        // With this policy the library passes on both entries of a duplicate key, so that the
-        // duplicate is reported with the other problems.
+        // Despite its name, this policy makes the library pass on both entries of a duplicate key,
+        // so that the duplicate is reported with the other problems.
         duplicate_keys: DuplicateKeyPolicy::LastWins,
-        // A configuration this small needs no inheritance; `<<` is an unknown key.
+        // A configuration this small does not need YAML's merge key `<<`, so that is reported as an
+        // unknown key.
         merge_keys: MergeKeyPolicy::AsOrdinary,
         emit_comments: false,
-        // A zone may be named .inf. Each key's parser interprets numbers.
+        // `.inf` is YAML's infinity, but may also be a name, such as a zone's. Only the parser of
+        // each configuration key knows which is meant.
         non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
     };
     // Templates can leave a separator after the last document.
     let text = text.trim_end();
     let text = text.strip_suffix("\n---").unwrap_or(text);
     match serde_saphyr::from_str_with_options::<Spanned<RawYaml>>(text, options) {
-        Ok(raw) => Ok(node(raw, text)),
+        Ok(raw) => Ok(convert_node(raw, text)),
         Err(error) => {
             let error = error.without_snippet();
+            let no_key = "";
             let location = error
                 .location()
                 .map_or(ConfigLocation::NoPosition, convert_location);
             if let Error::MultipleDocuments { .. } = error {
                 let message = "a second document begins after ---: a configuration is a single document, so \
                      remove the other";
-                return Err(Problem::new(location, "", message));
+                return Err(Problem::new(location, no_key, message));
             }
             if text.lines().any(|line| line.starts_with("```")) {
                 let message = "not valid YAML: remove the lines with ```, which were copied from a Markdown \
                      page";
-                return Err(Problem::new(location, "", message));
+                return Err(Problem::new(location, no_key, message));
             }
             let message = one_line(&error.render_with_formatter(&UserMessageFormatter));
             // Drop the position, which the problem already has.
@@ -121,7 +126,7 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
                 .map_or(message.as_str(), |(message, _)| message);
             Err(Problem::new(
                 location,
-                "",
+                no_key,
                 format!("not valid YAML: {message}"),
             ))
         }
@@ -144,15 +149,15 @@ enum RawYaml {
     Null,
     /// A string, unescaped.
     Text(String),
-    /// A number or boolean. The library has already interpreted it, so its text is taken from the
-    /// document, at its location.
-    Typed,
+    /// The library has already interpreted such a value, so `source_text` takes its original text
+    /// from the document.
+    NumberOrBool,
     List(Vec<Spanned<RawYaml>>),
     Map(Vec<(Spanned<RawYaml>, Spanned<RawYaml>)>),
 }
 
 /// Converts the library's tree. `source` is the whole document.
-fn node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
+fn convert_node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
     // For an alias, `referenced` is the position of the alias, and `defined` that of its anchor's
     // value.
     let Spanned {
@@ -163,14 +168,14 @@ fn node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
     let value = match value {
         RawYaml::Null => YamlValue::Null,
         RawYaml::Text(text) => YamlValue::Scalar(text),
-        RawYaml::Typed => YamlValue::Scalar(source_text(defined, source)),
+        RawYaml::NumberOrBool => YamlValue::Scalar(source_text(defined, source)),
         RawYaml::List(items) => {
-            YamlValue::List(items.into_iter().map(|item| node(item, source)).collect())
+            YamlValue::List(items.into_iter().map(|item| convert_node(item, source)).collect())
         }
         RawYaml::Map(entries) => YamlValue::Map(
             entries
                 .into_iter()
-                .map(|entry| self::entry(entry, source))
+                .map(|entry| convert_entry(entry, source))
                 .collect(),
         ),
     };
@@ -180,11 +185,12 @@ fn node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
     }
 }
 
-fn entry((key, value): (Spanned<RawYaml>, Spanned<RawYaml>), source: &str) -> YamlEntry {
-    let key = node(key, source);
+fn convert_entry((key, value): (Spanned<RawYaml>, Spanned<RawYaml>), source: &str) -> YamlEntry {
+    let key = convert_node(key, source);
     let text = match key.value {
         YamlValue::Scalar(text) => text,
-        // No schema has such keys, so they are reported as unknown under these names.
+        // No key of the configuration is null, a list or a mapping. Such a key is reported as
+        // unknown, under one of these placeholders.
         YamlValue::Null => "null".to_owned(),
         YamlValue::List(_) => "[...]".to_owned(),
         YamlValue::Map(_) => "{...}".to_owned(),
@@ -192,14 +198,14 @@ fn entry((key, value): (Spanned<RawYaml>, Spanned<RawYaml>), source: &str) -> Ya
     YamlEntry {
         key: text,
         location: key.location,
-        node: node(value, source),
+        node: convert_node(value, source),
     }
 }
 
 /// Returns a scalar as it is written in the document.
 fn source_text(location: Location, source: &str) -> String {
     let span = location.span();
-    let range = span
+    let text = span
         .byte_offset()
         .zip(span.byte_len())
         .and_then(|(offset, length)| {
@@ -207,7 +213,7 @@ fn source_text(location: Location, source: &str) -> String {
             let length = usize::try_from(length).ok()?;
             source.get(start..start.checked_add(length)?)
         });
-    range.unwrap_or_default().trim().to_owned()
+    text.unwrap_or_default().trim().to_owned()
 }
 
 impl<'de> Deserialize<'de> for RawYaml {
@@ -234,27 +240,27 @@ impl<'de> Visitor<'de> for RawVisitor {
     }
 
     fn visit_bool<E: de::Error>(self, _: bool) -> Result<RawYaml, E> {
-        Ok(RawYaml::Typed)
+        Ok(RawYaml::NumberOrBool)
     }
 
     fn visit_i64<E: de::Error>(self, _: i64) -> Result<RawYaml, E> {
-        Ok(RawYaml::Typed)
+        Ok(RawYaml::NumberOrBool)
     }
 
     fn visit_u64<E: de::Error>(self, _: u64) -> Result<RawYaml, E> {
-        Ok(RawYaml::Typed)
+        Ok(RawYaml::NumberOrBool)
     }
 
     fn visit_i128<E: de::Error>(self, _: i128) -> Result<RawYaml, E> {
-        Ok(RawYaml::Typed)
+        Ok(RawYaml::NumberOrBool)
     }
 
     fn visit_u128<E: de::Error>(self, _: u128) -> Result<RawYaml, E> {
-        Ok(RawYaml::Typed)
+        Ok(RawYaml::NumberOrBool)
     }
 
     fn visit_f64<E: de::Error>(self, _: f64) -> Result<RawYaml, E> {
-        Ok(RawYaml::Typed)
+        Ok(RawYaml::NumberOrBool)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<RawYaml, A::Error> {
@@ -280,7 +286,7 @@ mod tests {
     use super::*;
 
     /// Lists every key and scalar with its position.
-    fn flat(node: &YamlNode, path: &str, out: &mut Vec<String>) {
+    fn flatten_into(node: &YamlNode, path: &str, out: &mut Vec<String>) {
         let at = |location: &ConfigLocation| match location {
             ConfigLocation::File { line, column } => format!("{line}:{column}"),
             other => format!("{other:?}"),
@@ -290,13 +296,13 @@ mod tests {
             YamlValue::Scalar(text) => out.push(format!("{path} <{text}> @{}", at(&node.location))),
             YamlValue::List(items) => {
                 for (index, item) in items.iter().enumerate() {
-                    flat(item, &format!("{path}[{index}]"), out);
+                    flatten_into(item, &format!("{path}[{index}]"), out);
                 }
             }
             YamlValue::Map(entries) => {
                 for entry in entries {
                     out.push(format!("{path}.{} @{}", entry.key, at(&entry.location)));
-                    flat(&entry.node, &format!("{path}.{}", entry.key), out);
+                    flatten_into(&entry.node, &format!("{path}.{}", entry.key), out);
                 }
             }
         }
@@ -307,7 +313,7 @@ mod tests {
         let text = "a: {b: 1.10, c: [yes, 007]}\nd: 'it''s'\nd: ~\n\"é\": 20GiB  # so\ne: -1_0\nf: \
              99999999999999999999999999\ng: &x 0x10\nh: *x\ni: .inf\n";
         let mut out = Vec::new();
-        flat(&parse(text).unwrap(), "", &mut out);
+        flatten_into(&parse(text).unwrap(), "", &mut out);
         assert_eq!(
             out,
             [
@@ -349,7 +355,7 @@ mod tests {
 
     #[test]
     fn syntax_errors_have_a_location() {
-        for (text, line) in [
+        for (text, earliest_line) in [
             ("a: [1\nb: 2\n", 2),
             ("a: 1\n\tb: 2\n", 1),
             ("a: *nobody\n", 1),
@@ -357,7 +363,7 @@ mod tests {
         ] {
             let problem = parse(text).unwrap_err();
             assert!(
-                matches!(problem.location, ConfigLocation::File { line: at, .. } if at >= line),
+                matches!(problem.location, ConfigLocation::File { line, .. } if line >= earliest_line),
                 "{text:?} {problem:?}"
             );
             assert!(!problem.message.contains('\n'));

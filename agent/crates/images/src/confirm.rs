@@ -1,14 +1,15 @@
-//! Asks registries to confirm the images that containerd has got without the agent, so that the
+//! Asks registries to confirm the images that containerd has pulled without the agent, so that the
 //! cluster can serve them during an outage. A name is *confirmed* once the registry has served its
 //! manifest, and the response is recorded as a fact.
 //!
-//! A name in containerd does not prove that a registry has the image. It only decides which
-//! manifests the agent requests. The proxy sends the requests and records the responses, as for a
-//! client without credentials, or with the node's own password if one of the kubelet's credential
-//! providers matches the image.
+//! A name in containerd does not prove that a registry has the image. The name only decides which
+//! manifests the agent requests. The proxy sends the requests and records the responses. It signs
+//! in with the node identity if a credential provider matches the image, and otherwise uses no
+//! credentials.
 //!
 //! A name is *unseen* if the agent has not seen its pull. `Inventory::unseen_pulls` has those
-//! names, each with the time of its last request, and saves them across restarts.
+//! names, each with the time at which the agent last asked the registry for it, and saves them
+//! across restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,12 +36,11 @@ const DELAY_PER_MEMBER: Duration = Duration::from_millis(20);
 /// doubles up to [`INTERVAL_MAX`].
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The longest interval between rounds. After a failure, a registry gets no further request in that
-/// round.
+/// The longest interval between rounds.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// The time after which a name that the registry has not confirmed is requested again. It also caps
-/// the pause that a failing registry asks for.
+/// The time after which a name that the registry has not confirmed is requested again. This time
+/// also caps the pause that a failing registry asks for.
 const RETRY_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Access to the registries, which the proxy provides.
@@ -79,13 +79,13 @@ impl Confirmer {
         loop {
             sleep(interval).await;
             interval = INTERVAL_MAX.min(interval * 2);
-            self.round(registries, &mut failed).await;
+            self.run_round(registries, &mut failed).await;
             self.inventory.unseen_pulls.save().await;
         }
     }
 
-    /// Returns those manifests of an image index whose blobs are all on this node. Returns none
-    /// unless containerd has the index.
+    /// Returns those manifests of an image index whose blobs are all on this node. Returns an empty
+    /// list unless containerd has the index.
     pub async fn complete_platform_manifests(&self, index: ImageContent) -> Vec<Digest> {
         let content = &self.inventory.content;
         if content.runtime_stored_at(index).await.is_none() {
@@ -93,10 +93,12 @@ impl Confirmer {
         }
         // An index may list manifests of another repository. They are not filtered out here,
         // because the caller checks each with the registry.
+        let is_in_repository = |_| true;
         let contents = content
-            .contents_of_complete_platforms(index, |_| true)
+            .contents_of_complete_platforms(index, is_in_repository)
             .await
             .unwrap_or_default();
+        // The first item is the index itself.
         let manifests = contents
             .iter()
             .skip(1)
@@ -104,13 +106,14 @@ impl Confirmer {
         manifests.map(|item| item.digest).collect()
     }
 
-    /// Returns one blob of the image whose manifest or index is `root`, if a platform of that image
-    /// is complete on this node.
+    /// Returns one layer or configuration blob of the image whose manifest or index is `root`, if a
+    /// platform of that image is complete on this node.
     pub async fn any_blob_of_complete_image(&self, root: ImageContent) -> Option<Digest> {
+        let is_in_repository = |_| true;
         let contents = self
             .inventory
             .content
-            .contents_of_complete_platforms(root, |_| true)
+            .contents_of_complete_platforms(root, is_in_repository)
             .await?;
         Some(
             contents
@@ -120,51 +123,57 @@ impl Confirmer {
         )
     }
 
-    /// Confirms all images that are due. `failed` has those whose last request has failed, each
-    /// with the time until which its registry gets no request.
-    async fn round(&self, registries: &impl Registries, failed: &mut BTreeMap<ImageName, Instant>) {
+    /// Confirms all images that are due. `failed` has the images whose last request has failed,
+    /// each with the time until which its registry gets no request. After a failure, a registry
+    /// also gets no further request in this round.
+    async fn run_round(&self, registries: &impl Registries, failed: &mut BTreeMap<ImageName, Instant>) {
         let inventory = &self.inventory;
         let mut images = inventory
             .in_runtime(|name| registries.may_serve_offline(name))
             .await;
-        // containerd may not have answered yet.
+        // The list may be empty only because containerd has not answered yet, so `unseen_pulls`
+        // must not be updated from it.
         if images.is_empty() {
             return;
         }
-        let confirmed = self.confirmed_names(|_| true);
+        let any_repository = |_: &str| true;
+        let confirmed = self.confirmed_names(any_repository);
         inventory.unseen_pulls.update(&images, &confirmed);
-        images.retain(|image| names(image).any(|name| self.is_due(&name, &confirmed)));
+        images.retain(|image| names_to_confirm(image).any(|name| self.is_due(&name, &confirmed)));
         failed.retain(|name, _| images.iter().any(|image| image.name == *name));
-        // Images that have failed come last, so that one that always fails holds up no other.
+        // Images that have failed come last, so that an image that always fails does not block the
+        // others of its registry.
         images.sort_by_key(|image| failed.get(&image.name).copied());
-        let paused = failed.iter().filter(|(_, until)| Instant::now() < **until);
-        let mut paused = BTreeSet::from_iter(paused.map(|(name, _)| name.registry().to_owned()));
+        let paused_images = failed.iter().filter(|(_, until)| Instant::now() < **until);
+        let mut paused_registries =
+            BTreeSet::from_iter(paused_images.map(|(name, _)| name.registry().to_owned()));
         for image in images {
-            if !paused.contains(image.name.registry())
+            if !paused_registries.contains(image.name.registry())
                 && let HeadResult::Failed(pause) = self.confirm(registries, &image).await
             {
-                paused.insert(image.name.registry().to_owned());
+                paused_registries.insert(image.name.registry().to_owned());
                 failed.insert(image.name, Instant::now() + pause.min(RETRY_AFTER));
             }
         }
     }
 
     /// Requests the image by its name, and then each of its manifests that is still unconfirmed.
-    /// That includes the root manifest if the registry's tag now points to another image.
+    /// Those include the image's own manifest or index, by its digest, if the registry's tag now
+    /// points to another image.
     async fn confirm(&self, registries: &impl Registries, image: &Image) -> HeadResult {
         let mut result = HeadResult::NoRetryNeeded;
-        for name in names(image) {
+        for name in names_to_confirm(image) {
             if !self.is_due(
                 &name,
                 &self.confirmed_names(|repository| repository == name.qualified_repository()),
             ) {
                 continue;
             }
-            // A private repository would refuse the other names too, so they are recorded as asked
-            // without a request.
+            // After a refusal for lack of credentials, the repository would refuse the image's
+            // other names too. They get no request, but are recorded as if they had.
             if result != HeadResult::NeedsCredentials {
-                let members = self.members.others().len() as u32 + 1;
-                sleep(DELAY_MIN.max(DELAY_PER_MEMBER * members)).await;
+                let member_count = self.members.others().len() as u32 + 1;
+                sleep(DELAY_MIN.max(DELAY_PER_MEMBER * member_count)).await;
                 result = registries.head(&name).await;
                 tracing::debug!(image = %name, ?result, "asked for an image of containerd");
             }
@@ -185,14 +194,14 @@ impl Confirmer {
         !confirmed.contains(name) && asked_at.distance(WallTime::now()) > RETRY_AFTER
     }
 
-    fn confirmed_names(&self, in_repository: impl Fn(&str) -> bool) -> BTreeSet<ImageName> {
-        let records = recorded::manifests(&self.inventory.facts, in_repository);
+    fn confirmed_names(&self, is_repository_wanted: impl Fn(&str) -> bool) -> BTreeSet<ImageName> {
+        let records = recorded::manifests(&self.inventory.facts, is_repository_wanted);
         records.into_iter().map(|record| record.name).collect()
     }
 }
 
-/// Returns the names under which an image needs a confirmation: its own, and the digests of its
-/// manifests.
-fn names(image: &Image) -> impl Iterator<Item = ImageName> + use<> {
+/// Returns the names under which an image needs a confirmation: its own name, and a name by digest
+/// for each of its manifests.
+fn names_to_confirm(image: &Image) -> impl Iterator<Item = ImageName> + use<> {
     names_with_digests(image).into_iter().map(|(name, _)| name)
 }

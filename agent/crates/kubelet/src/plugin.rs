@@ -1,5 +1,5 @@
-//! Runs a provider's program once: the request goes to its standard input, and the response comes
-//! from its standard output.
+//! Runs a credential provider's program, which the kubelet calls a plugin, once: the request goes
+//! to its standard input, and the response comes from its standard output.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use crate::keyring::Keyring;
 use crate::pattern::ImagePattern;
 
-/// The kubelet's timeout for a provider. The provider is then killed.
+/// A provider that runs longer is killed. The kubelet has the same timeout.
 pub(crate) const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size limit for the standard output, which has the response, and for the standard error,
@@ -35,7 +35,7 @@ const TOKEN_CHARS_MIN: usize = 40;
 /// A provider does not get the agent's environment variables that begin with one of these. A
 /// cloud's variables would make the provider sign in with the role of the agent's pod, and not with
 /// the node's. darter's own variables may hold the cluster's secret.
-const WITHHELD_VARIABLES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "DARTER_"];
+const WITHHELD_VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "DARTER_"];
 
 /// A provider's program, as one entry of the kubelet's configuration describes it.
 pub(crate) struct Plugin {
@@ -45,7 +45,8 @@ pub(crate) struct Plugin {
     pub(crate) match_images: Vec<ImagePattern>,
     pub(crate) default_cache_duration: Duration,
     pub(crate) args: Vec<String>,
-    /// The variables that are added to the agent's own.
+    /// The environment variables that the program gets in addition to those that it inherits from
+    /// the agent.
     pub(crate) env: Vec<(String, String)>,
 }
 
@@ -57,7 +58,8 @@ pub(crate) struct PluginResponse {
     pub(crate) cache_duration: Duration,
 }
 
-/// The repositories for which a response may be reused: its `cacheKeyType`.
+/// The repositories for which a response may be reused: only the requested one (`Image`), all of
+/// its registry, or all. This is the response's `cacheKeyType`.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Hash)]
 pub(crate) enum CacheScope {
     Image,
@@ -66,7 +68,7 @@ pub(crate) enum CacheScope {
 }
 
 /// Why the program gave no response. It may succeed the next time. No error quotes the standard
-/// output.
+/// output, which may contain a password.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PluginError {
     #[error("cannot be run: {0}")]
@@ -102,8 +104,8 @@ struct AuthJson {
     password: Option<String>,
 }
 
-/// A running provider. Dropping it before the provider is reaped kills the provider and the
-/// processes that it has started.
+/// A running provider. Dropping it before the provider's process is reaped kills the provider and
+/// the processes that it has started.
 struct ProcessGroup(Child);
 
 /// Omits the arguments and variables, which may be secret.
@@ -128,11 +130,11 @@ impl Plugin {
             "apiVersion": self.api_version,
             "image": repository,
         });
-        let output = tokio::time::timeout(RUN_TIMEOUT, self.output(format!("{request}\n"))).await;
+        let output = tokio::time::timeout(RUN_TIMEOUT, self.run_for_stdout(format!("{request}\n"))).await;
         self.parse(&output.map_err(|_| PluginError::Timeout)??)
     }
 
-    async fn output(&self, request: String) -> Result<Vec<u8>, PluginError> {
+    async fn run_for_stdout(&self, request: String) -> Result<Vec<u8>, PluginError> {
         let child = Command::new(&self.program)
             .args(&self.args)
             .env_clear()
@@ -178,7 +180,7 @@ impl Plugin {
 
     fn parse(&self, output: &[u8]) -> Result<PluginResponse, PluginError> {
         use PluginError::Invalid;
-        // The parser's error may quote a password.
+        // The parser's error is discarded, because it may quote a password.
         let response: ResponseJson = serde_json::from_slice(output)
             .map_err(|_| Invalid("it is not JSON with apiVersion, kind and cacheKeyType"))?;
         if response.kind != "CredentialProviderResponse" {
@@ -193,10 +195,10 @@ impl Plugin {
             Some(text) => parse_duration(text).ok_or(Invalid("its cacheDuration is malformed"))?,
         };
         let mut keyring = Keyring::default();
-        for (key, auth) in response.auth.into_iter().flatten() {
+        for (image_pattern, auth) in response.auth.into_iter().flatten() {
             let user = auth.username.unwrap_or_default();
             let password = auth.password.unwrap_or_default();
-            keyring.add(&key, format!("{user}:{password}").as_bytes());
+            keyring.add(&image_pattern, format!("{user}:{password}").as_bytes());
         }
         Ok(PluginResponse {
             keyring,
@@ -208,7 +210,8 @@ impl Plugin {
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // A child has no ID once it has been reaped, so this never hits a reused one.
+        // A child has no ID once it has been reaped, so this never kills another process that has
+        // reused the ID.
         let id = self.0.id().and_then(|id| i32::try_from(id).ok());
         if let Some(group) = id.and_then(Pid::from_raw) {
             kill_process_group(group, Signal::KILL).ok();
@@ -218,7 +221,7 @@ impl Drop for ProcessGroup {
 
 fn is_inherited(variable: &OsStr) -> bool {
     let name = variable.as_encoded_bytes();
-    let mut prefixes = WITHHELD_VARIABLES.iter();
+    let mut prefixes = WITHHELD_VARIABLE_PREFIXES.iter();
     !prefixes.any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
@@ -230,23 +233,24 @@ async fn read_limited(pipe: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the last line of a provider's messages without the words that may be tokens. Returns
-/// `None` if the line may name a password.
+/// Returns the last line of a provider's messages, in parentheses, as a suffix for an error. Words
+/// that may be tokens are redacted. Returns `None` if there is no line, or if it may contain a
+/// password.
 fn last_message(messages: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(messages);
     let line = text.trim().lines().next_back()?;
     let lower_case = line.to_ascii_lowercase();
-    let hints = ["password", "secret", "basic ", "bearer "];
-    if hints.iter().any(|hint| lower_case.contains(hint)) {
+    let password_hints = ["password", "secret", "basic ", "bearer "];
+    if password_hints.iter().any(|hint| lower_case.contains(hint)) {
         return None;
     }
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"+/=_-".contains(c);
     let mut masked = String::new();
-    for span in line.split_inclusive(is_separator) {
-        let word = span.trim_end_matches(is_separator);
+    for word_and_separator in line.split_inclusive(is_separator) {
+        let word = word_and_separator.trim_end_matches(is_separator);
         let is_token = word.len() >= TOKEN_CHARS_MIN;
         masked += if is_token { "[redacted]" } else { word };
-        masked += &span[word.len()..];
+        masked += &word_and_separator[word.len()..];
     }
     Some(format!(" ({:.MESSAGE_CHARS_MAX$})", sanitized(&masked)))
 }

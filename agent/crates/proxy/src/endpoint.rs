@@ -19,8 +19,9 @@ pub struct EndpointSettings {
     /// The upstream's URL, including any base path.
     pub url: Uri,
     /// Whether the operator has set the URL. If not, the registry mirror (`identify::mirror`) takes
-    /// precedence: a request below the prefix goes to the mirror if the request, its port or the
-    /// operator names a server to mirror.
+    /// precedence: a request below the endpoint's prefix goes to the mirror if a server to mirror
+    /// is given, whether by the request's `ns` parameter, by its port or by
+    /// `registry_mirror.remote`.
     pub is_url_configured: bool,
 }
 
@@ -82,7 +83,7 @@ impl Endpoint {
     }
 
     /// Returns the mapping from the upstream's URLs to the agent's, for a client that reaches the
-    /// agent at `agent_origin`.
+    /// agent at `agent_origin`, which is a scheme and an authority.
     pub(crate) fn links(&self, agent_origin: String) -> LinkMap {
         LinkMap {
             agent_origin,
@@ -94,26 +95,29 @@ impl Endpoint {
     }
 }
 
-/// Returns a URL's query with its question mark, or nothing.
+/// Returns a URL's query with its question mark, or an empty string if it has no query.
 pub(crate) fn query_suffix(url: &Uri) -> String {
     url.query()
         .map(|query| format!("?{query}"))
         .unwrap_or_default()
 }
 
-/// Returns whether a server could resolve `path` to another one.
+/// Returns whether any server could find a segment `.` or `..` in `path`, and so resolve it to
+/// another path.
 pub(crate) fn has_dot_segments(path: &str) -> bool {
-    segments(path)
+    lenient_segments(path)
         .iter()
         .any(|segment| segment == "." || segment == "..")
 }
 
-/// Returns whether a server could resolve `path` to one above its start.
+/// Returns whether a server could resolve `path` to a path above the directory in which `path`
+/// starts.
 fn climbs_out(path: &str) -> bool {
-    // An escaped slash separates segments on some servers only, so it gains no depth.
+    // Only some servers treat an escaped slash as a separator. So `a%2Fb` descends one level, but
+    // `..%2F..` climbs two.
     let mut depth = 0;
-    for written in path.split('/') {
-        let segments = segments(written);
+    for raw_segment in path.split('/') {
+        let segments = lenient_segments(raw_segment);
         let climbs = segments.iter().filter(|segment| *segment == "..").count();
         let has_name = segments
             .iter()
@@ -135,11 +139,11 @@ pub(crate) fn unescape(text: &str) -> Option<String> {
 /// Splits a path as the most lenient servers do. A gateway and the server behind it may both decode
 /// the path. Servers on Windows also split it at backslashes, and Java's servlet containers ignore
 /// the rest of a segment after a semicolon.
-fn segments(path: &str) -> Vec<String> {
-    let once = percent_decode_str(path).decode_utf8_lossy();
-    let twice = percent_decode_str(&once).decode_utf8_lossy();
-    let name = |segment: &str| segment.split(';').next().unwrap_or_default().to_owned();
-    twice.split(['/', '\\']).map(name).collect()
+fn lenient_segments(path: &str) -> Vec<String> {
+    let decoded_once = percent_decode_str(path).decode_utf8_lossy();
+    let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();
+    let before_semicolon = |segment: &str| segment.split(';').next().unwrap_or_default().to_owned();
+    decoded_twice.split(['/', '\\']).map(before_semicolon).collect()
 }
 
 #[cfg(test)]

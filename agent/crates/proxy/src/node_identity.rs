@@ -12,12 +12,13 @@ use darter_upstream::{Delegation, Owner, UpstreamRequest, retain_only_credential
 use http::header::AUTHORIZATION;
 use tokio::time::timeout;
 
-/// How long a request waits for a password. The provider runs on, and a later request gets its
-/// result. The wait is limited because the provider may hang in the same outage as the registry,
-/// and a response from the cluster's facts needs no password.
+/// How long a request waits for a password. The provider keeps running afterwards, and a later
+/// request gets its result. The wait is limited because the provider may hang in the same outage as
+/// the registry, and a response from the cluster's facts needs no password.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The same if the last run of a provider has failed.
+/// How long a request waits for a password if the last run of any provider has failed, or the
+/// providers' configuration is unusable.
 const FAILING_PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node identity for one repository that a provider matches.
@@ -28,9 +29,10 @@ pub(crate) struct NodeIdentity {
     repository: String,
 }
 
-/// What a refusal of the node identity means.
+/// Why a registry has refused a request that signed in with the node identity.
 pub(crate) enum RefusalCause {
-    /// The identity's password may have expired. This is the same request with a new one.
+    /// The identity's password may have expired. The value is the refused request with a new
+    /// password.
     OldPassword(Box<UpstreamRequest>),
     /// The registry has refused the identity itself.
     IdentityRefused,
@@ -53,11 +55,11 @@ impl NodeIdentity {
     /// Makes the agent sign in with the identity. Returns `false`, and leaves the request as it is,
     /// if the request has credentials of its own or the provider yields no password in time.
     pub(crate) async fn try_attach_to(&self, request: &mut UpstreamRequest) -> bool {
-        let mut own_credentials = request.headers.clone();
-        retain_only_credentials(&mut own_credentials);
+        let mut credential_headers = request.headers.clone();
+        retain_only_credentials(&mut credential_headers);
         let delegation = request.auth.delegation();
         let has_password = delegation.is_some_and(|delegation| delegation.password.is_some());
-        if has_password || !own_credentials.is_empty() {
+        if has_password || !credential_headers.is_empty() {
             return false;
         }
         let wait_max = match self.providers.problem() {
@@ -73,14 +75,16 @@ impl NodeIdentity {
     }
 
     /// Finds out why the registry has refused a request that [`Self::try_attach_to`] has prepared.
-    /// Registries refuse an expired password as they do a role without permission.
+    /// A registry's refusal looks the same for an expired password as for a role without
+    /// permission.
     pub(crate) async fn explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
-        // This form of the request has the refused password in `Authorization`.
-        let plain = refused.as_sent_by_delegation_owner();
-        let Some(password) = plain.and_then(|mut plain| plain.headers.remove(AUTHORIZATION)) else {
+        let with_password_header = refused.as_sent_by_delegation_owner();
+        let Some(refused_password) =
+            with_password_header.and_then(|mut request| request.headers.remove(AUTHORIZATION))
+        else {
             return RefusalCause::Unknown;
         };
-        match self.providers.renew(&self.repository, &password).await {
+        match self.providers.renew(&self.repository, &refused_password).await {
             Renewal::Renewed(password) => {
                 let mut request = refused.clone();
                 request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));

@@ -1,9 +1,8 @@
 //! Adds pieces to a blob. This module also checks stored pieces before they are uploaded, and drops
 //! those that are corrupt.
 //!
-//! A piece's *midstates* are the states of the blob's SHA-256 at each eighth of the piece. A piece
-//! is *unconfirmed* while it has been checked only against midstates that a member has vouched for,
-//! and not against the BLAKE3 digest in its proof (see `guarantees`).
+//! A piece is *unconfirmed* while it has been checked only against midstates that a member has
+//! vouched for, and not against the BLAKE3 digest in its proof (see `guarantees`).
 
 use std::io;
 use std::sync::Arc;
@@ -29,8 +28,8 @@ use crate::{publish, verify, writeback};
 const GAP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Blob {
-    /// Like [`Self::write`] for several pieces, in order. The iterator runs on the writing thread,
-    /// so it may hash them. Returns whether any was new.
+    /// Like [`Self::write`] for several pieces, in order. The iterator runs on a blocking thread,
+    /// so it may do slow work such as hashing the pieces. Returns whether any piece was new.
     ///
     /// # Errors
     /// As [`Self::write`]. The pieces before the failed one may be stored.
@@ -48,7 +47,7 @@ impl Blob {
             tokio::time::sleep(GAP_POLL_INTERVAL).await;
         }
         let blob = Arc::clone(self);
-        let (done, written) = oneshot::channel();
+        let (result_sender, result_receiver) = oneshot::channel();
         let context = &self.context;
         let disk_latency = &self.context.disk_latency;
         // The write is timed until `operation` is dropped, so that a hanging disk is noticed.
@@ -62,19 +61,19 @@ impl Blob {
                 if !blob.geometry.contains(piece) {
                     return Err(StoreError::NoSuchPiece { piece });
                 }
-                let opened = blob.store_piece(piece, &proof, bytes, origin)?;
-                files = opened.or(files.take());
+                let files_if_new = blob.store_piece(piece, &proof, bytes, origin)?;
+                files = files_if_new.or(files.take());
                 Ok(())
             });
             drop(operation);
             // Reply before the new pieces are added to the digest of the whole blob. The caller may
             // be gone.
-            let _ = done.send(result.map(|()| files.is_some()));
+            let _ = result_sender.send(result.map(|()| files.is_some()));
             if let Some(files) = files {
                 crate::digest::hash_prefix(&blob, &files);
             }
         }));
-        let written = disk_latency.unless_hanging(written).await;
+        let written = disk_latency.unless_hanging(result_receiver).await;
         written
             .ok_or_else(|| context.hang_error())?
             .map_err(|_| StoreError::Stopped)?
@@ -83,8 +82,8 @@ impl Blob {
     /// Writes a piece and returns the blob's files, or returns `None` if the piece is already
     /// stored. Blocking.
     ///
-    /// The stored piece is counted in the metrics here and not by the caller, because the last
-    /// piece ends the pull and so cancels the caller.
+    /// The stored piece is counted in the metrics here, and not by the caller of `write_pieces`.
+    /// The last piece ends the pull, and so cancels that caller.
     fn store_piece(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -92,7 +91,7 @@ impl Blob {
         mut bytes: HashedBytes,
         origin: PieceOrigin,
     ) -> Result<Option<Arc<BlobFiles>>, StoreError> {
-        let mut dropped = lock(&self.write_lock);
+        let mut dropped_pieces = lock(&self.write_lock);
         if self.with_state(|state| {
             state
                 .ensure_usable()
@@ -103,13 +102,14 @@ impl Blob {
         let length = bytes.length();
         let midstates = bytes.midstates.take();
         let guarantee = bytes.guarantee;
-        // `covers_digest` means that the bytes were checked only against vouched midstates.
+        // `covers_digest` means that a member has vouched for the piece's digest by signing its
+        // midstates. The bytes were then checked only against those.
         let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.covers_digest);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
-        // `dropped` has the pieces that were stored once and then removed. If one comes back with
-        // bytes that may differ, the blob gets a new `BlobVersion`, of which `changed_piece_count`
-        // is the counter.
-        if let Some(former_digest) = dropped.get(&piece)
+        // `dropped_pieces` has the pieces that were stored once and then removed, each with its
+        // former digest if that is known. If one comes back with bytes that may differ, counting it
+        // in `changed_piece_count` gives the blob a new `BlobVersion`.
+        if let Some(former_digest) = dropped_pieces.get(&piece)
             && (is_unconfirmed || *former_digest != Some(proof.digest))
         {
             self.changed_piece_count.fetch_add(1, Ordering::SeqCst);
@@ -120,19 +120,20 @@ impl Blob {
         writeback::begin_buffering(self, &files);
         *lock(&self.context.last_piece_received_at) = clock::now();
         let directory = self.context.directory.path();
-        let failed = |error| StoreError::from_write(directory, "writing a piece", length, error);
+        let write_error = |error| StoreError::from_write(directory, "writing a piece", length, error);
         // The piece is stored before the blob's state lists it, so the readers that wake up find it
         // in memory.
-        self.buffer_or_write(&files, verified).map_err(failed)?;
+        self.buffer_or_write(&files, verified).map_err(write_error)?;
         match midstates {
             Some(midstates) => lock(&files.midstates).insert(piece, &proof.digest, &midstates),
             // Any earlier midstates of this piece may belong to damaged bytes.
             None => lock(&files.midstates).remove(piece),
         }
         // An unconfirmed piece may later fail to match its proof. Only its midstates can then show
-        // whether the sender forged it or the disk damaged it, so they go to disk with it.
+        // whether the sender forged it or the disk damaged it, so they go to disk together with the
+        // piece.
         if is_unconfirmed && files.buffered(piece).is_none() {
-            files.save_midstates_of(piece).map_err(failed)?;
+            files.save_midstates_of(piece).map_err(write_error)?;
         }
         let record = |state: &mut BlobState| {
             if let Some(guarantee) = guarantee {
@@ -144,22 +145,23 @@ impl Blob {
         };
         self.update_state(record)
             .inspect_err(|_| self.context.piece_cache.remove(self.id, piece))?;
-        dropped.remove(&piece);
+        dropped_pieces.remove(&piece);
         self.context.metrics.record_piece_stored(origin);
         Ok(Some(files))
     }
 
     /// Puts a piece into the write buffer, or on the disk if the buffer is full. Unused blobs are
-    /// dropped from the buffer to make room in two cases. In the first, this blob is stream-only or
-    /// about to be, and may then also exceed the buffer's budget by an *overdraft*. In the second,
-    /// the disk is *behind*: writes wait for it most of the time. The second case does not apply if
-    /// a caller needs this blob in the cache, because the blob then has to be written anyway.
+    /// evicted from a full buffer in two cases:
+    /// - This blob is stream-only or about to be. It may then also exceed the buffer's memory
+    ///   budget by an extra amount, the *overdraft*.
+    /// - The disk is *behind*, which means that writes wait for it most of the time. This case does
+    ///   not apply to a blob that `must_stay_cached`, because that has to be written anyway.
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
         self.free_read_pieces(files);
         let is_behind = disk_latency.is_behind(clock::now());
-        let share = self.with_state(|state| {
+        let fill_limit = self.with_state(|state| {
             if state.is_transient {
                 BufferFillLimit::FullOverdraft
             } else if state.delays_upstream_writes || state.is_truncation_in_effect() {
@@ -172,9 +174,9 @@ impl Blob {
                 BufferFillLimit::Usual
             }
         });
-        let may_drop_others = !matches!(share, BufferFillLimit::Half | BufferFillLimit::Usual);
-        while !files.write_to_buffer(&piece, share) {
-            let has_made_room = may_drop_others
+        let may_evict_others = !matches!(fill_limit, BufferFillLimit::Half | BufferFillLimit::Usual);
+        while !files.write_to_buffer(&piece, fill_limit) {
+            let has_made_room = may_evict_others
                 && files.is_buffer_open()
                 && store
                     .as_ref()
@@ -185,8 +187,9 @@ impl Blob {
             let began = clock::now();
             files.write(&piece)?;
             disk_latency.record_write(piece.bytes().len(), began, clock::now());
-            // If its readers wait too long for such writes, the blob may become stream-only.
-            if may_drop_others {
+            // The blob may become stream-only if its readers wait too long for such writes to the
+            // disk.
+            if may_evict_others {
                 self.with_state(|state| state.record_write_buffer_overflow(began, clock::now()));
             }
             self.context.piece_cache.insert(self.id, piece);
@@ -207,15 +210,15 @@ impl Blob {
         proof: &PieceProof,
         bytes: &Bytes,
     ) -> Result<(), StoreError> {
-        let lost_pieces = self.with_state(|state| state.lost_piece_count());
+        let lost_count_before = self.with_state(|state| state.lost_piece_count());
         if !self.is_digest_unconfirmed(piece) {
             return self.with_state(|state| state.check_servable_and_touch(piece));
         }
         if HashedBytes::hash(bytes.clone()).await?.digest() == proof.digest {
-            // If a piece was lost during the hashing, other bytes may have replaced the ones that
-            // were checked.
+            // If any piece was dropped from the blob during the hashing, other bytes may have
+            // replaced the ones that were checked.
             self.with_state(|state| {
-                if state.lost_piece_count() == lost_pieces {
+                if state.lost_piece_count() == lost_count_before {
                     state.guarantees.mark_digest_confirmed(piece);
                 }
             });
@@ -236,7 +239,7 @@ impl Blob {
         piece: PieceIndex,
     ) -> Result<VerifiedPiece, StoreError> {
         let blob = Arc::clone(self);
-        let stored = self.context.blocking(move || {
+        let read = self.context.blocking(move || {
             let files = blob.files().map_err(|error| match error {
                 StoreError::Gone => StoreError::PieceNotStored { piece },
                 other => other,
@@ -246,6 +249,6 @@ impl Blob {
                 StoreError::PieceNotStored { piece }
             })
         });
-        stored.await?
+        read.await?
     }
 }

@@ -1,4 +1,5 @@
-//! The QUIC endpoint: socket, windows, timers.
+//! Sets up the QUIC endpoint for connections between members: its socket, its flow-control windows
+//! and its timers.
 //!
 //! quinn's defaults suit the internet. These settings suit machines that are a millisecond apart.
 
@@ -23,16 +24,17 @@ use crate::weak_socket::WeakSocket;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timing {
     /// The handshake timeout. Two round trips take milliseconds, but can take seconds on a
-    /// congested link or when fifty members start at once on one machine. No client waits for it,
-    /// because the pull uses the upstream meanwhile.
+    /// congested link or when fifty members start at once on one machine. No client waits for the
+    /// handshake, because the pull uses the upstream meanwhile.
     pub(super) handshake_timeout: Duration,
-    /// The silence after which a connection is dead. Callers set their own deadlines for requests.
+    /// A connection on which nothing has arrived for this long is dead. Callers set their own
+    /// deadlines for requests.
     pub(super) silence_timeout: Duration,
     /// The keep-alive interval. Two consecutive keep-alives may be lost before `silence_timeout`
     /// expires.
     pub(super) keep_alive: Duration,
-    /// How long a connection without streams is kept. It covers the gap between the downloads of
-    /// two layers of one image.
+    /// How long a connection without streams stays open. This time covers the gap between the
+    /// downloads of two layers of one image.
     pub(super) unused_timeout: Duration,
 }
 
@@ -55,19 +57,19 @@ const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The largest receive window of a connection. The connection pool (`pool`) gives each connection
 /// its share of [`RECEIVE_BUDGET_BYTES`].
 const WINDOW_BYTES_MAX: u32 = 8 * 1024 * 1024;
-/// The smallest receive window, which a connection has until it is authenticated: 64 MB/s at a
-/// round trip of 1 ms.
+/// The smallest receive window, which a connection has until it is authenticated. It allows 64 MB/s
+/// at a round trip of 1 ms.
 const WINDOW_BYTES_MIN: u32 = 64 * 1024;
 /// The *receive budget*, which limits the sum of all receive windows, and so the memory for bytes
 /// that have arrived but have not been read.
 const RECEIVE_BUDGET_BYTES: u32 = 32 * 1024 * 1024;
-/// Concurrent connections, dialled and accepted. Beyond this, an idle one is closed or the new one
-/// is rejected.
+/// Concurrent connections, dialled and accepted. Beyond this, an idle connection is closed, or else
+/// the new one is rejected.
 pub(super) const CONNECTIONS_MAX: usize = 512;
 /// Unacknowledged bytes per connection. This matches the peer's largest receive window.
 const SEND_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
-/// The socket buffer size, if the system permits it. It covers 30 ms at 1 Gb/s while the process is
-/// not scheduled.
+/// The socket buffer size, if the system permits it. It has space for the packets that arrive at 1
+/// Gb/s during 30 ms in which the process is not scheduled.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// The estimate of the round-trip time until the first measurement. It also determines how soon a
 /// lost first packet is retransmitted.
@@ -78,7 +80,7 @@ const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
 /// payloads as one segmented datagram, which may have at most 64 KiB. Larger payloads are silently
 /// lost. See `MAX_TRANSMIT_SEGMENTS` in
 /// <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/connection.rs>
-const UDP_PAYLOAD_BYTES_GSO: u16 = 6550;
+const GSO_PAYLOAD_BYTES_MAX: u16 = 6550;
 /// The requested number of packets per acknowledgement. The default of two costs CPU time at both
 /// ends, with no benefit on a path without long queues.
 const ACK_THRESHOLD: u32 = 10;
@@ -90,14 +92,14 @@ const ACK_THRESHOLD: u32 = 10;
 /// A higher value would have no effect: quinn-proto 0.11 caps the delay at 25 ms unless the round
 /// trip takes longer. See `MIN_AUTOMATIC_ACK_DELAY` in
 /// <https://github.com/quinn-rs/quinn/blob/8192ed399a26/quinn-proto/src/connection/ack_frequency.rs>
-const ACK_DELAY: Duration = Duration::from_millis(25);
+const ACK_DELAY_MAX: Duration = Duration::from_millis(25);
 /// Beyond this many concurrent handshakes, a new peer must first prove its address with a Retry
 /// packet (RFC 9000, section 8.1.2).
 pub(super) const HANDSHAKES_UNVALIDATED_MAX: usize = 32;
 /// Concurrent incoming handshakes. Further ones are ignored, and their peers retry.
 pub(super) const HANDSHAKES_MAX: usize = 128;
 
-const _: () = assert!(UDP_PAYLOAD_BYTES_MAX <= UDP_PAYLOAD_BYTES_GSO);
+const _: () = assert!(UDP_PAYLOAD_BYTES_MAX <= GSO_PAYLOAD_BYTES_MAX);
 const _: () = assert!(CONNECTIONS_MAX * WINDOW_BYTES_MIN as usize <= RECEIVE_BUDGET_BYTES as usize);
 const _: () =
     assert!(STREAM_WINDOW_BYTES <= WINDOW_BYTES_MAX && STREAM_WINDOW_BYTES <= PieceSize::MAX_BYTES);
@@ -105,14 +107,15 @@ const _: () =
 /// Returns the share of the receive budget for each of `connections`.
 pub(super) fn receive_window(connections: usize) -> VarInt {
     let connections = u32::try_from(connections.max(1)).unwrap_or(u32::MAX);
-    // A power of two, so that it rarely changes as connections come and go.
+    // The share is rounded down to a power of two, so that it rarely changes as connections come
+    // and go.
     let share = 1 << (RECEIVE_BUDGET_BYTES / connections).max(1).ilog2();
     VarInt::from_u32(share.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX))
 }
 
 /// Creates an endpoint on `listen` that accepts connections with the `server` configuration.
 pub(super) fn endpoint(listen: SocketAddr, server: ServerConfig) -> io::Result<UdpEndpoint> {
-    let socket = quinn::TokioRuntime.wrap_udp_socket(socket(listen)?)?;
+    let socket = quinn::TokioRuntime.wrap_udp_socket(bind_socket(listen)?)?;
     let endpoint = Endpoint::new_with_abstract_socket(
         EndpointConfig::default(),
         Some(server),
@@ -122,10 +125,10 @@ pub(super) fn endpoint(listen: SocketAddr, server: ServerConfig) -> io::Result<U
     Ok(UdpEndpoint { endpoint, socket })
 }
 
-/// A QUIC endpoint, and the socket to which it has only a weak reference.
+/// A QUIC endpoint and its socket. The endpoint has only a weak reference to the socket.
 pub(super) struct UdpEndpoint {
     pub(super) endpoint: Endpoint,
-    /// Dropping it frees the port.
+    /// Dropping the socket frees the port at once, even if connections still exist.
     pub(super) socket: Arc<dyn AsyncUdpSocket>,
 }
 
@@ -145,7 +148,7 @@ pub(super) fn server_config(
     Ok(server)
 }
 
-/// Returns the QUIC configuration for a dial.
+/// Returns the QUIC configuration for dialled connections.
 pub(super) fn client_config(
     tls: rustls::ClientConfig,
     timing: &Timing,
@@ -163,14 +166,15 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
     mtu_discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD))
-        .max_ack_delay(Some(ACK_DELAY));
-    let idle =
+        .max_ack_delay(Some(ACK_DELAY_MAX));
+    let idle_timeout_ms =
         VarInt::from_u32(u32::try_from(timing.silence_timeout.as_millis()).unwrap_or(u32::MAX));
 
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
+        // This disables QUIC's unreliable datagrams.
         .datagram_receive_buffer_size(None)
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
         .receive_window(VarInt::from_u32(WINDOW_BYTES_MIN))
@@ -178,13 +182,13 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
         .initial_rtt(INITIAL_RTT)
         .mtu_discovery_config(Some(mtu_discovery))
         .ack_frequency_config(Some(acks))
-        .max_idle_timeout(Some(IdleTimeout::from(idle)))
+        .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
         .keep_alive_interval(Some(timing.keep_alive));
     Arc::new(transport)
 }
 
 /// Binds a UDP socket with large buffers. An IPv6 socket also serves IPv4.
-fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
+fn bind_socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = Socket::new(
         Domain::for_address(listen),
         Type::DGRAM,
@@ -194,7 +198,7 @@ fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
         socket.set_only_v6(false)?;
     }
     // The system may grant less (net.core.rmem_max), which only slows transfers down.
-    for (what, granted) in [
+    for (direction, granted) in [
         (
             "receive",
             socket
@@ -211,12 +215,12 @@ fn socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
         match granted {
             Ok(bytes) if bytes >= SOCKET_BUFFER_BYTES => {}
             Ok(bytes) => debug!(
-                what,
+                what = direction,
                 bytes,
                 wanted = SOCKET_BUFFER_BYTES,
                 "the UDP buffer is smaller than requested"
             ),
-            Err(error) => debug!(what, %error, "the UDP buffer cannot be set"),
+            Err(error) => debug!(what = direction, %error, "the UDP buffer cannot be set"),
         }
     }
     socket.bind(&listen.into())?;
@@ -229,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_receive_budget_holds_for_any_number_of_connections() {
+    fn the_windows_of_any_number_of_connections_fit_into_the_receive_budget() {
         for connections in 1..=CONNECTIONS_MAX {
             let share = receive_window(connections).into_inner();
             assert!(

@@ -20,12 +20,11 @@ pub struct CredentialHash([u8; 32]);
 
 impl CredentialHash {
     /// Hashes every header that could identify the client, and two things in `auth`: the client
-    /// certificate, and the *delegation*, which has the credentials with which the agent signs in
-    /// on somebody's behalf. Unknown headers count, because some upstreams accept API keys in
-    /// custom headers.
+    /// certificate, and the delegation. Unknown headers count, because some upstreams accept API
+    /// keys in custom headers.
     #[must_use]
     pub fn new(headers: &HeaderMap, auth: &Auth) -> Self {
-        // `embed` writes those two things into a copy of the headers.
+        // `embed` writes the client certificate and the delegation into a copy of the headers.
         Self::of_headers(&stored_form::embed(headers, auth))
     }
 
@@ -50,10 +49,10 @@ impl CredentialHash {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// Hashes the credentials that a server could tie to the connection of a request whose signed
-    /// headers are sent unchanged ([`VerbatimHeaders`](crate::VerbatimHeaders)). Only cookies and
-    /// an `Authorization` that is no AWS signature count, because a signature and the headers that
-    /// it covers differ for each request.
+    /// Hashes the credentials of a request whose signed headers are sent unchanged
+    /// ([`VerbatimHeaders`](crate::VerbatimHeaders)). It covers only those that a server could tie
+    /// to the connection: cookies, and an `Authorization` that is not an AWS signature. A signature
+    /// and the headers that it covers differ for each request.
     pub(crate) fn of_verbatim(headers: &HeaderMap) -> Self {
         let mut stable_headers = HeaderMap::new();
         for (name, value) in headers {
@@ -65,8 +64,8 @@ impl CredentialHash {
         Self::of_headers(&stable_headers)
     }
 
-    /// Adds a URL's query, which may contain credentials. Callers also pass other text, to derive a
-    /// hash that no request's headers have.
+    /// Mixes a URL's query into the hash, because a query may contain credentials. Callers also
+    /// pass other text, to derive a hash that differs from that of any request's headers.
     #[must_use]
     pub fn with_query(self, query: Option<&str>) -> Self {
         match query {

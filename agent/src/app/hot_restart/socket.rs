@@ -1,4 +1,4 @@
-//! The socket at which a successor, the new agent of a hot restart, finds the running agent.
+//! The Unix socket at which the successor in a hot restart finds the running agent.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -11,8 +11,8 @@ use tokio::net::{UnixListener, UnixStream};
 /// The socket's file name.
 pub(super) const NAME: &str = "handover";
 
-/// The listener for successors. It may be missing for a while, for example while its directory is
-/// unwritable.
+/// The socket on which the agent listens for successors. `listener` may be `None` for a while, for
+/// example while `directory` is unwritable.
 pub(in crate::app) struct HotRestartSocket {
     directory: Option<PathBuf>,
     listener: Option<UnixListener>,
@@ -34,8 +34,8 @@ impl HotRestartSocket {
         }
     }
 
-    /// Stops listening until [`Self::rebind_if_needed`]. The file stays, since it may be the
-    /// successor's.
+    /// Stops listening until [`Self::rebind_if_needed`]. The socket's file is not removed, because
+    /// the successor may have replaced it with its own.
     pub(in crate::app) fn close(&mut self) {
         self.listener = None;
     }
@@ -49,8 +49,8 @@ impl HotRestartSocket {
         }
     }
 
-    /// Waits for a successor. After an error, it waits for ever, and [`Self::rebind_if_needed`]
-    /// binds again. Cancel safe.
+    /// Waits for a successor. Without a listener, or after an error, the future never completes.
+    /// The caller then drops it, and [`Self::rebind_if_needed`] binds again. Cancel safe.
     pub(in crate::app) async fn accept(&mut self) -> UnixStream {
         if let Some(listener) = &self.listener
             && let Ok((stream, _)) = listener.accept().await
@@ -64,7 +64,7 @@ impl HotRestartSocket {
 
 fn bind(directory: &Path) -> io::Result<UnixListener> {
     let directory = File::open(directory)?;
-    let path = path_in(&directory);
+    let path = short_socket_path(&directory);
     // The file may not exist. If it exists and cannot be removed, the bind below fails.
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
@@ -77,7 +77,7 @@ pub(super) async fn connect(directory: &Path) -> io::Result<Option<UnixStream>> 
     use io::ErrorKind::{ConnectionRefused, NotFound};
     let connect = async {
         let directory = File::open(directory)?;
-        UnixStream::connect(path_in(&directory)).await
+        UnixStream::connect(short_socket_path(&directory)).await
     };
     match connect.await {
         Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => Ok(None),
@@ -87,6 +87,6 @@ pub(super) async fn connect(directory: &Path) -> io::Result<Option<UnixStream>> 
 
 /// Returns a short path to the socket, through the directory's descriptor. The directory's own path
 /// may exceed the limit of 107 bytes for a socket's path.
-fn path_in(directory: &File) -> String {
+fn short_socket_path(directory: &File) -> String {
     format!("/proc/self/fd/{}/{NAME}", directory.as_raw_fd())
 }

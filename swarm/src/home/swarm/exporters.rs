@@ -2,9 +2,8 @@
 //! *import* a piece is to bring it into one's own zone, for all members there.
 //!
 //! If only a few members have the blob in their caches, their uplinks are the bottleneck. So while
-//! fewer members than there are zones hold the whole blob, these holders are *spared*: they do not
-//! export a piece that another member has or is about to get. Other zones import the piece from
-//! that member.
+//! the holders of the whole blob are fewer than the zones, they are *spared*: they do not export a
+//! piece that another member has or is about to get. Other zones import the piece from that member.
 
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use rand::Rng;
@@ -14,16 +13,15 @@ use super::Swarm;
 use super::zones::ZoneRequest;
 use crate::home::introductions::Zone;
 
-/// Limit on the concurrent imports of a piece, per member that holds it. Further zones wait for
-/// more holders, or dozens of zones would queue at the piece's *fetcher*, the member that has got
-/// it from the upstream.
+/// Limit on the concurrent imports of a piece, per member that has it. Further zones wait for more
+/// holders. Otherwise dozens of zones would queue at the piece's fetcher.
 const IMPORTS_PER_HOLDER: usize = 2;
 
 /// The members from which one member, the caller of a `PullPiece`, may import.
 pub(super) struct Exporters<'a> {
     swarm: &'a Swarm,
     call: &'a ZoneRequest<'a>,
-    /// The possible exporters, each with the pieces that it holds.
+    /// The possible exporters, each with the pieces that it has.
     holders: Vec<(NodeId, &'a Bitmap)>,
     /// Set while the holders of the whole blob are spared.
     spared: Option<SparedHolders>,
@@ -32,19 +30,19 @@ pub(super) struct Exporters<'a> {
 #[derive(Clone, Copy)]
 struct SparedHolders {
     count: usize,
-    /// Whether a member is pulling in the zone of a spared holder, and so takes every piece from
-    /// that holder.
-    serve_own_zone: bool,
+    /// Whether the zone of a spared holder has a member that is pulling the whole blob. That member
+    /// is about to get every piece from the holder.
+    has_puller_in_own_zone: bool,
 }
 
 impl<'a> Exporters<'a> {
-    /// Finds the members of other zones that hold any of `wanted`. It leaves out those that the
-    /// caller *distrusts*: it has complained about them, or several members have (`blame`). This
-    /// visits every member.
+    /// Finds the members of other zones that have any of `wanted`. It leaves out the *distrusted*
+    /// members: those that the caller has complained about, and those that the home has banned (see
+    /// `blame`). This iterates over all members.
     pub(super) fn find(swarm: &'a Swarm, call: &'a ZoneRequest<'a>, wanted: &Bitmap) -> Self {
         let mut holders = Vec::new();
         // One entry for each of the `holders` that has the whole blob, so a zone may repeat.
-        let mut complete_zones = Vec::new();
+        let mut zones_of_complete_holders = Vec::new();
         for (node, member) in &swarm.members {
             let Some(have) = &member.have else { continue };
             if member.zone == call.zone
@@ -55,13 +53,13 @@ impl<'a> Exporters<'a> {
             }
             holders.push((*node, have));
             if have.is_full() {
-                complete_zones.push(member.zone);
+                zones_of_complete_holders.push(member.zone);
             }
         }
-        let are_scarce = complete_zones.len() < swarm.zones.count();
-        let spared = are_scarce.then(|| SparedHolders {
-            count: complete_zones.len(),
-            serve_own_zone: complete_zones
+        let are_complete_holders_scarce = zones_of_complete_holders.len() < swarm.zones.count();
+        let spared = are_complete_holders_scarce.then(|| SparedHolders {
+            count: zones_of_complete_holders.len(),
+            has_puller_in_own_zone: zones_of_complete_holders
                 .iter()
                 .any(|zone| is_pulling_in(swarm, *zone, call)),
         });
@@ -74,18 +72,19 @@ impl<'a> Exporters<'a> {
     }
 
     /// Lets the holders of the whole blob export every piece.
-    pub(super) fn allow_complete_holders(&mut self) {
+    pub(super) fn stop_sparing_holders(&mut self) {
         self.spared = None;
     }
 
-    /// Whether only spared members hold `piece`, so that the caller must wait for it.
-    pub(super) fn has_only_scarce_complete_holders(&self, piece: PieceIndex) -> bool {
-        let holders = self.swarm.usable_holder_count(piece, self.call.distrusted);
-        self.spared.is_some_and(|spared| holders <= spared.count) && self.is_spared(piece)
+    /// Whether only spared holders have `piece`, so that the caller must wait until another member
+    /// has it.
+    pub(super) fn has_only_spared_holders(&self, piece: PieceIndex) -> bool {
+        let holder_count = self.swarm.usable_holder_count(piece, self.call.distrusted);
+        self.spared.is_some_and(|spared| holder_count <= spared.count) && self.are_complete_holders_spared(piece)
     }
 
-    /// Returns an exporter of `piece` that `is_eligible`. That is `preferred` if it qualifies, and
-    /// otherwise a random one.
+    /// Returns an exporter of `piece` that passes `is_eligible`. It chooses `preferred` if that
+    /// member qualifies, and otherwise a random one.
     pub(super) fn choose(
         &self,
         piece: PieceIndex,
@@ -93,12 +92,12 @@ impl<'a> Exporters<'a> {
         is_eligible: impl Fn(NodeId) -> bool,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
-        if self.has_only_scarce_complete_holders(piece) || self.is_crowded(piece) {
+        if self.has_only_spared_holders(piece) || self.are_holders_busy(piece) {
             return None;
         }
-        let is_spared = self.is_spared(piece);
+        let are_spared = self.are_complete_holders_spared(piece);
         let qualifies = |(node, have): &(NodeId, &Bitmap)| {
-            have.contains(piece) && !(is_spared && have.is_full()) && is_eligible(*node)
+            have.contains(piece) && !(are_spared && have.is_full()) && is_eligible(*node)
         };
         let preferred = preferred.and_then(|node| {
             let have = self.swarm.members.get(&node)?.have.as_ref()?;
@@ -110,14 +109,14 @@ impl<'a> Exporters<'a> {
     }
 
     /// Whether the holders of `piece` are busy with the imports of other zones.
-    fn is_crowded(&self, piece: PieceIndex) -> bool {
-        let holders = self.swarm.usable_holder_count(piece, self.call.distrusted);
-        self.swarm.zones.importing_zone_count(piece, self.call.now) >= holders * IMPORTS_PER_HOLDER
+    fn are_holders_busy(&self, piece: PieceIndex) -> bool {
+        let holder_count = self.swarm.usable_holder_count(piece, self.call.distrusted);
+        self.swarm.zones.importing_zone_count(piece, self.call.now) >= holder_count * IMPORTS_PER_HOLDER
     }
 
     /// Whether the holders of the whole blob need not export `piece`, because another member has it
     /// or is about to.
-    fn is_spared(&self, piece: PieceIndex) -> bool {
+    fn are_complete_holders_spared(&self, piece: PieceIndex) -> bool {
         let Some(spared) = self.spared else {
             return false;
         };
@@ -126,7 +125,7 @@ impl<'a> Exporters<'a> {
         if self.swarm.fetched_at(piece).is_some() {
             return false;
         }
-        spared.serve_own_zone
+        spared.has_puller_in_own_zone
             || self.swarm.usable_holder_count(piece, self.call.distrusted) > spared.count
             || self.swarm.zones.importing_zone_count(piece, self.call.now) > 0
     }
@@ -138,7 +137,7 @@ fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &ZoneRequest<'_>) -> bool {
         .zones
         .members(zone)
         .filter_map(|node| swarm.members.get(&node));
-    // `may_pull_partially` means that the member's last `PullPiece` asked for only some pieces, or
-    // said that the upstream may allow it just one more request.
+    // `may_pull_partially` means that the member might not pull every piece: its last `PullPiece`
+    // asked for only some pieces, or said that the upstream may allow it just one more request.
     members.any(|member| member.is_pulling(call.now) && !member.may_pull_partially)
 }

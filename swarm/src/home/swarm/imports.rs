@@ -4,13 +4,14 @@
 //! home does that for one member per zone and piece. That member is the piece's *importer*, and the
 //! holder is its *exporter*.
 //!
-//! While few members hold the whole blob, those holders are *spared*: once one of them sends a
-//! piece to any member, other zones must import the piece from that member (`exporters`).
+//! While few members have the whole blob, those holders are *spared*: once one of them sends a
+//! piece to any member, other zones must import the piece from that member (see `exporters`). A
+//! zone is *starved* if one of its readers waits for a piece that only spared holders have.
 //!
-//! The *caller* is the member whose `PullPiece` call is being answered. The members that it
-//! *distrusts* are those that it has complained about, those that the home has banned, and itself
-//! (`blame`). They count neither as holders nor as importers. So the caller imports a piece again
-//! if its own zone fails to deliver that piece.
+//! The *caller* is the member whose `PullPiece` call the home is answering. Its *distrusted*
+//! members are those from which it cannot get pieces: those that it has complained about, those
+//! that the home has banned (see `blame`), and the caller itself. They count neither as holders nor
+//! as importers. So the caller imports a piece again if its own zone fails to deliver that piece.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -41,10 +42,10 @@ const RANGES_MAX: usize = NAMED_HOLDERS_MAX / 2;
 #[derive(Default)]
 struct ImportStatus {
     /// The number of the caller's imports that have yet to arrive.
-    pending: usize,
-    /// The number of the caller's imports that have arrived since its last call, except those that
-    /// were assigned at least `times::SILENCE` ago.
-    arrived: usize,
+    pending_count: usize,
+    /// The number of the caller's imports that have arrived since its last call. Those that were
+    /// assigned at least `times::SILENCE` ago do not count.
+    arrived_count: usize,
     /// The caller's *late* imports, which have not arrived within `times::SILENCE`. Their exporter
     /// is slow or has a long queue.
     late: Vec<PieceIndex>,
@@ -52,27 +53,29 @@ struct ImportStatus {
     late_exporters: BTreeSet<NodeId>,
     /// The zone's other members that are importing.
     other_importers: BTreeSet<NodeId>,
-    /// Whether a reader in the zone has waited, within the last `times::GONE`, for a piece that
-    /// only spared holders had (`exporters`). The zone may then import from those holders.
-    is_starved: bool,
+    /// Whether the zone was starved within the last `times::GONE`. It may then import from the
+    /// spared holders.
+    was_recently_starved: bool,
 }
 
 /// The pieces to find exporters for. A piece is *unassigned* if the zone has no importer for it.
 struct Candidates {
-    /// An unassigned piece that the caller's reader waits for. It may exceed the window.
+    /// An unassigned piece that the caller's reader waits for. It is assigned even if the caller's
+    /// window is full.
     urgent: Option<PieceIndex>,
     /// The other unassigned pieces that the caller may import.
     unassigned: Bitmap,
-    /// How many of the `unassigned` pieces fit into the caller's window.
-    room: usize,
+    /// How many further pieces fit into the caller's window.
+    free_window: usize,
     /// Whether the caller wants only the pieces that it lists, so that a reader waits for each
     /// piece in `unassigned`.
     is_partial_read: bool,
 }
 
 impl Swarm {
-    /// Gathers in `available_in_zone` the pieces that the caller holds, or can get within its zone.
-    /// Returns `None` if all members share a zone, or if `from` is not one of them.
+    /// Combines the request of the caller `from` with the pieces that this caller has, or can get
+    /// within its zone. Returns `None` if all members share a zone, or if the caller is not a
+    /// member of this swarm.
     pub(super) fn zone_request<'a>(
         &self,
         from: NodeId,
@@ -84,7 +87,7 @@ impl Swarm {
             return None;
         }
         let caller = self.members.get(&from)?;
-        let ignored: Vec<&Bitmap> = distrusted
+        let pieces_of_distrusted: Vec<&Bitmap> = distrusted
             .iter()
             .filter_map(|node| self.members.get(node))
             .filter(|member| member.zone == caller.zone)
@@ -92,7 +95,7 @@ impl Swarm {
             .collect();
         let mut available_in_zone =
             self.zones
-                .pieces_in_zone(caller.zone, &ignored, self.piece_count() as u32);
+                .pieces_in_zone(caller.zone, &pieces_of_distrusted, self.piece_count() as u32);
         if let Some(have) = &caller.have {
             available_in_zone.add_all(have);
         }
@@ -108,16 +111,16 @@ impl Swarm {
 
     /// Returns the pieces that the caller can get only from other zones.
     pub(super) fn pieces_only_in_other_zones(&self, call: &ZoneRequest<'_>) -> Bitmap {
-        let mut remote = Bitmap::new(call.available_in_zone.pieces());
+        let mut only_in_other_zones = Bitmap::new(call.available_in_zone.pieces());
         for piece in call.available_in_zone.missing() {
             if self.usable_holder_count(piece, call.distrusted) > 0 {
-                remote.insert(piece);
+                only_in_other_zones.insert(piece);
             }
         }
-        remote
+        only_in_other_zones
     }
 
-    /// Has the caller import more pieces, and returns their exporters.
+    /// Assigns further imports to the caller, and returns their pieces with their exporters.
     pub(super) fn assign_imports(
         &mut self,
         call: &ZoneRequest<'_>,
@@ -136,22 +139,22 @@ impl Swarm {
         for piece in status.late.iter().chain(&candidates.urgent) {
             wanted.insert(*piece);
         }
-        // Most calls end here, without a visit to every member.
+        // Most calls end here, and so avoid `Exporters::find`, which iterates over all members.
         if wanted.is_empty() {
             return Vec::new();
         }
 
         let mut exporters = Exporters::find(self, call, &wanted);
-        // A reader waits for a piece that only spared holders have. The member that should take the
-        // piece from them and pass it on may be slow, or may not want it.
-        let starves = candidates
+        // A starved zone may import from the spared holders. The member that should take the piece
+        // from them and pass it on may be slow, or may not want the piece.
+        let is_zone_starved = candidates
             .urgent
-            .is_some_and(|piece| exporters.has_only_scarce_complete_holders(piece));
-        if starves || status.is_starved || candidates.is_partial_read {
-            exporters.allow_complete_holders();
+            .is_some_and(|piece| exporters.has_only_spared_holders(piece));
+        if is_zone_starved || status.was_recently_starved || candidates.is_partial_read {
+            exporters.stop_sparing_holders();
         }
         let sources = choose_sources(&candidates, &status, &exporters, rng);
-        self.record_assignments(call, &sources, starves);
+        self.record_assignments(call, &sources, is_zone_starved);
         import_mark::add_to_each(sources)
     }
 
@@ -169,12 +172,12 @@ impl Swarm {
             WINDOW_MAX
         } else if status.other_importers.len() < self.tuning.importers {
             // `tuning.importers` limits how many members of a zone import at the same time.
-            WINDOW_MAX.min(1 + WINDOW_GROWTH * status.arrived)
+            WINDOW_MAX.min(1 + WINDOW_GROWTH * status.arrived_count)
         } else {
             0
         };
-        let room = window.saturating_sub(status.pending);
-        if room == 0 {
+        let free_window = window.saturating_sub(status.pending_count);
+        if free_window == 0 {
             unassigned = Bitmap::new(unassigned.pieces());
         } else if is_partial_read {
             unassigned = listed_pieces(request, &unassigned);
@@ -182,31 +185,31 @@ impl Swarm {
         Candidates {
             urgent,
             unassigned,
-            room,
+            free_window,
             is_partial_read,
         }
     }
 
-    /// Records the caller as the importer of `sources`. `starves` says that its reader waits for a
-    /// piece that only spared holders have.
+    /// Records the caller as the importer of `sources`.
     fn record_assignments(
         &mut self,
         call: &ZoneRequest<'_>,
         sources: &[PieceSource],
-        starves: bool,
+        is_zone_starved: bool,
     ) {
-        // An import lasts as long as a fetcher may take to pass a piece on without being blamed.
+        // An assignment lasts as long as a fetcher may take to pass a piece on before the home
+        // blames it for withholding the piece.
         let expires_at = call.now + self.withhold_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;
         };
-        if starves {
+        if is_zone_starved {
             zone.reader_starved_at = Some(call.now);
         }
         for source in sources {
             for piece in source.pieces.iter() {
                 // A second exporter does not postpone the import's expiry. So the piece can go to
-                // another importer if this one keeps failing to get it.
+                // another importer if the caller keeps failing to get it.
                 let earlier = zone.imports.get(&piece);
                 let import = Import {
                     importer: call.from,
@@ -230,17 +233,18 @@ impl Swarm {
         if !is_alone || self.members.get(&call.from)?.knows_of_other_zones {
             return None;
         }
-        let (other, _) = self.members.iter().find(|(node, member)| {
+        let (puller_in_other_zone, _) = self.members.iter().find(|(node, member)| {
             **node != call.from && member.is_pulling(call.now) && !call.distrusted.contains(node)
         })?;
-        let mark = import_mark::without_pieces(*other);
+        // The mark assigns no import, and only names that member.
+        let mark = import_mark::without_pieces(*puller_in_other_zone);
         self.members.get_mut(&call.from)?.knows_of_other_zones = true;
         Some(mark)
     }
 
-    /// Returns a holder in another zone for a member whose own zone is so slow that it asks to try
-    /// the upstream instead (`upstream_trial`). The response does not mark the holder as an
-    /// exporter (`import_mark`), so the member takes any piece from it.
+    /// Returns a holder in another zone for a member whose own zone is so slow that the member asks
+    /// for an upstream trial. The response does not mark the holder as an exporter (`import_mark`),
+    /// so the member may download any piece from that holder.
     pub(super) fn escape_slow_zone(
         &mut self,
         call: &ZoneRequest<'_>,
@@ -261,8 +265,10 @@ impl Swarm {
         let mut wanted = Bitmap::new(call.available_in_zone.pieces());
         wanted.insert(piece);
         let mut exporters = Exporters::find(self, call, &wanted);
-        exporters.allow_complete_holders();
-        let node = exporters.choose(piece, None, |_| true, rng)?;
+        exporters.stop_sparing_holders();
+        let preferred = None;
+        let is_eligible = |_| true;
+        let node = exporters.choose(piece, preferred, is_eligible, rng)?;
         self.members.get_mut(&call.from)?.zone_escaped_at = Some(call.now);
         let pieces = batch::single(piece);
         Some(PieceSource { node, pieces })
@@ -272,13 +278,13 @@ impl Swarm {
 /// Drops the imports of the caller's zone that have arrived or failed, and sums up the rest.
 fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus {
     let mut status = ImportStatus {
-        is_starved: zone
+        was_recently_starved: zone
             .reader_starved_at
             .is_some_and(|at| call.now < at + times::GONE),
         ..ImportStatus::default()
     };
     zone.imports.retain(|piece, import| {
-        let is_own = import.importer == call.from;
+        let is_by_caller = import.importer == call.from;
         if call.now >= import.expires_at {
             return false;
         }
@@ -286,10 +292,10 @@ fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus 
         if call.available_in_zone.contains(*piece) {
             // An import that has arrived stays recorded until its importer calls, because it widens
             // that member's window (`WINDOW_GROWTH`).
-            status.arrived += usize::from(is_own && !is_late);
-            return !is_own;
+            status.arrived_count += usize::from(is_by_caller && !is_late);
+            return !is_by_caller;
         }
-        let awaited_member = if is_own {
+        let awaited_member = if is_by_caller {
             import.exporter
         } else {
             import.importer
@@ -300,8 +306,8 @@ fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus 
         if is_late {
             status.late_exporters.insert(import.exporter);
         }
-        if is_own {
-            status.pending += 1;
+        if is_by_caller {
+            status.pending_count += 1;
             status.late.extend(is_late.then_some(*piece));
         } else {
             status.other_importers.insert(import.importer);
@@ -313,14 +319,14 @@ fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus 
 
 /// Returns those of `pieces` that `request` lists as lacking.
 fn listed_pieces(request: &PullPieceRequest, pieces: &Bitmap) -> Bitmap {
-    let total = pieces.pieces();
+    let piece_count = pieces.pieces();
     let lacking = request
         .lacking
         .iter()
-        .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
-    let mut listed = Bitmap::new(total);
+        .flat_map(|range| range.iter().take_while(|piece| piece.0 < piece_count));
+    let mut listed = Bitmap::new(piece_count);
     // The cap keeps a list of repeated ranges from costing more work than the blob has pieces.
-    for piece in lacking.take(total as usize) {
+    for piece in lacking.take(piece_count as usize) {
         if pieces.contains(piece) {
             listed.insert(piece);
         }
@@ -328,8 +334,8 @@ fn listed_pieces(request: &PullPieceRequest, pieces: &Bitmap) -> Bitmap {
     listed
 }
 
-/// Finds exporters for the urgent piece, the late imports, and as many other pieces as there is
-/// room for. Consecutive pieces share an exporter, so that they can travel as a batch.
+/// Finds exporters for the urgent piece, the late imports, and as many other pieces as fit into the
+/// caller's window. Consecutive pieces share an exporter, so that they can travel as a batch.
 fn choose_sources(
     candidates: &Candidates,
     status: &ImportStatus,
@@ -337,8 +343,8 @@ fn choose_sources(
     rng: &mut impl Rng,
 ) -> Vec<PieceSource> {
     let mut sources: Vec<PieceSource> = Vec::new();
-    // Returns whether the piece has found an exporter. A late exporter is better than none only for
-    // a piece that a reader waits for.
+    // `add` returns whether it has found an exporter for the piece. An exporter that is late with
+    // another import is chosen only for a piece that a reader waits for.
     let mut add = |piece: PieceIndex, is_awaited: bool| {
         if sources.len() >= RANGES_MAX {
             return false;
@@ -359,18 +365,21 @@ fn choose_sources(
         true
     };
     if let Some(piece) = candidates.urgent {
-        add(piece, true);
+        let is_awaited = true;
+        add(piece, is_awaited);
     }
-    // A late import gets a second exporter, and the member takes it from the first to respond.
+    // A late import gets a second exporter, and the caller takes the piece from whichever exporter
+    // responds first.
     for piece in &status.late {
-        add(*piece, false);
+        let is_awaited = false;
+        add(*piece, is_awaited);
     }
-    let mut room = candidates.room;
+    let mut free_window = candidates.free_window;
     for piece in candidates.unassigned.iter() {
-        if room == 0 {
+        if free_window == 0 {
             break;
         }
-        room -= usize::from(add(piece, candidates.is_partial_read));
+        free_window -= usize::from(add(piece, candidates.is_partial_read));
     }
     sources
 }

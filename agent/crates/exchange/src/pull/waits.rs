@@ -1,8 +1,8 @@
 //! What a pull has spent its time waiting for, so that `darter why` can say why it was slow.
 //!
 //! Peers and the upstream deliver at the same time, so their shares of the bytes do not show which
-//! of them has delayed the client. `pull::task::waiting` therefore samples where the next piece
-//! that the client needs is to come from.
+//! of them has delayed the client. `pull::task::waiting` therefore checks at intervals what delays
+//! the next piece that the client needs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,13 +21,13 @@ pub enum Wait {
     Peers,
     /// Other members are downloading the blob too, and none of them has the piece yet.
     OtherDownloads,
-    /// The home has not named the holders yet.
+    /// The home has not yet said which members have the blob.
     Home,
-    /// The section `limits` of the configuration delays the download.
+    /// A bandwidth limit, from the configuration's section `limits`, delays the download.
     Limit,
     /// The piece has arrived, and this node is verifying and storing it.
     Storing,
-    /// A later release has reported a wait that this release does not know.
+    /// An agent of a later release has reported a wait that this release does not know.
     #[serde(other)]
     Unknown,
 }

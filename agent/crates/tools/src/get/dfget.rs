@@ -37,18 +37,18 @@ use log::{DfgetLog, Level};
 /// The program name that selects this mode.
 pub const NAME: &str = "dfget";
 
-/// v1's default rate limit for one file.
+/// v1's default for `--locallimit`, the rate limit for one file, in bytes per second.
 const DEFAULT_LOCAL_LIMIT: u64 = 20 << 20;
 
-/// v1's default minimum rate.
+/// v1's default for `--minrate`, in bytes per second.
 const DEFAULT_MIN_RATE: u64 = 64 << 10;
 
-/// The ports that v1 allows for its peer server. With 0, it picks one.
-const PORTS: std::ops::RangeInclusive<i64> = 15_000..=65_000;
+/// The ports that v1 allows for its peer server. It also allows 0, and then picks a port itself.
+const PEER_PORTS: std::ops::RangeInclusive<i64> = 15_000..=65_000;
 
 /// Added to the number that is printed as `reason:` if falling back to the upstream was not
 /// allowed.
-const FALLBACK_FORBIDDEN: u32 = 1000;
+const FALLBACK_FORBIDDEN_OFFSET: u32 = 1000;
 
 /// Download a file through the local agent or from its source. Compatible with Dragonfly v1's
 /// dfget.
@@ -146,7 +146,7 @@ struct IgnoredArgs {
         value_name = "PORT",
         default_value_t = 0,
         hide_default_value = true,
-        value_parser = port
+        value_parser = parse_port
     )]
     port: i64,
     /// How long to serve a file.
@@ -190,21 +190,22 @@ enum Pattern {
     Source,
 }
 
-fn port(text: &str) -> Result<i64, String> {
+fn parse_port(text: &str) -> Result<i64, String> {
     let port = text
         .parse()
         .ok()
-        .filter(|port| *port == 0 || PORTS.contains(port));
+        .filter(|port| *port == 0 || PEER_PORTS.contains(port));
     port.ok_or_else(|| {
         format!(
             "the port must be between {} and {}",
-            PORTS.start(),
-            PORTS.end()
+            PEER_PORTS.start(),
+            PEER_PORTS.end()
         )
     })
 }
 
-/// v1's exit codes. The system keeps only the low eight bits: 76 to 80.
+/// v1's exit codes. The operating system passes on only the low eight bits, so a script sees 76 to
+/// 80.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DfgetCode {
     /// `dfget server` was called.
@@ -228,8 +229,9 @@ impl DfgetCode {
 fn reason_code(bypass: Option<BypassReason>) -> u32 {
     match bypass {
         None | Some(BypassReason::Endpoint) => 0,
+        // The agent was unreachable, or sent no response in time.
         Some(BypassReason::Unreached) => 1,
-        // The agent's file had the wrong hash.
+        // The agent's file had the wrong hash or length.
         Some(BypassReason::Wrong) => 2,
         // The agent's response broke off, or was too slow.
         Some(BypassReason::Broken) => 3,
@@ -257,12 +259,12 @@ impl From<&TransferError> for DfgetError {
         // write error. A full disk counts as a forbidden fallback, because the upstream is then not
         // tried.
         let reason = match failure {
-            TransferError::Output(OutputError::NoSpace { .. }) => 4 + FALLBACK_FORBIDDEN,
+            TransferError::Output(OutputError::NoSpace { .. }) => 4 + FALLBACK_FORBIDDEN_OFFSET,
             TransferError::Output(OutputError::WrongHashOrLength(_)) => 2,
             TransferError::Output(_) => 6,
             TransferError::Upstream { bypass, .. } => reason_code(Some(*bypass)),
             TransferError::FallbackForbidden { bypass, .. } => {
-                reason_code(Some(*bypass)) + FALLBACK_FORBIDDEN
+                reason_code(Some(*bypass)) + FALLBACK_FORBIDDEN_OFFSET
             }
         };
         Self {
@@ -274,8 +276,8 @@ impl From<&TransferError> for DfgetError {
 }
 
 impl Dfget {
-    /// Parses the command line, printing help or usage errors. As in v1, a usage error exits with
-    /// 1.
+    /// Parses the command line, printing help or usage errors. As in v1, the exit code of a usage
+    /// error is 1.
     ///
     /// # Errors
     /// Returns the exit code if the program should end here.
@@ -288,15 +290,15 @@ impl Dfget {
     }
 
     /// Fills unset options from the configuration file, or else with v1's defaults.
-    fn apply_defaults(&mut self, file: DfgetConfig) {
+    fn apply_defaults(&mut self, config: DfgetConfig) {
         let options = &mut self.options;
         options.locallimit = options
             .locallimit
-            .or(file.file_rate_limit)
+            .or(config.file_rate_limit)
             .or(Some(DEFAULT_LOCAL_LIMIT));
-        options.minrate = options.minrate.or(file.min_rate).or(Some(DEFAULT_MIN_RATE));
-        options.totallimit = options.totallimit.or(file.total_rate_limit);
-        options.home = options.home.take().or(file.work_home);
+        options.minrate = options.minrate.or(config.min_rate).or(Some(DEFAULT_MIN_RATE));
+        options.totallimit = options.totallimit.or(config.total_rate_limit);
+        options.home = options.home.take().or(config.work_home);
     }
 
     /// Runs the command.
@@ -312,13 +314,13 @@ impl Dfget {
                 }
                 None => {}
             }
-            let (file, config_warnings) = DfgetConfig::load();
-            self.apply_defaults(file);
+            let (config, config_warnings) = DfgetConfig::load();
+            self.apply_defaults(config);
             let Some(source) = self.url.take() else {
                 return terminal::fail("no URL given: use -u URL");
             };
-            let home = match state_directory(&self.options) {
-                Ok(home) => home,
+            let state_dir = match state_directory(&self.options) {
+                Ok(state_dir) => state_dir,
                 Err(error) => {
                     terminal::print_error(&error.to_string());
                     return DfgetCode::NoHomeDirectory.exit();
@@ -328,8 +330,8 @@ impl Dfget {
                 Ok(target) => target,
                 Err(error) => return terminal::fail(&format!("{error:#}")),
             };
-            let sign = invocation_id();
-            let log = DfgetLog::open(&home, &sign, self.verbose, self.console);
+            let invocation_id = invocation_id();
+            let log = DfgetLog::open(&state_dir, &invocation_id, self.verbose, self.console);
             for warning in &config_warnings {
                 log.write_line(Level::Warn, warning);
             }
@@ -347,11 +349,11 @@ impl Dfget {
             let time = log::truncated_utc_now(log::TIMESTAMP_CHARS_WITHOUT_MILLIS);
             print_line(format_args!("--{time}--  {}", redact(&source.url)));
             print_line(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
-            print_line(format_args!("workspace:{}", home.display()));
-            print_line(format_args!("sign:{sign}"));
-            let done = self.download(&source, &target, &log, &meter).await;
+            print_line(format_args!("workspace:{}", state_dir.display()));
+            print_line(format_args!("sign:{sign}", sign = invocation_id));
+            let result = self.download(&source, &target, &log, &meter).await;
             let seconds = started.elapsed().as_secs_f64();
-            let (line, code) = match done {
+            let (line, code) = match result {
                 Ok((bytes, reason)) => (
                     format!("download SUCCESS cost:{seconds:.3}s length:{bytes} reason:{reason}"),
                     ExitCode::SUCCESS,
@@ -390,7 +392,7 @@ impl Dfget {
             terminal::print_error(line);
             log.write_line(Level::Warn, line);
         }
-        let caller = if self.callsystem.is_empty() {
+        let user_agent_suffix = if self.callsystem.is_empty() {
             String::new()
         } else {
             format!(" ({})", self.callsystem)
@@ -403,7 +405,7 @@ impl Dfget {
         // A model's URL may change here, to point at the hub that the agent is configured to use.
         let source = source.with_agent_hub_as_default(&self.options.agent).await;
         let source = &source.map_err(setup_error)?;
-        let mut context = GetContext::new(source, &self.options, &caller).map_err(setup_error)?;
+        let mut context = GetContext::new(source, &self.options, &user_agent_suffix).map_err(setup_error)?;
         if self.pattern == Pattern::Source {
             context.bypass_agent();
         }
@@ -425,7 +427,7 @@ impl Dfget {
                 TransferEvent::UsingAgent(address) => {
                     print_line(format_args!(
                         "client:{} connected to node:{address}",
-                        self.ip()
+                        self.peer_server_ip()
                     ));
                     print_line(format_args!("start download by dragonfly..."));
                 }
@@ -449,16 +451,16 @@ impl Dfget {
         match run_interruptibly(fetch, self.options.timeout).await {
             Ok(Ok(fetched)) => Ok((fetched.bytes, reason_code(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),
-            Err(ended @ (Interruption::TimedOut | Interruption::Stopped)) => Err(DfgetError {
+            Err(interruption @ (Interruption::TimedOut | Interruption::Stopped)) => Err(DfgetError {
                 code: DfgetCode::DownloadFailed,
                 reason: 0,
-                message: ended.to_string(),
+                message: interruption.to_string(),
             }),
         }
     }
 
     /// Returns the address at which v1 would have served peers.
-    fn ip(&self) -> std::net::IpAddr {
+    fn peer_server_ip(&self) -> std::net::IpAddr {
         self.ignored
             .ip
             .unwrap_or(std::net::Ipv4Addr::LOCALHOST.into())
@@ -492,9 +494,9 @@ pub fn is_invoked(program: Option<&OsString>) -> bool {
         .is_some_and(|name| name == NAME)
 }
 
-/// Returns the path of v1's log in the state directory `home`.
-fn log_file(home: &Path) -> PathBuf {
-    home.join("logs").join("dfclient.log")
+/// Returns the path of v1's log in the directory that `--home` names.
+fn log_file(state_dir: &Path) -> PathBuf {
+    state_dir.join("logs").join("dfclient.log")
 }
 
 #[cfg(test)]

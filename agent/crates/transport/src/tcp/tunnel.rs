@@ -1,9 +1,9 @@
-//! Datagrams over plain TCP, for networks that drop UDP. A tunnel has no encryption or
-//! authentication, and is trusted no more than UDP. That suffices, because gossip and QUIC protect
-//! their own datagrams.
+//! A *tunnel* carries the datagrams of gossip or QUIC between two members over plain TCP, for
+//! networks that drop UDP. It has no encryption or authentication, and is trusted no more than UDP.
+//! That suffices, because gossip and QUIC protect their own datagrams.
 //!
 //! The dialler sends [`GREETING`], and the acceptor echoes it. Each side then sends datagrams, each
-//! after its length as a big-endian u16. Delivery is not confirmed.
+//! prefixed with its length as a big-endian u16. Delivery is not confirmed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,23 +22,23 @@ use tracing::debug;
 use crate::peer::canonical;
 use crate::quic::Timing;
 
-/// The first byte of a tunnel. It is the TLS record type for application data, which begins no
-/// handshake. An agent of an earlier release, which has no tunnels, therefore waits for more bytes,
-/// and does not log the connection as a rejected peer.
+/// The first byte of a tunnel. It is the TLS record type for application data, with which no TLS
+/// handshake begins. An agent of an earlier release, which has no tunnels, therefore waits for more
+/// bytes, and does not log the connection as a rejected peer.
 pub(super) const GREETING: u8 = 0x17;
 /// The largest datagram. It equals the largest that QUIC sends. A longer one ends its tunnel.
 const DATAGRAM_BYTES_MAX: usize = 1452;
 /// Limit on the dialled tunnels, and separately on the accepted ones. It equals the limit on QUIC
-/// connections. Further ones are closed.
+/// connections. Further tunnels are closed.
 const TUNNELS_MAX: usize = crate::quic::CONNECTIONS_MAX;
-/// Accepted tunnels per address, so that one host cannot lock out the others.
+/// Accepted tunnels per IP address, so that one host cannot lock out the others.
 const TUNNELS_PER_ADDRESS_MAX: usize = 16;
 /// Datagrams that wait for one tunnel. Further ones are dropped, as a network would.
-const SEND_QUEUE: usize = 64;
+const SEND_QUEUE_DATAGRAMS: usize = 64;
 /// Datagrams from all tunnels that wait for QUIC or gossip to take them. Further ones wait in the
 /// kernel.
-const RECEIVE_QUEUE: usize = 256;
-/// The read-ahead of one tunnel.
+const RECEIVE_QUEUE_DATAGRAMS: usize = 256;
+/// The size of each tunnel's read buffer.
 const READ_AHEAD_BYTES: usize = 4096;
 /// Tunnels use QUIC's timeouts. A tunnel must open within the time for a handshake, and ends once
 /// nothing has arrived for as long as a QUIC connection may be silent.
@@ -51,13 +51,14 @@ pub type TunnelDatagram = (SocketAddr, Vec<u8>);
 #[derive(Debug)]
 pub struct DatagramTunnels {
     local: SocketAddr,
-    open: Mutex<BTreeMap<SocketAddr, Tunnel>>,
-    received: mpsc::Sender<TunnelDatagram>,
+    by_remote: Mutex<BTreeMap<SocketAddr, Tunnel>>,
+    received_sender: mpsc::Sender<TunnelDatagram>,
 }
 
 #[derive(Debug)]
 struct Tunnel {
-    /// The datagrams to send, each after its length. The channel closes when the tunnel ends.
+    /// The datagrams to send, each prefixed with its length. The channel closes when the tunnel
+    /// ends.
     queue: mpsc::Sender<Vec<u8>>,
     /// Whether the remote end has dialled the tunnel.
     is_accepted: bool,
@@ -69,18 +70,18 @@ impl DatagramTunnels {
     /// their datagrams will arrive.
     #[must_use]
     pub fn new(local: SocketAddr) -> (Arc<Self>, mpsc::Receiver<TunnelDatagram>) {
-        let (received, receiver) = mpsc::channel(RECEIVE_QUEUE);
+        let (received_sender, receiver) = mpsc::channel(RECEIVE_QUEUE_DATAGRAMS);
         let tunnels = Self {
             local,
-            open: Mutex::default(),
-            received,
+            by_remote: Mutex::default(),
+            received_sender,
         };
         (Arc::new(tunnels), receiver)
     }
 
     /// Accepts tunnels on the TCP port with the same number as the UDP socket's, until the handle
-    /// is dropped. Gossip uses this. QUIC's tunnels share their port with streams, so they arrive
-    /// through the TCP pool instead.
+    /// is dropped. Gossip uses this. QUIC's tunnels share their port with the transport over TLS
+    /// and TCP, so `tcp::pool` accepts them instead.
     ///
     /// # Errors
     /// Fails if the port cannot be bound.
@@ -98,7 +99,8 @@ impl DatagramTunnels {
     /// before it has connected.
     pub fn dial(&self, remote: SocketAddr) {
         let local = self.local;
-        self.insert(remote, false, async move {
+        let is_accepted = false;
+        self.start_tunnel(remote, is_accepted, async move {
             let mut stream = super::socket::connect(local, remote, &TIMING).await?;
             stream.write_u8(GREETING).await?;
             expect_greeting(&mut stream).await?;
@@ -108,7 +110,8 @@ impl DatagramTunnels {
 
     /// Takes over an accepted connection, of which nothing has been read.
     pub(super) fn admit(&self, mut stream: TcpStream, remote: SocketAddr) {
-        self.insert(remote, true, async move {
+        let is_accepted = true;
+        self.start_tunnel(remote, is_accepted, async move {
             super::socket::configure_socket(&stream, &TIMING)?;
             expect_greeting(&mut stream).await?;
             stream.write_u8(GREETING).await?;
@@ -119,8 +122,8 @@ impl DatagramTunnels {
     /// Queues a datagram, or drops it if the queue is full. Returns `false` only if no tunnel to
     /// `remote` is open.
     pub fn send(&self, remote: SocketAddr, datagram: &[u8]) -> bool {
-        let open = lock(&self.open);
-        let Some(tunnel) = open.get(&remote).filter(|tunnel| !tunnel.queue.is_closed()) else {
+        let tunnels = lock(&self.by_remote);
+        let Some(tunnel) = tunnels.get(&remote).filter(|tunnel| !tunnel.queue.is_closed()) else {
             return false;
         };
         if let Ok(length) = u16::try_from(datagram.len()) {
@@ -133,38 +136,38 @@ impl DatagramTunnels {
 
     /// Starts a tunnel on the connection that `opening` yields. Does nothing if a tunnel to
     /// `remote` exists or a limit is reached.
-    fn insert(
+    fn start_tunnel(
         &self,
         remote: SocketAddr,
         is_accepted: bool,
         opening: impl Future<Output = io::Result<TcpStream>> + Send + 'static,
     ) {
-        let mut open = lock(&self.open);
-        open.retain(|_, tunnel| !tunnel.queue.is_closed());
+        let mut tunnels = lock(&self.by_remote);
+        tunnels.retain(|_, tunnel| !tunnel.queue.is_closed());
         let same_direction = || {
-            open.iter()
+            tunnels.iter()
                 .filter(|(_, tunnel)| tunnel.is_accepted == is_accepted)
         };
-        let from_host =
+        let accepted_from_same_host =
             same_direction().filter(|(other, _)| is_accepted && other.ip() == remote.ip());
-        if open.contains_key(&remote)
+        if tunnels.contains_key(&remote)
             || same_direction().count() >= TUNNELS_MAX
-            || from_host.count() >= TUNNELS_PER_ADDRESS_MAX
+            || accepted_from_same_host.count() >= TUNNELS_PER_ADDRESS_MAX
         {
             return;
         }
-        let (queue, mut queued) = mpsc::channel(SEND_QUEUE);
-        let received = self.received.clone();
-        let carry = async move {
+        let (queue, mut queued) = mpsc::channel(SEND_QUEUE_DATAGRAMS);
+        let received_sender = self.received_sender.clone();
+        let run_tunnel = async move {
             let mut stream = timeout(TIMING.handshake_timeout, opening).await??;
             let (reader, writer) = stream.split();
             tokio::select! {
-                ended = read(reader, remote, &received) => ended,
-                ended = write(writer, &mut queued) => ended,
+                ended = read_datagrams(reader, remote, &received_sender) => ended,
+                ended = write_datagrams(writer, &mut queued) => ended,
             }
         };
         let task = tokio::spawn(async move {
-            if let Err(error) = carry.await {
+            if let Err(error) = run_tunnel.await {
                 debug!(%remote, %error, "a tunnel ended");
             }
         });
@@ -173,7 +176,7 @@ impl DatagramTunnels {
             is_accepted,
             _task: AbortOnDropHandle::new(task),
         };
-        open.insert(remote, tunnel);
+        tunnels.insert(remote, tunnel);
     }
 }
 
@@ -185,11 +188,11 @@ async fn expect_greeting(stream: &mut TcpStream) -> io::Result<()> {
     }
 }
 
-/// Forwards a tunnel's datagrams to `received`, until the tunnel fails or falls silent.
-async fn read(
+/// Forwards a tunnel's datagrams to `received_sender`, until the tunnel fails or falls silent.
+async fn read_datagrams(
     reader: ReadHalf<'_>,
     remote: SocketAddr,
-    received: &mpsc::Sender<TunnelDatagram>,
+    received_sender: &mpsc::Sender<TunnelDatagram>,
 ) -> io::Result<()> {
     let mut reader = BufReader::with_capacity(READ_AHEAD_BYTES, reader);
     loop {
@@ -203,16 +206,16 @@ async fn read(
             Ok(datagram)
         };
         let datagram = timeout(TIMING.silence_timeout, next).await??;
-        if received.send((remote, datagram)).await.is_err() {
+        if received_sender.send((remote, datagram)).await.is_err() {
             return Ok(());
         }
     }
 }
 
 /// Writes the queued datagrams, as many as are ready with each system call.
-async fn write(mut writer: WriteHalf<'_>, queued: &mut mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
+async fn write_datagrams(mut writer: WriteHalf<'_>, queued: &mut mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
     let mut datagrams = Vec::new();
-    while queued.recv_many(&mut datagrams, SEND_QUEUE).await > 0 {
+    while queued.recv_many(&mut datagrams, SEND_QUEUE_DATAGRAMS).await > 0 {
         let bytes = datagrams.concat();
         datagrams.clear();
         writer.write_all(&bytes).await?;
@@ -228,29 +231,29 @@ mod tests {
     /// Connects to `tunnels`, and returns the stream if the greeting is echoed.
     async fn greet(tunnels: &DatagramTunnels, greeting: u8) -> Option<TcpStream> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let near = TcpStream::connect(listener.local_addr().unwrap()).await;
-        let mut near = near.unwrap();
-        let (far, remote) = listener.accept().await.unwrap();
-        near.write_u8(greeting).await.unwrap();
-        tunnels.admit(far, remote);
-        expect_greeting(&mut near).await.ok().map(|()| near)
+        let dialled = TcpStream::connect(listener.local_addr().unwrap()).await;
+        let mut dialled = dialled.unwrap();
+        let (accepted, remote) = listener.accept().await.unwrap();
+        dialled.write_u8(greeting).await.unwrap();
+        tunnels.admit(accepted, remote);
+        expect_greeting(&mut dialled).await.ok().map(|()| dialled)
     }
 
     #[tokio::test]
     async fn datagrams_pass_both_ways_up_to_their_limit() {
         let (tunnels, mut received) = DatagramTunnels::new(([127, 0, 0, 1], 0).into());
         assert!(greet(&tunnels, b'G').await.is_none());
-        let mut near = greet(&tunnels, GREETING).await.unwrap();
-        let remote = near.local_addr().unwrap();
+        let mut dialled = greet(&tunnels, GREETING).await.unwrap();
+        let remote = dialled.local_addr().unwrap();
         let largest = vec![7; DATAGRAM_BYTES_MAX];
-        near.write_u16(DATAGRAM_BYTES_MAX as u16).await.unwrap();
-        near.write_all(&largest).await.unwrap();
+        dialled.write_u16(DATAGRAM_BYTES_MAX as u16).await.unwrap();
+        dialled.write_all(&largest).await.unwrap();
         assert_eq!(received.recv().await, Some((remote, largest)));
         assert!(tunnels.send(remote, b"ab"));
-        assert_eq!(near.read_u32().await.unwrap().to_be_bytes(), *b"\0\x02ab");
+        assert_eq!(dialled.read_u32().await.unwrap().to_be_bytes(), *b"\0\x02ab");
 
-        near.write_u16(DATAGRAM_BYTES_MAX as u16 + 1).await.unwrap();
-        let closed = timeout(TIMING.silence_timeout / 2, near.read_u8())
+        dialled.write_u16(DATAGRAM_BYTES_MAX as u16 + 1).await.unwrap();
+        let closed = timeout(TIMING.silence_timeout / 2, dialled.read_u8())
             .await
             .unwrap();
         assert!(closed.is_err() && !tunnels.send(remote, b"ab"));

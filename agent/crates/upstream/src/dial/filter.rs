@@ -1,13 +1,14 @@
 //! Decides which addresses the agent connects to on behalf of clients (security rule S2 in
 //! `docs/dev/requirements.md`).
 //!
-//! Private networks are allowed, because registries live there. The filter refuses addresses that
-//! could only turn the agent against its own host or cloud: loopback, link-local, metadata
-//! services, broadcast, multicast and the agent itself.
+//! Private networks are allowed, because registries live there. The filter refuses addresses with
+//! which a client could turn the agent against its own host or cloud: loopback, link-local,
+//! metadata services, broadcast, multicast and the agent itself.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// The reason an address is refused.
+/// The reason that an address is refused. A host is *configured* if the agent's configuration names
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RefusedAddress {
     /// A cloud's metadata or credential service. Refused even if configured.
@@ -64,41 +65,44 @@ const METADATA_NAMES: [&str; 7] = [
     "metadata.tencentyun.com",
 ];
 
-/// Checks a canonical name that a proxy will resolve, so that the agent never learns its address.
+/// Checks a host name by its text alone. This is for a name that a forward proxy will resolve,
+/// whose address the agent therefore never learns. The name must be in lower case, without a
+/// trailing dot.
 pub(super) fn check_name(name: &str) -> Result<(), RefusedAddress> {
     let last_label = name.rsplit('.').next().unwrap_or_default();
     if METADATA_NAMES.contains(&name) {
         Err(RefusedAddress::Metadata)
     } else if last_label.starts_with(|first: char| first.is_ascii_digit()) {
-        // No top-level domain starts with a digit, but `127.1` and `0x7f000001` do.
+        // No top-level domain starts with a digit, but the last labels of `127.1` and `0x7f000001`
+        // do.
         Err(RefusedAddress::AmbiguousNumericHost)
     } else {
         Ok(())
     }
 }
 
-/// Checks one address. `may_be_local` means that its host is named in the configuration, and
-/// `listeners` are the addresses on which this agent listens.
+/// Checks one address. `may_be_local` allows loopback and link-local addresses, and is set for a
+/// configured host. `listeners` are the addresses on which this agent listens.
 pub fn check_address(
     address: SocketAddr,
     may_be_local: bool,
     listeners: &[SocketAddr],
 ) -> Result<(), RefusedAddress> {
-    let kind = match address.ip() {
+    let refusal = match address.ip() {
         IpAddr::V4(ip) => classify_v4(ip),
         IpAddr::V6(ip) => classify_v6(ip),
     };
-    match kind {
+    match refusal {
         Some(RefusedAddress::Loopback | RefusedAddress::LinkLocal) if may_be_local => {}
         Some(reason) => return Err(reason),
         None => {}
     }
-    let listens = |listener: &SocketAddr| {
+    let accepts_address = |listener: &SocketAddr| {
         listener.port() == address.port()
             && (listener.ip() == address.ip().to_canonical()
                 || listener.ip().is_unspecified() && is_on_this_host(address.ip()))
     };
-    if listeners.iter().any(listens) {
+    if listeners.iter().any(accepts_address) {
         Err(RefusedAddress::ThisAgent)
     } else {
         Ok(())
@@ -143,23 +147,23 @@ fn classify_v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
 /// or ISATAP (RFC 5214).
 fn embedded_v4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f, g, h] = ip.segments();
-    let from = |high: u16, low: u16| {
+    let from_halves = |high: u16, low: u16| {
         let [w, x] = high.to_be_bytes();
         let [y, z] = low.to_be_bytes();
         Ipv4Addr::new(w, x, y, z)
     };
     match (a, b, c, d, e, f) {
-        (0, 0, 0, 0, 0, 0 | 0xffff) | (0x64, 0xff9b, 0, 0, 0, 0) => Some(from(g, h)),
-        (0, 0, 0, 0, 0xffff, 0) | (0x64, 0xff9b, 1, ..) => Some(from(g, h)),
-        (0x2002, ..) => Some(from(b, c)),
-        (0x2001, 0, ..) => Some(from(!g, !h)),
-        (_, _, _, _, 0 | 0x200, 0x5efe) => Some(from(g, h)),
+        (0, 0, 0, 0, 0, 0 | 0xffff) | (0x64, 0xff9b, 0, 0, 0, 0) => Some(from_halves(g, h)),
+        (0, 0, 0, 0, 0xffff, 0) | (0x64, 0xff9b, 1, ..) => Some(from_halves(g, h)),
+        (0x2002, ..) => Some(from_halves(b, c)),
+        (0x2001, 0, ..) => Some(from_halves(!g, !h)),
+        (_, _, _, _, 0 | 0x200, 0x5efe) => Some(from_halves(g, h)),
         _ => None,
     }
 }
 
-/// Returns whether an address is this host's, by trying to bind it. With ip_nonlocal_bind every
-/// address counts as local, which errs on the side of refusing.
+/// Returns whether an address is this host's, by trying to bind it. With the sysctl
+/// `ip_nonlocal_bind`, every address counts as local, which errs on the side of refusing.
 fn is_on_this_host(ip: IpAddr) -> bool {
     UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
 }
@@ -168,6 +172,9 @@ fn is_on_this_host(ip: IpAddr) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    const CONFIGURED: bool = true;
+    const NOT_CONFIGURED: bool = false;
 
     fn check(ip: &str, may_be_local: bool) -> Result<(), RefusedAddress> {
         check_address(SocketAddr::new(ip.parse().unwrap(), 443), may_be_local, &[])
@@ -192,8 +199,8 @@ mod tests {
             ("fe80::1", LinkLocal),
             ("::ffff:169.254.1.1", LinkLocal),
         ] {
-            assert_eq!(check(ip, false), Err(reason), "{ip}");
-            assert_eq!(check(ip, true), Ok(()), "{ip} configured");
+            assert_eq!(check(ip, NOT_CONFIGURED), Err(reason), "{ip}");
+            assert_eq!(check(ip, CONFIGURED), Ok(()), "{ip} configured");
         }
         for (ip, reason) in [
             ("169.254.169.254", Metadata),
@@ -211,8 +218,8 @@ mod tests {
             ("255.255.255.255", NotUnicast),
             ("ff02::1", NotUnicast),
         ] {
-            assert_eq!(check(ip, false), Err(reason), "{ip}");
-            assert_eq!(check(ip, true), Err(reason), "{ip} configured");
+            assert_eq!(check(ip, NOT_CONFIGURED), Err(reason), "{ip}");
+            assert_eq!(check(ip, CONFIGURED), Err(reason), "{ip} configured");
         }
         for ip in [
             "10.77.0.1",
@@ -225,7 +232,7 @@ mod tests {
             "64:ff9b::808:808",
             "2001:db8::5efe:10.0.0.1",
         ] {
-            assert_eq!(check(ip, false), Ok(()), "{ip}");
+            assert_eq!(check(ip, NOT_CONFIGURED), Ok(()), "{ip}");
         }
     }
 
@@ -250,12 +257,12 @@ mod tests {
     }
 
     #[test]
-    fn only_own_listeners_are_refused() {
-        let at = |text: &str| {
+    fn the_agents_own_listeners_are_refused_and_other_ports_are_not() {
+        let check_socket_address = |text: &str| {
             check_address(
                 text.parse().unwrap(),
-                true,
-                &["127.0.0.1:65001", "[::]:65002"].map(|own| own.parse().unwrap()),
+                CONFIGURED,
+                &["127.0.0.1:65001", "[::]:65002"].map(|listener| listener.parse().unwrap()),
             )
         };
         for own in [
@@ -264,16 +271,16 @@ mod tests {
             "127.0.0.1:65002",
             "127.0.0.2:65002",
         ] {
-            assert_eq!(at(own), Err(RefusedAddress::ThisAgent), "{own}");
+            assert_eq!(check_socket_address(own), Err(RefusedAddress::ThisAgent), "{own}");
         }
-        // No host has an address in 192.0.2.0/24.
+        // 192.0.2.0/24 is reserved for documentation, so this host has no address there.
         for other in [
             "127.0.0.1:5000",
             "127.0.0.2:65001",
             "192.0.2.1:65001",
             "192.0.2.1:65002",
         ] {
-            assert_eq!(at(other), Ok(()), "{other}");
+            assert_eq!(check_socket_address(other), Ok(()), "{other}");
         }
     }
 }

@@ -1,7 +1,9 @@
-//! The messages between an agent and its successor, which may be of another release.
+//! The messages with which a retired agent reads the rest of its clients' blobs from its successor,
+//! which may be of another release.
 //!
-//! A frame is its kind, a length of 32 bits and a body. A connection carries one request, the
-//! result of opening it, its bytes, and the result of reading them. All but the bytes are JSON.
+//! A frame consists of one byte for its kind, a length of 32 bits and a body. A connection carries
+//! one request. The successor replies with the result of opening the read, then the blob's bytes,
+//! and then the result of reading them. The request and both results are JSON.
 
 use std::io;
 
@@ -18,24 +20,25 @@ use crate::pull::error::PullError;
 use crate::pull::request::BlobStream;
 use crate::pull::task_read::{Delivered, TaskRead};
 
-// The kinds of frames.
-const JSON: u8 = b'j';
-const BYTES: u8 = b'b';
+const JSON_FRAME: u8 = b'j';
+const BYTES_FRAME: u8 = b'b';
 
-/// No chunk of a read is longer than a piece.
+/// A frame of bytes has one chunk of a read, and no chunk is longer than a piece.
 const FRAME_BYTES_MAX: u32 = PieceSize::MAX_BYTES;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Asks for the bytes of a read that have not been delivered.
+    /// Asks for the bytes of a read that have not been delivered to the client.
     Read(TaskRead, Delivered),
-    /// The arguments of `wrong_bytes::notify`: a task, the number of members to tell, and a notice
-    /// about the task's wrong bytes. The reply [`PullError::UnsafeResume`] means that some member
-    /// has recorded the damage, refuses a client's resumption, or has discarded its copy.
+    /// Has the successor call `wrong_bytes::notify` with a task, the number of other members to
+    /// tell, and a notice about the task's wrong bytes. The protocol has no boolean reply, so
+    /// [`PullError::UnsafeResume`] stands for `true`: some member has recorded that the bytes were
+    /// wrong, refuses to let a client resume its download, or has discarded its copy of the blob.
     Notify(TaskId, usize, DamageNotice),
 }
 
-/// Sends a request and returns its bytes. A broken connection is [`PullError::Stopping`].
+/// Sends a request, and returns the bytes of the reply. A broken connection is
+/// [`PullError::Stopping`].
 pub(super) async fn request(
     mut connection: UnixStream,
     request: &Request,
@@ -53,10 +56,11 @@ pub(super) async fn request(
     Ok(chunks.boxed())
 }
 
-/// Returns the next bytes, or `None` for a result without an error.
+/// Reads the next frame. Returns its bytes, or `None` if it has a successful result, or the error
+/// if it has a failed one.
 async fn next_chunk(connection: &mut UnixStream) -> Result<Option<Bytes>, PullError> {
     match receive(connection).await.or(Err(PullError::Stopping))? {
-        (BYTES, bytes) => Ok(Some(bytes)),
+        (BYTES_FRAME, bytes) => Ok(Some(bytes)),
         (_, result) => parse::<Result<(), PullError>>(&result)?.map(|()| None),
     }
 }
@@ -66,16 +70,16 @@ pub(super) async fn serve<F>(mut connection: UnixStream, open: impl FnOnce(Reque
 where
     F: Future<Output = Result<BlobStream, PullError>>,
 {
-    let Ok((_, request)) = receive(&mut connection).await else {
+    let Ok((_kind, request)) = receive(&mut connection).await else {
         return;
     };
     let (mut incoming, mut outgoing) = connection.split();
     let send_all = async {
-        let mut bytes = open(parse(&request)?).await?;
-        let opened = send_json(&mut outgoing, &Ok::<(), ()>(())).await;
-        opened.or(Err(PullError::Abandoned))?;
-        while let Some(bytes) = bytes.try_next().await? {
-            send(&mut outgoing, BYTES, &bytes)
+        let mut chunks = open(parse(&request)?).await?;
+        let sent = send_json(&mut outgoing, &Ok::<(), ()>(())).await;
+        sent.or(Err(PullError::Abandoned))?;
+        while let Some(bytes) = chunks.try_next().await? {
+            send(&mut outgoing, BYTES_FRAME, &bytes)
                 .await
                 .or(Err(PullError::Abandoned))?;
         }
@@ -97,7 +101,7 @@ fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, PullError> {
 }
 
 async fn send_json(to: &mut (impl AsyncWrite + Unpin), value: &impl Serialize) -> io::Result<()> {
-    send(to, JSON, &serde_json::to_vec(value)?).await
+    send(to, JSON_FRAME, &serde_json::to_vec(value)?).await
 }
 
 async fn send(to: &mut (impl AsyncWrite + Unpin), kind: u8, body: &[u8]) -> io::Result<()> {
@@ -136,7 +140,8 @@ mod tests {
             length: 3,
             checksum: Some(7),
         };
-        let read = TaskRead::from(BlobRequest::whole(task, 9, upstream_request.clone()));
+        let blob_length = 9;
+        let read = TaskRead::from(BlobRequest::whole(task, blob_length, upstream_request.clone()));
         let blob = json!({
             "task": task,
             "length": 9,
@@ -158,7 +163,7 @@ mod tests {
             json!({ "Read": [{ "Blob": blob }, { "length": 3, "checksum": 7 }] })
         );
         assert_eq!(
-            to_value(TaskRead::FromPeers(task, 9, 1..2)).unwrap(),
+            to_value(TaskRead::FromPeers(task, blob_length, 1..2)).unwrap(),
             json!({ "FromPeers": [task, 9, { "start": 1, "end": 2 }] })
         );
         assert_eq!(
