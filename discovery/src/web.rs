@@ -25,7 +25,7 @@ use crate::file::{FILE_BYTES_MAX, decode, parse_and_log};
 use crate::list::{REFRESH_INTERVAL, SeedList};
 use crate::update::format_error_chain;
 
-/// Timeout for the whole response. The request is retried later.
+/// Timeout for the whole response. After a timeout, the request is retried with a backoff.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type WebClient = Client<HttpsConnector<HttpConnector<Resolver>>, Empty<&'static [u8]>>;
@@ -40,7 +40,8 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
         let wait = if current.is_ok() {
             REFRESH_INTERVAL
         } else {
-            backoff.failed(rand::random())
+            let jitter = rand::random();
+            backoff.failed(jitter)
         };
         if previous.as_ref() != Some(&current) {
             match &current {
@@ -59,19 +60,21 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
             }
             previous = Some(current);
         }
-        if !list.resolve_names_for(wait).await {
+        // The list's host names are resolved during the wait for the next poll.
+        let has_receiver = list.resolve_names_for(wait).await;
+        if !has_receiver {
             return;
         }
     }
 }
 
-/// Fetches the list, and returns it in the format of `file`. The error is a text for the log.
+/// Fetches the list, and returns it with one address per line. The error is a text for the log.
 async fn fetch(url: &Uri) -> Result<String, String> {
-    let answer = async {
+    let fetch_text = async {
         let request = Request::get(url)
             .body(Empty::new())
             .map_err(|error| error.to_string())?;
-        let response = client()?
+        let response = build_client()?
             .request(request)
             .await
             .map_err(|error| format_error_chain(&error))?;
@@ -87,29 +90,29 @@ async fn fetch(url: &Uri) -> Result<String, String> {
             )
         })?;
         let text = decode(&body.to_bytes()).ok_or("the response is not text")?;
-        // Convert a JSON array to the file format.
+        // A response that is no JSON array is assumed to have one address per line already.
         Ok(serde_json::from_str::<Vec<String>>(&text)
             .map_or(text, |addresses| addresses.join("\n")))
     };
-    tokio::time::timeout(RESPONSE_TIMEOUT, answer)
+    tokio::time::timeout(RESPONSE_TIMEOUT, fetch_text)
         .await
         .unwrap_or_else(|_| Err("the request timed out".to_owned()))
 }
 
-/// Builds a new client for each request, since requests are rare and the system's trust store may
-/// change.
-fn client() -> Result<WebClient, String> {
+/// Each request gets a new client, since requests are rare and the system's trust store may change.
+fn build_client() -> Result<WebClient, String> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let connector = HttpsConnectorBuilder::new().with_provider_and_native_roots(provider);
     let connector = connector
         .map_err(|error| format!("the system's certificate authorities cannot be read: {error}"))?;
-    let mut plain = HttpConnector::new_with_resolver(Resolver);
-    plain.enforce_http(false);
+    let mut tcp_connector = HttpConnector::new_with_resolver(Resolver);
+    // This connector also carries `https` URLs, for which the wrapper adds TLS.
+    tcp_connector.enforce_http(false);
     let connector = connector.https_or_http().enable_http1();
-    Ok(Client::builder(TokioExecutor::new()).build(connector.wrap_connector(plain)))
+    Ok(Client::builder(TokioExecutor::new()).build(connector.wrap_connector(tcp_connector)))
 }
 
-/// [`lookup_host`], in the form that hyper takes.
+/// Lets hyper resolve host names with [`lookup_host`].
 #[derive(Clone)]
 struct Resolver;
 
@@ -144,7 +147,7 @@ mod tests {
     use super::*;
     use crate::index::SourceId;
 
-    /// Starts a server that returns the given status and body.
+    /// Starts a server that responds with the status and body that `reply` has at that time.
     async fn serve(reply: Arc<Mutex<(u16, String)>>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -164,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_list_is_followed_and_stays_while_the_server_is_down() {
+    async fn the_list_arrives_once_the_server_is_up() {
         let reply = Arc::new(Mutex::new((503, "10.0.0.9:8002".to_owned())));
         let url: Uri = format!(
             "http://{}/peers?region=eu&availabilityZone=a",
@@ -173,7 +176,7 @@ mod tests {
         .parse()
         .unwrap();
         let (updates, mut receiver) = mpsc::channel(1);
-        let follower = tokio::spawn(run(url.clone(), SeedList::new(SourceId(3), updates)));
+        let poller = tokio::spawn(run(url.clone(), SeedList::new(SourceId(3), updates)));
         assert_eq!(
             fetch(&url).await,
             Err("the server returned 503 Service Unavailable".to_owned())
@@ -194,6 +197,6 @@ mod tests {
                 .is_err_and(|error| error.contains("larger than"))
         );
         drop(receiver);
-        follower.await.unwrap();
+        poller.await.unwrap();
     }
 }

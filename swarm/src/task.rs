@@ -14,28 +14,28 @@
 //! - [`action`] lists the actions.
 //! - [`link`] talks to the current home.
 //! - `offers` connects to neighbours and records which pieces they offer.
-//! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
+//! - [`neighbour`] has the state of one peer, and [`pick`] chooses the piece to request from it.
 //! - `imports` tracks the pieces that this node brings into its zone.
-//! - `stripes` divides the blob among the neighbours that have all of it.
+//! - `stripes` divides the requests for pieces among the neighbours that have the whole blob.
 //! - [`upstream_runs`] controls the runs (range requests) to the upstream, and hedges a slow one
 //!   with a second request.
 //! - `upstream_trial` switches to the upstream if that is far faster than the peers. `trial_state`
-//!   holds its state.
-//! - `pieces` tracks held and wanted pieces, and `unannounced` collects the new ones that
+//!   has the trial's state.
+//! - `pieces` tracks stored and wanted pieces, and `unannounced` collects the new ones that
 //!   neighbours must be told about.
 //! - `partial_read` limits the pull to the pieces that readers want, if they do not want all. Such
 //!   a pull is a *partial read*.
 //! - `no_ranges` handles upstreams that ignore range requests.
-//! - [`fallback`] alone decides that a reader has waited too long for the peers or the home.
-//!   `stall` times the waits for pieces that a peer offers but does not deliver.
-//! - `alarm` schedules the next wake-up.
+//! - [`fallback`] is the only module that decides that a reader has waited too long for the peers
+//!   or the home, and must get its piece from the upstream.
+//! - `stall` measures how long readers wait for pieces that a peer offers but does not deliver.
+//! - `alarm` schedules the next wake-up, and notices when a wake-up is late.
 //!
 //! The downloader never sees bytes. The caller tells it about a piece after verifying and storing
 //! it.
 //!
-//! A *reader* is a response that is being streamed to a local client. A *turn* is a peer's
-//! permission to request one *batch* of consecutive pieces now. A *sign of life* is any packet from
-//! a member.
+//! A *turn* is a peer's permission to request one *batch* of consecutive pieces now. A *sign of
+//! life* is any packet from a member.
 //!
 //! A *call* is a request to the home. `Register` joins the task, `PullPiece` asks for a lease or
 //! for the holders of pieces, and `ReportPiece` lists the pieces that have arrived.
@@ -98,6 +98,7 @@ pub struct Downloader {
     has_zones: bool,
     pieces: Pieces,
     neighbours: BTreeMap<NodeId, Neighbour>,
+    /// The state of the calls to the current home.
     link: HomeLink,
     upstream: UpstreamRuns,
     turn_requests: TurnRequests,
@@ -105,8 +106,8 @@ pub struct Downloader {
     stalled: StalledPieces,
     /// The state of the trial that compares the upstream's rate with the peers'.
     trial: TrialState,
-    /// Whether the upstream has won the last trial. It is `None` unless a result waits for
-    /// `poll_upstream_won_trial` to take it.
+    /// Whether the last trial has found the upstream far faster than the peers. It is `None` unless
+    /// a result waits for `poll_upstream_won_trial` to take it.
     has_upstream_won_trial: Option<bool>,
     /// How long each peer may be silent before its requests fail.
     timeouts: SilenceEstimator,
@@ -116,24 +117,24 @@ pub struct Downloader {
     rng: StdRng,
 }
 
-/// The local clients that are reading the blob.
+/// The blob's readers, and how far ahead of them pieces are fetched.
 #[derive(Debug, Default)]
 struct Readers {
     waiting: BTreeMap<ReaderId, WaitingReader>,
     /// Whether the blob is being prefetched.
     is_prefetch: bool,
-    /// The number of pieces that may be fetched ahead of the furthest reader. `None` means that
-    /// there is no limit.
+    /// The size of the *window*: the number of pieces that may be fetched ahead of the reader that
+    /// has advanced furthest. `None` means that there is no limit.
     window_piece_count: Option<u32>,
     /// The index of the first piece beyond that window. It is `None` without a window, and while
-    /// the rest of the blob must come in one response (`move_window`).
+    /// the rest of the blob must come in one response of the upstream (see `move_window`).
     window_end: Option<u32>,
     /// Whether the upstream may refuse any request after the next one, for example because a token
     /// expires.
     next_request_may_be_last: bool,
 }
 
-/// The piece that a local client is waiting for.
+/// The piece that a reader is waiting for, and since when.
 #[derive(Clone, Copy, Debug)]
 struct WaitingReader {
     piece: PieceIndex,
@@ -141,18 +142,19 @@ struct WaitingReader {
 }
 
 impl Downloader {
-    /// Creates a downloader that already holds `have`. `seed` seeds the tie-breaks.
+    /// Creates a downloader for a blob of which `stored_pieces` are already there. `rng_seed`
+    /// determines its random choices, such as the jitter of backoffs.
     ///
     /// `homes` lists the homes to try, best first. It ends with this node, since a node that
     /// reaches no other member is its own home. If the list is empty, everything is fetched from
-    /// the registry.
+    /// the upstream.
     #[must_use]
     pub fn new(
         id: TaskId,
         geometry: Geometry,
-        have: Bitmap,
+        stored_pieces: Bitmap,
         homes: Vec<NodeId>,
-        seed: u64,
+        rng_seed: u64,
         now: Instant,
     ) -> Self {
         let mut downloader = Self {
@@ -162,8 +164,8 @@ impl Downloader {
             is_scattered: false,
             pieces_per_batch_min: 1,
             has_zones: false,
-            upstream: UpstreamRuns::new(&have, now),
-            pieces: Pieces::new(have),
+            upstream: UpstreamRuns::new(&stored_pieces, now),
+            pieces: Pieces::new(stored_pieces),
             neighbours: BTreeMap::new(),
             link: HomeLink::new(homes, now),
             turn_requests: TurnRequests::default(),
@@ -175,7 +177,7 @@ impl Downloader {
             unannounced: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
             actions: VecDeque::new(),
-            rng: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(rng_seed),
         };
         downloader.advance(now);
         downloader
@@ -191,14 +193,15 @@ impl Downloader {
         self.is_scattered = is_scattered;
     }
 
-    /// Makes this the pull of a part, which is a slice of a large file that is shared as a task of
-    /// its own. The whole file has `length` bytes. Call this before the first event.
+    /// Makes this the pull of a part of a file that has `length` bytes. The pull's batches are then
+    /// at least as large as the pieces that the whole file would have. Call this before the first
+    /// event.
     pub(crate) fn set_whole_file_length(&mut self, length: u64) {
         self.pieces_per_batch_min = batch::piece_count_min_for_part(&self.geometry, length);
     }
 
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
-    /// Neither helps if the agent's own bandwidth limit is what makes them slow.
+    /// Neither helps if the agent's own bandwidth limit is what makes the run or the peers slow.
     pub fn set_may_replace_slow_sources(&mut self, may_replace_slow: bool) {
         self.upstream.may_replace_slow_sources = may_replace_slow;
     }
@@ -207,7 +210,8 @@ impl Downloader {
     /// that a client needs. The reader of a large file uses them to start later parts early.
     #[must_use]
     pub fn extra_runs_max(&self) -> usize {
-        // The upstream's rate limits leave this node only one run.
+        // The following flag is set when the upstream's rate limits have brought this node down to
+        // one run.
         if self.upstream.advice.is_limited_to_one_run {
             0
         } else {
@@ -252,7 +256,7 @@ impl Downloader {
         self.link.registered_home()
     }
 
-    /// Whether every piece is held.
+    /// Whether every piece is stored.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.pieces.stored().is_full()
@@ -281,18 +285,19 @@ impl Downloader {
         response: &RegisterResponse,
         now: Instant,
     ) {
-        // A Register lists the runs in progress, and `move_to_new_leases` attaches the leases that
-        // the home grants for them. The home knows no run that began after the Register was sent.
-        let began_since = |sent| self.upstream.has_run_started_since(sent);
-        if self
-            .link
-            .record_registered(home, self.pieces.stored(), began_since, now)
-        {
+        // A Register lists the runs in progress, and the home grants leases for them, which
+        // `move_to_new_leases` attaches to the runs. The home does not know of a run that began
+        // after the Register was sent.
+        let has_run_started_since = |sent_at| self.upstream.has_run_started_since(sent_at);
+        let is_current_home =
+            self.link
+                .record_registered(home, self.pieces.stored(), has_run_started_since, now);
+        if is_current_home {
             // If the upstream ignores ranges, the Register may have asked for a lease on the whole
             // blob (`no_ranges`).
             self.start_whole_if_leased(&response.leases, now);
-            let stopped = self.upstream.move_to_new_leases(home, &response.leases);
-            self.actions.extend(stopped);
+            let stop_actions = self.upstream.move_to_new_leases(home, &response.leases);
+            self.actions.extend(stop_actions);
             self.connect_to(&response.neighbours, now);
         }
         self.advance(now);
@@ -307,11 +312,12 @@ impl Downloader {
     ) {
         let is_current_home = self.link.record_pull_piece_response(home, now);
         match response {
-            // Ignore a former home. Its lease expires, or is revoked when this node registers there
-            // again.
+            // Ignore a former home. A lease that it has granted expires, or is revoked when this
+            // node registers there again.
             _ if !is_current_home => {}
             PullPieceResponse::Lease(lease) => {
-                // An offer is *withheld* if its peer has long left a request for a turn unanswered.
+                // An offer is *withheld* if the peer that made it has not answered this node's
+                // request for a turn for a long time.
                 self.forget_withheld_offers(lease.pieces.first, now);
                 let next_call_at = self.start_leased_run(home, lease, now);
                 self.start_trial_if_requested(lease.pieces);
@@ -324,8 +330,8 @@ impl Downloader {
                     self.tuning.urgent_retry_delay,
                     now,
                 );
-                // The home may have named holders for only some runs of a scattered pull, so ask
-                // again soon. `PULSE` is the usual interval for polling the home.
+                // The home may have named holders for only some of a scattered pull's ranges, so
+                // ask again soon. `PULSE` is the usual interval for polling the home.
                 let delay = if self.is_scattered {
                     times::REPEAT_DELAY_MIN
                 } else {
@@ -358,7 +364,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles the response to a ReportPiece for `lease`.
+    /// Handles the response to a ReportPiece. `lease` is the lease that the report was about, if
+    /// any.
     pub(crate) fn handle_report_piece_response(
         &mut self,
         home: NodeId,
@@ -368,10 +375,10 @@ impl Downloader {
     ) {
         let is_current_home = self.link.record_report_piece_response(home, now);
         if let Some(lease) = lease {
-            let stopped = self
+            let stop_actions = self
                 .upstream
                 .apply_lease_state((home, lease), response.lease);
-            self.actions.extend(stopped);
+            self.actions.extend(stop_actions);
             if is_current_home && response.lease == LeaseState::Over {
                 // Ask for the next run. A partial read does so even if the home has asked for a
                 // delay.
@@ -393,12 +400,12 @@ impl Downloader {
     /// Handles pieces from a peer, after they have been stored. They may be fewer than requested.
     pub fn handle_pieces(&mut self, peer: NodeId, pieces: PieceRange, now: Instant) {
         let neighbour = self.neighbours.get_mut(&peer);
-        let request = neighbour
+        let pending_request = neighbour
             .and_then(|neighbour| neighbour.record_delivery(pieces, self.tuning.batch_time, now));
         for piece in pieces.iter() {
             self.record_arrival(piece, now);
         }
-        if let Some((requested, duration)) = request {
+        if let Some((requested, duration)) = pending_request {
             self.stalled.record_piece_time(duration);
             // The peer may have sent only the start of the batch. The rest must be requested again.
             if requested != pieces {
@@ -410,15 +417,15 @@ impl Downloader {
     }
 
     /// The members whose liveness matters: the home if a response is pending, neighbours with a
-    /// pending turn or piece, and members that timed out as silent.
+    /// pending turn or piece, and members whose requests have timed out because they were silent.
     #[must_use]
     pub(crate) fn awaited_members(&self) -> Vec<NodeId> {
-        let asked = self
+        let awaited_neighbours = self
             .neighbours
             .iter()
             .filter(|(_, neighbour)| !neighbour.is_idle())
             .map(|(peer, _)| *peer);
-        asked
+        awaited_neighbours
             .chain(self.link.awaited_home())
             .chain(self.timeouts.timed_out())
             .collect()
@@ -431,8 +438,9 @@ impl Downloader {
             .get_mut(&peer)
             .and_then(|neighbour| neighbour.mark_alive(now));
         // A *gap* is the time for which a peer has owed a response and sent nothing. A long gap
-        // that ends with a sign of life lengthens the timeouts (`silence`). This gap starts at the
-        // earliest time since which any request has waited for this peer.
+        // that ends with a sign of life lengthens the timeouts (see the module `silence`). Several
+        // requests may have been waiting for this peer, and the gap starts with the earliest of
+        // those waits.
         let gap_start = [
             neighbour_silent_since,
             self.link.mark_alive(peer, now),
@@ -454,8 +462,8 @@ impl Downloader {
         self.alarm.invalidate_deadline();
     }
 
-    /// Handles the failure of the request that starts at `piece`. `kind` is `None` if the peer was
-    /// only busy.
+    /// Handles the failure of the request to `peer` for the batch that starts at `piece`. `kind` is
+    /// `None` if the peer was only busy.
     pub fn handle_batch_failed(
         &mut self,
         peer: NodeId,
@@ -491,8 +499,9 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles a completed upload to a neighbour. Fetched pieces that no neighbour has taken yet
-    /// hold back further runs, so an upload may let them continue.
+    /// Handles a completed upload to a neighbour. The node starts no further run while pieces from
+    /// the upstream have long waited for a neighbour to download them, so an upload may allow the
+    /// next run.
     pub fn handle_uploaded(&mut self, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.upstream.record_upload(piece);
@@ -502,7 +511,7 @@ impl Downloader {
 
     // === inputs: readers and time ===
 
-    /// Records that a local client is waiting for `piece`.
+    /// Records that a reader is waiting for `piece`.
     pub fn handle_reader_waiting(&mut self, reader: ReaderId, piece: PieceIndex, now: Instant) {
         let waiting = self
             .readers
@@ -516,14 +525,15 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Records that a client has received its data or disconnected.
+    /// Records that a reader no longer waits, because it has its piece or its client has
+    /// disconnected.
     pub fn handle_reader_gone(&mut self, reader: ReaderId, now: Instant) {
         self.readers.waiting.remove(&reader);
         self.advance(now);
     }
 
     /// Sets whether the blob is being prefetched. A prefetch requests little from peers, which
-    /// leaves the links to blobs that clients are reading.
+    /// leaves the bandwidth for the blobs that clients are reading.
     pub fn set_is_prefetch(&mut self, is_prefetch: bool, now: Instant) {
         if self.readers.is_prefetch != is_prefetch {
             self.readers.is_prefetch = is_prefetch;
@@ -579,8 +589,9 @@ impl Downloader {
                 }
             }
         }
-        // Expiry comes first, so that the pieces of dead requests can be requested again in this
-        // pass. The home comes last, so that its calls describe the state after all other steps.
+        // Expiry comes first, so that the pieces of expired requests can be requested again in this
+        // pass. The calls to the home (`drive_link`) come last, so that they describe the state
+        // after all other steps.
         self.expire_requests(now);
         self.announce_pieces(now);
         self.drive_exporter_sessions(now);
@@ -590,24 +601,25 @@ impl Downloader {
         self.drive_link(now);
     }
 
-    /// Clamps a run from the wire to this blob's pieces.
-    fn clamp_range(&self, run: PieceRange) -> Option<PieceRange> {
-        let count = run
+    /// Clamps a range that another member has sent to this blob's pieces. Returns `None` if no
+    /// piece is left.
+    fn clamp_range(&self, range: PieceRange) -> Option<PieceRange> {
+        let count = range
             .end()
             .min(self.geometry.pieces())
-            .saturating_sub(run.first.0);
+            .saturating_sub(range.first.0);
         (count > 0).then_some(PieceRange {
-            first: run.first,
+            first: range.first,
             count,
         })
     }
 
-    /// Reports to the home that `peer` has failed to deliver `pieces`. They are empty if what
-    /// failed was a session or a request for a turn.
+    /// Reports to the home that `peer` has failed to deliver `pieces`. `pieces` is empty if a
+    /// session or a request for a turn has failed.
     fn blame(&mut self, peer: NodeId, pieces: Vec<PieceRange>, kind: ErrorKind) {
-        // An unreachable home cannot receive a complaint about itself. A home that lacks a piece it
-        // offered must receive a complaint, though. Only the home can correct its list of holders,
-        // and until it does, it would not lease the piece.
+        // An unreachable home cannot receive a complaint about itself. A home that has failed in
+        // another way, such as by lacking a piece that it has offered, must receive one. Only the
+        // home can correct its list of holders, and until it does, it would not lease the piece.
         let can_be_told = |home: &NodeId| {
             *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
         };
@@ -631,52 +643,52 @@ impl Downloader {
     /// Returns the earliest time at which any timer of the task expires. The task wakes after at
     /// most `times::TIMEOUT`, even without a timer.
     fn next_deadline(&self, now: Instant) -> Instant {
-        let latest = now + times::TIMEOUT;
+        let latest_deadline = now + times::TIMEOUT;
         if self.is_complete() && self.unannounced.is_empty() {
-            return latest;
+            return latest_deadline;
         }
-        let requests = self
+        let request_deadlines = self
             .neighbours
             .values()
             .flat_map(|neighbour| neighbour.deadlines(now));
-        let fallbacks = self
+        let fallback_deadlines = self
             .readers
             .waiting
             .values()
             .filter_map(|waiting| self::stall::fallback_deadline(waiting.since, now));
         [
-            Some(latest),
+            Some(latest_deadline),
             self.unannounced.due(),
             self.alarm.stall_grace_end(now),
         ]
         .into_iter()
         .flatten()
-        .chain(requests)
-        .chain(fallbacks)
+        .chain(request_deadlines)
+        .chain(fallback_deadlines)
         .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
         .chain(self.link.deadlines(&self.timeouts, now))
         .chain(self.upstream.deadlines(now))
         .min()
-        .unwrap_or(latest)
+        .unwrap_or(latest_deadline)
     }
 
     /// Announces the new pieces to neighbours when that is due, or immediately if the task is
     /// complete.
     fn announce_pieces(&mut self, now: Instant) {
         let is_due = self.unannounced.due().is_some_and(|at| at <= now);
-        let is_last = self.is_complete() && !self.unannounced.is_empty();
-        if !is_due && !is_last {
+        let is_last_announcement = self.is_complete() && !self.unannounced.is_empty();
+        if !is_due && !is_last_announcement {
             return;
         }
         let pieces = self.unannounced.take();
         // Skip neighbours that already have all of these pieces.
-        let lacks = |neighbour: &Neighbour| {
+        let lacks_any = |neighbour: &Neighbour| {
             neighbour.has_session() && pieces.iter().any(|piece| !neighbour.has(*piece))
         };
         let peers: Vec<NodeId> = self
             .neighbours
             .iter()
-            .filter(|(_, neighbour)| lacks(neighbour))
+            .filter(|(_, neighbour)| lacks_any(neighbour))
             .map(|(peer, _)| *peer)
             .collect();
         if !peers.is_empty() {

@@ -4,9 +4,8 @@
 //! Memory limits and values that other members rely on are constants next to the code that uses
 //! them.
 //!
-//! A *run* is one range request to the upstream, and its *fetcher* is the member that sends it. A
-//! *reader* is a response that is being streamed to a client. A *turn* is a sender's offer to
-//! upload one batch of pieces now.
+//! Several defaults are delays from the module `times`, which are chosen for their length and not
+//! for their name.
 
 use std::time::Duration;
 
@@ -23,8 +22,8 @@ pub(crate) const SAMPLES_PER_ESTIMATE: usize = 16;
 /// time.
 pub(crate) const PIECES_SERVED_AHEAD_MAX: u32 = 8;
 
-/// A slow response, or the peers, are replaced only by an alternative that is this many times as
-/// fast.
+/// How many times as fast an alternative must be before it replaces a slow response of the
+/// upstream, or replaces the peers.
 pub(crate) const FAR_FASTER_FACTOR: u32 = 3;
 
 /// The parameters that experiments vary. The simulator's `--set` option uses the serialised names
@@ -39,9 +38,9 @@ pub struct Tuning {
     /// Concurrent runs of a task whose upstream limits each connection. At the 85 MB/s of a
     /// connection to S3, this many fill 10 Gb/s.
     pub fetchers_max: usize,
-    /// The longest time that a single member fetches alone while no member holds a piece of the
-    /// task. Every client waits for the first piece, so it should not share the registry's link
-    /// with other runs.
+    /// The longest time that a single member fetches alone while no member has a piece of the task.
+    /// Every client waits for the first piece, so its run should not share the upstream's link with
+    /// other runs.
     #[serde(rename = "first_alone")]
     pub lone_fetcher_period: Duration,
     /// A piece counts as withheld if its holder has not served it to a waiting reader for this
@@ -52,19 +51,21 @@ pub struct Tuning {
 
     // === the home: introductions ===
     /// All members rank the possible homes of a task in the same order, and each uses the first
-    /// that it knows. An active home announces itself to this many of the best-ranked other
-    /// members. A member that knows only half the cluster, and not this home, uses one of the next
-    /// twelve as its home in 4095 of 4096 cases, and the two homes then coordinate.
+    /// that it knows. So members with different views of the cluster may use different homes. A
+    /// home that coordinates a task announces itself to this many of the best-ranked other members,
+    /// so that two such homes find each other. With twelve, a member that knows only half the
+    /// cluster, and not this home, uses one of the notified members in 4095 of 4096 cases.
     #[serde(rename = "homes_told")]
     pub notified_home_candidates: usize,
     /// For this long after a piece is fetched, the home names its holder only to members with a
-    /// reader waiting for it. Other members get the piece through their neighbours.
+    /// reader waiting for it. Other members get the piece through their neighbours. This applies
+    /// only in a swarm that is too large for all members to be neighbours.
     #[serde(rename = "spreading")]
     pub spreading_period: Duration,
 
     // === the home: zones ===
     /// The number of members of a zone that import pieces from other zones at the same time. With
-    /// half as many, a slow one holds up more of the blob.
+    /// fewer, one slow importer delays a larger share of the blob.
     pub importers: usize,
 
     // === the downloader and its home ===
@@ -73,46 +74,48 @@ pub struct Tuning {
     #[serde(rename = "named_pause")]
     pub urgent_retry_delay: Duration,
 
-    // === the downloader and the registry ===
+    // === the downloader and the upstream ===
     /// No new lease is requested while a fetched piece has waited longer than this for a neighbour
-    /// to take it, since the uplink is slow or the neighbours are busy. The current run continues,
-    /// because pausing it costs time on fast links.
+    /// to download it. Such a wait shows that the uplink is slow or the neighbours are busy. The
+    /// current run continues, because pausing it costs time on fast links.
     #[serde(rename = "taken_within")]
     pub unshared_piece_wait_max: Duration,
     /// Concurrent runs of a node at one upstream, unless a reader is waiting or more runs raise the
     /// throughput. Without this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
-    /// A run stores and announces as many pieces at once as it delivers in this time. Each such
-    /// step wakes several threads and neighbours. The wait delays a piece only at its fetcher, and
-    /// not at every hop between peers.
+    /// A run stores and announces as many pieces at once as it delivers in this time. Storing and
+    /// announcing wakes several threads and neighbours, so it pays to do that less often. The
+    /// batching delays a piece only at its fetcher, and not at every hop between peers.
     pub run_batch_time: Duration,
 
     // === the downloader and its neighbours ===
-    /// After this wait, a reader's piece takes priority over all others. Without the delay, all
-    /// nodes would request the same piece from its fetcher.
+    /// Once a reader has waited this long, its piece takes priority over all others. Without the
+    /// delay, all nodes would request the same piece from its fetcher.
     #[serde(rename = "reader_patience")]
     pub reader_priority_delay: Duration,
-    /// New pieces are batched for this long before they are announced. With 100 simulated nodes, a
-    /// delay of 10 ms makes a rollout 2 % longer, and one of 30 ms makes it 13 % longer.
+    /// New pieces are collected for this long, and then announced to the neighbours together. With
+    /// 100 simulated nodes, a delay of 10 ms makes a rollout 2 % longer, and one of 30 ms makes it
+    /// 13 % longer.
     #[serde(rename = "news_batch")]
     pub announce_delay: Duration,
 
     // === pieces in flight, over all tasks ===
-    /// Concurrent uploads. Fewer leave the link idle when a receiver is slow. More delay every
-    /// piece.
+    /// Concurrent uploads. Fewer leave the link idle when a receiver is slow. With more, every
+    /// piece takes longer.
     pub uploads: usize,
-    /// The lower limit on upload slots when the uplink is slower than the downlink.
+    /// The lowest number to which a node reduces its concurrent uploads when its uplink is slower
+    /// than the downlink.
     pub uploads_min: usize,
     /// Concurrent uploads of a blob's first piece. Every client waits for it, and its first
-    /// receivers can pass it on sooner if they share the link with fewer others.
+    /// receivers can pass it on sooner if they share the sender's uplink with fewer others.
     #[serde(rename = "first_uploads")]
     pub first_piece_uploads: usize,
-    /// Concurrent downloads. This is one more than a sender's uploads, so the link stays full even
-    /// if some senders are slow. At the limit, this node declines a further turn, because keeping
-    /// that turn would idle one of the sender's slots.
+    /// Concurrent downloads. This is one more than `uploads`, so the link stays full even if some
+    /// senders are slow. At the limit, this node declines a further turn, because saving that turn
+    /// for later would leave one of the sender's concurrent uploads unused.
     pub downloads: usize,
-    /// Limit on extra pieces in flight when latency is high relative to transfer time. A 10 Gb/s
-    /// link carries this many in 2.5 ms.
+    /// Limit on the pieces in flight in addition to `uploads` or `downloads`, which a node adds
+    /// when latency is high relative to transfer time. A 10 Gb/s link carries this many in 2.5 ms.
     #[serde(rename = "more_in_flight")]
     pub extra_in_flight_max: usize,
     /// A batch has as many pieces as its sender delivers in this time. The receiver passes them on
@@ -174,7 +177,7 @@ const NEVER: Duration = Duration::from_secs(1 << 20);
 /// A rule's name and the function that disables it.
 type RuleSwitch = (&'static str, fn(&mut Tuning));
 
-/// The rules that can be disabled to measure their effect.
+/// The rules of the swarm's policy that can be disabled to measure their effect.
 pub const RULES: &[RuleSwitch] = &[
     ("batches", |tuning| tuning.batch_time = Duration::ZERO),
     ("first-alone", |tuning| {

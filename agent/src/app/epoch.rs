@@ -1,5 +1,5 @@
-//! The boot epoch: a number that increases with every start, whatever the clock does. It lets the
-//! cluster prefer a restarted node over the agent that ran on it before.
+//! The epoch: a number that increases with every start, whatever the clock does. It lets the
+//! cluster prefer a node's new agent over the agent that ran there before.
 
 use std::io;
 use std::path::Path;
@@ -7,37 +7,38 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use darter_store::SavedFile;
 
-/// The file next to the cache that stores the last epoch.
+/// The file that stores the last epoch. The parameter `dir` below is its directory.
 pub(super) const FILE: SavedFile = SavedFile {
     name: "epoch",
     version: 1,
 };
 
-/// How far the clock may lag behind the last epoch without a warning. Quick restarts alone never
-/// put the epoch this far ahead.
+/// How far the clock may lag behind the last epoch without a warning. Each start adds at least 1 to
+/// the epoch, but quick restarts alone do not put it this far ahead of the clock.
 const CLOCK_LAG_MS_MAX: u64 = 1000;
 
 /// Returns the epoch for this start: the wall clock in milliseconds, or the last epoch plus one if
 /// the clock went back.
 ///
-/// Disk errors are only logged. If the clock is behind too, members that know a higher epoch for
-/// this node tell it that epoch when it joins.
+/// Disk errors are only logged. If the last epoch is lost and the clock has gone back, the result
+/// is too low. Members that know a higher epoch for this node then tell it that epoch when it
+/// joins.
 pub fn advance_and_save(dir: &Path) -> u64 {
-    let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.trim().parse::<u64>().ok();
-    let last = FILE.read(dir, parse).unwrap_or(0);
-    // A clock before 1970 counts as 0. 64 bits last for half a billion years.
-    let clock = SystemTime::now()
+    let parse = |_version, body: &[u8]| str::from_utf8(body).ok()?.trim().parse::<u64>().ok();
+    let last_epoch = FILE.read(dir, parse).unwrap_or(0);
+    // A clock before 1970 counts as 0. 64 bits of milliseconds last for half a billion years.
+    let clock_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_millis() as u64);
-    if last.saturating_sub(clock) > CLOCK_LAG_MS_MAX {
-        let behind_s = (last - clock) / 1000;
+    if last_epoch.saturating_sub(clock_ms) > CLOCK_LAG_MS_MAX {
+        let behind_s = (last_epoch - clock_ms) / 1000;
         tracing::warn!(
             behind_s,
             "this host's clock is behind an earlier start of this node: it is wrong now or was \
              wrong then"
         );
     }
-    let epoch = clock.max(last.saturating_add(1));
+    let epoch = clock_ms.max(last_epoch.saturating_add(1));
     if let Err(error) = save(dir, epoch) {
         tracing::warn!("{error}; the next start will use only the clock for its epoch");
     }
@@ -76,7 +77,8 @@ mod tests {
     fn disk_errors_are_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
         let first = advance_and_save(dir.path());
-        // A directory blocks the new file, even for root.
+        // A save first writes the temporary file `epoch.new`. A directory with that name makes it
+        // fail, even for root.
         fs::create_dir(dir.path().join("epoch.new")).unwrap();
         fs::write(dir.path().join(FILE.name), "9000000000000000000").unwrap();
         for _ in 0..2 {

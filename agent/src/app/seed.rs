@@ -1,8 +1,10 @@
 //! The background downloads of a seed. A *seed* is an agent that ranks before ordinary nodes when a
-//! blob's home is chosen. It stores each blob with a digest that it is home of, so that it can
-//! serve other members. It downloads the blob from its peers as soon as one of them has all of it.
+//! blob's home is chosen. It stores each blob whose home it is, provided that the blob has a
+//! digest, so that it can serve other members. It downloads such a blob from its peers as soon as
+//! one of them has all of it.
 //!
-//! A seed's background download never uses the registry, because it has no client's credentials.
+//! A seed's background download never uses the upstream, because no client has given it
+//! credentials.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +16,25 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-/// The most concurrent pulls. More would take upload capacity from members with waiting clients.
+/// The limit on concurrent background pulls. More would take upload capacity from members with
+/// waiting clients.
 const PULLS_MAX: usize = 4;
 
-/// The most queued blobs. Further ones are skipped, unless a member pulls them again later.
+/// The limit on the blobs that wait for a background pull. A further blob is skipped, unless it is
+/// announced again once the queue has space.
 const WAITING_MAX: usize = 1024;
 
-/// Fetches the blobs whose home this node is, as they arrive on `completed`. A blob arrives there
-/// when a member has told this home that it has all of the blob.
+/// Fetches the blobs whose home this node is, as they are announced on `completed_by_members`. That
+/// happens when a member has told this home that it has all of the blob.
 pub(super) async fn run(
-    mut completed: broadcast::Receiver<(TaskId, Geometry)>,
+    mut completed_by_members: broadcast::Receiver<(TaskId, Geometry)>,
     pulls: Arc<Pulls>,
     store: Arc<Store>,
 ) {
-    // A seed exists to store blobs, so it waits for a slow disk instead of dropping them.
+    // A seed exists to store blobs, so it waits for a slow disk instead of passing blobs on without
+    // storing them.
     store.require_every_blob_cached();
+    // This has the length in bytes of each blob that waits for its pull.
     let mut waiting = BTreeMap::new();
     let mut jobs = JoinSet::new();
     loop {
@@ -39,14 +45,16 @@ pub(super) async fn run(
             jobs.spawn(async move { (task, pulls.fetch_from_peers(task, length).await) });
         }
         tokio::select! {
-            next = completed.recv() => match next {
-                // `content` is the digest, which a file that is named by its version lacks.
+            next = completed_by_members.recv() => match next {
+                // `content()` returns the task's digest. The task for one version of a file may
+                // have none.
                 Ok((task, geometry)) if task.content().is_some() && waiting.len() < WAITING_MAX => {
                     waiting.insert(task, geometry.length());
                 }
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             },
+            // `kept` is an error, or says whether the pull has completed the blob.
             Some(Ok((task, kept))) = jobs.join_next() => {
                 tracing::debug!(%task, ?kept, "a blob is kept for others")
             }

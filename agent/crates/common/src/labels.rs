@@ -1,4 +1,4 @@
-//! The labels of a node, and selectors for them in the syntax of kubectl.
+//! The labels of a node, and selectors for them in a subset of kubectl's syntax.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,8 +13,8 @@ const SELECTOR_BYTES_MAX: usize = 512;
 /// A node's labels.
 pub type Labels = BTreeMap<String, String>;
 
-/// Conditions such as `zone!=b,gpu in (a100,h100)`, all of which must hold. The selector that is
-/// written `all` has no conditions.
+/// Conditions such as `zone!=b,gpu in (a100,h100)`, all of which a node must meet. The selector
+/// that is written `all` has no conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector(Vec<Condition>);
 
@@ -24,24 +24,25 @@ struct Condition {
     key: String,
     /// Whether the label must have one of the `values` (`=`, `in`), or none of them (`!=`,
     /// `notin`).
-    is_equal: bool,
+    must_be_listed: bool,
     values: Vec<String>,
 }
 
 impl LabelSelector {
-    /// Returns whether it selects every node.
+    /// Returns whether the selector has no conditions.
     #[must_use]
     pub fn selects_every_node(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Returns whether it selects a node. As in Kubernetes, `!=` holds for a missing label.
+    /// Returns whether a node with these labels is selected. As in Kubernetes, a node that lacks a
+    /// label meets `!=` and `notin` for it.
     #[must_use]
     pub fn matches(&self, labels: &Labels) -> bool {
         self.0.iter().all(|condition| {
             let value = labels.get(&condition.key);
             let is_listed = value.is_some_and(|value| condition.values.contains(value));
-            is_listed == condition.is_equal
+            is_listed == condition.must_be_listed
         })
     }
 }
@@ -55,13 +56,13 @@ impl FromStr for LabelSelector {
             !word.is_empty() && word.bytes().all(is_allowed)
         };
         let parse_condition = |text: &str| {
-            let (key, is_equal, values) = split_condition(text)?;
+            let (key, must_be_listed, values) = split_condition(text)?;
             let key = key.trim().to_owned();
             let values = Vec::from_iter(values.split(',').map(|value| value.trim().to_owned()));
             let is_valid = is_word(&key) && values.iter().all(|value| is_word(value));
             is_valid.then_some(Condition {
                 key,
-                is_equal,
+                must_be_listed,
                 values,
             })
         };
@@ -87,9 +88,9 @@ impl FromStr for LabelSelector {
     }
 }
 
-/// Splits a condition into its key, [`Condition::is_equal`] and its comma-separated values.
+/// Splits a condition into its key, [`Condition::must_be_listed`] and its comma-separated values.
 fn split_condition(condition: &str) -> Option<(&str, bool, &str)> {
-    let Some((head, list)) = condition.split_once('(') else {
+    let Some((key_and_operator, list)) = condition.split_once('(') else {
         let (key, value) = condition.split_once('=')?;
         return Some((
             key.strip_suffix('!').unwrap_or(key),
@@ -97,7 +98,7 @@ fn split_condition(condition: &str) -> Option<(&str, bool, &str)> {
             value,
         ));
     };
-    let (key, operator) = head.trim().split_once(' ')?;
+    let (key, operator) = key_and_operator.trim().split_once(' ')?;
     let values = list.trim_end().strip_suffix(')')?;
     match operator.trim_start() {
         "in" => Some((key, true, values)),
@@ -108,11 +109,11 @@ fn split_condition(condition: &str) -> Option<(&str, bool, &str)> {
 
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = |Condition {
+        let condition_text = |Condition {
                         key,
-                        is_equal,
+                        must_be_listed,
                         values,
-                    }: &Condition| match (&values[..], is_equal) {
+                    }: &Condition| match (&values[..], must_be_listed) {
             ([value], true) => format!("{key}={value}"),
             ([value], false) => format!("{key}!={value}"),
             (_, true) => format!("{key} in ({})", values.join(",")),
@@ -121,7 +122,7 @@ impl fmt::Display for LabelSelector {
         if self.selects_every_node() {
             f.write_str("all")
         } else {
-            f.write_str(&Vec::from_iter(self.0.iter().map(text)).join(","))
+            f.write_str(&Vec::from_iter(self.0.iter().map(condition_text)).join(","))
         }
     }
 }

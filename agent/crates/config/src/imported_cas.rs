@@ -1,9 +1,9 @@
 //! The CAs that a container runtime trusts for its registries. The agent imports them: it trusts
 //! each CA for the same registry as the runtime does. Messages call an imported CA *adopted*.
 //!
-//! The agent may be unable to read the runtime's files. So `darter node configure` writes a list of
-//! them, with their contents, next to the configuration file. When that command runs in a pod, it
-//! writes the list into the cache directory.
+//! The agent may be unable to read the runtime's files. So `darter node configure` writes a *list*
+//! of those files, with their contents, next to the agent's configuration file. When that command
+//! runs in a pod, it writes the list into the cache directory.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -22,22 +22,23 @@ pub const FILE_NAME: &str = "node-cas.json";
 /// registries.
 pub const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The write bits of the group and of everybody.
-const OTHERS_WRITE: u32 = 0o022;
+/// The permission bits that let a file's group and all other users write it.
+const GROUP_OR_OTHERS_WRITE: u32 = 0o022;
 
 /// One CA file of a runtime, as it is stored in a list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ListedCa {
-    /// The runtime that trusts it.
+    /// The runtime that trusts the CA.
     pub runtime: String,
-    /// The host and port that it is trusted for.
+    /// The host and port that the CA is trusted for.
     pub server: String,
     /// The path of the runtime's CA file.
     pub file: PathBuf,
-    /// Whether `file` is also a valid path for the agent. If so, the agent prefers the file's
-    /// current contents to `pem`, provided that it can read them.
+    /// Whether `file` is also a valid path for the agent. If so, the agent *follows* the file: it
+    /// watches the file for changes, and prefers the file's current contents to `pem`, provided
+    /// that it can read them.
     pub is_followed: bool,
-    /// The file's certificates at the time of the import.
+    /// The file's certificates at the time at which the list was written.
     pub pem: String,
 }
 
@@ -61,10 +62,11 @@ pub(super) struct ImportedCa {
 
 impl ImportedCas {
     /// Reads the list next to the configuration file and the one in the cache directory. An
-    /// unusable list is only a warning, since it affects few registries.
-    pub(super) fn load(config_file: &Path, cache: &Path, warnings: &mut Vec<String>) -> Self {
+    /// unusable list causes only a warning, since it affects only the registries that need one of
+    /// its CAs.
+    pub(super) fn load(config_file: &Path, cache_dir: &Path, warnings: &mut Vec<String>) -> Self {
         let mut imported = Self::default();
-        for path in [config_file.with_file_name(FILE_NAME), cache.join(FILE_NAME)] {
+        for path in [config_file.with_file_name(FILE_NAME), cache_dir.join(FILE_NAME)] {
             match read(&path) {
                 Ok(list) => {
                     for listed in list {
@@ -111,13 +113,13 @@ impl ImportedCas {
 /// Fails if the list is unreadable, too long or invalid, or if somebody other than root and the
 /// owner of its directory could have written it.
 pub fn read(path: &Path) -> Result<Vec<ListedCa>, String> {
-    let Ok(meta) = path.symlink_metadata() else {
+    let Ok(metadata) = path.symlink_metadata() else {
         return Ok(Vec::new());
     };
     let directory = path.with_file_name(".").metadata();
     let has_trusted_owner =
-        meta.uid() == 0 || directory.is_ok_and(|directory| directory.uid() == meta.uid());
-    if !has_trusted_owner || meta.mode() & OTHERS_WRITE != 0 {
+        metadata.uid() == 0 || directory.is_ok_and(|directory| directory.uid() == metadata.uid());
+    if !has_trusted_owner || metadata.mode() & GROUP_OR_OTHERS_WRITE != 0 {
         return Err(format!("other users can write {}", path.display()));
     }
     serde_json::from_str(&files::read_bounded_text(path, FILE_BYTES_MAX)?)

@@ -1,7 +1,7 @@
 //! Finds values that are well-formed but cannot do what their author meant.
 //!
-//! These are only warnings: the rest of such a configuration works, and an upgrade must not stop
-//! an agent that has one.
+//! These are only warnings: the rest of such a configuration works, and an upgrade must not stop an
+//! agent whose configuration has such a value.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -35,11 +35,12 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         );
     }
     let mirror = &config.registry_mirror;
-    let listeners = mirror.listeners.iter().map(|listener| &listener.remote);
-    for remote in mirror.remote.iter().chain(listeners) {
+    let listener_remotes = mirror.listeners.iter().map(|listener| &listener.remote);
+    for remote in mirror.remote.iter().chain(listener_remotes) {
         warn("registry_mirror", remote.host().and_then(not_a_registry));
         warn("registry_mirror", points_at_agent(config, remote));
     }
+    // The section `hijack` configures TLS interception.
     let intercepted = config
         .hijack
         .hosts
@@ -48,7 +49,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     for pattern in intercepted {
         warn("hijack.hosts", not_a_registry(&pattern.host.host));
     }
-    warn("hijack.hosts", missing_docker_hub_server(config));
+    warn("hijack.hosts", missing_docker_hub_api_host(config));
     for (key, url, suffix) in [
         ("endpoints.hf", &config.endpoints.hf, "/api"),
         ("endpoints.pypi", &config.endpoints.pypi, "/simple"),
@@ -83,7 +84,7 @@ fn not_a_registry(host: &str) -> Option<String> {
 
 /// Warns if `docker.io` is intercepted but `registry-1.docker.io`, which serves its API, is not.
 /// `docker.io` only appears in image names, and clients open no tunnel to it.
-fn missing_docker_hub_server(config: &Config) -> Option<String> {
+fn missing_docker_hub_api_host(config: &Config) -> Option<String> {
     let is_intercepted = |host| {
         config
             .hijack
@@ -116,12 +117,12 @@ fn points_at_agent(config: &Config, url: &Uri) -> Option<String> {
         "localhost" => [127, 0, 0, 1].into(),
         address => address.parse().ok()?,
     };
-    let accepts_url = |listen: &SocketAddr| {
+    let listens_at_url = |listen: &SocketAddr| {
         Some(listen.port()) == port
             && (listen.ip() == ip || listen.ip().is_unspecified() && ip.is_loopback())
     };
-    let is_own = config.client_listeners().iter().any(accepts_url);
-    is_own.then(|| format!("{} is this agent itself: name the source", redact(url)))
+    let is_this_agent = config.client_listeners().iter().any(listens_at_url);
+    is_this_agent.then(|| format!("{} is this agent itself: name the source", redact(url)))
 }
 
 #[cfg(test)]
@@ -129,9 +130,11 @@ fn points_at_agent(config: &Config, url: &Uri) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Returns the warnings about a text, without reading the files that it names.
+    /// Returns the warnings about a configuration's text, without reading the files that it names.
     fn warnings_for(text: &str) -> Vec<String> {
-        let (config, _) = crate::read("f.yaml", text, std::iter::empty(), true).unwrap();
+        let skips_named_files = true;
+        let (config, _) =
+            crate::read("f.yaml", text, std::iter::empty(), skips_named_files).unwrap();
         let found = warnings(&config);
         assert!(
             found
@@ -143,6 +146,7 @@ mod tests {
 
     #[test]
     fn a_value_that_cannot_work_is_a_warning_with_its_fix() {
+        // `fix` is a fragment of the expected warning, and `told` has the actual warnings.
         for (text, fix) in [
             ("endpoints: {pypi: 'https://i.example/simple'}", "remove it"),
             (

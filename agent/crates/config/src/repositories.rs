@@ -1,6 +1,6 @@
-//! Section `repositories`: which images the cluster serves even if their registry does not
-//! (`shared`), which it always stores on several nodes (`keep`), and which are extracted into
-//! containerd's snapshots before their pull (`unpack`).
+//! The configuration's section `repositories`: which images the cluster serves even if their
+//! registry does not (`shared`), which it always stores on several nodes (`keep`), and which are
+//! extracted into containerd's snapshots before containerd pulls them (`unpack`).
 
 use std::str::FromStr;
 
@@ -10,8 +10,8 @@ use darter_common::image::ImageReference;
 use super::read::{TreeReader, join_key_path};
 use super::scalar;
 
-/// The most nodes that can keep one image. Each of them polls all others once a minute. To put an
-/// image on more nodes than this, an operator uses `darter preheat --nodes`.
+/// The limit on the nodes that keep one image, because each of those nodes polls the others once a
+/// minute. To put an image on more nodes than this, an operator uses `darter preheat --nodes`.
 pub const KEPT_COPIES_MAX: u8 = 16;
 
 /// The settings of all repositories.
@@ -23,19 +23,21 @@ pub struct RepositoryPolicies(Vec<(RepositoryPattern, RepositoryPolicy)>);
 pub struct RepositoryPolicy {
     /// Whether any client may pull an image from the cluster if the registry does not serve it.
     pub shared: bool,
-    /// The number of nodes that keep its latest images.
+    /// The number of nodes that keep the repository's latest images.
     pub kept_copies: u8,
-    /// Whether its new images are unpacked before their pull, in rolling updates and by
-    /// `darter preheat`.
+    /// Whether the repository's new images are unpacked before containerd pulls them. That happens
+    /// during Kubernetes' rolling updates, and with `darter preheat`.
     pub unpack: bool,
 }
 
-/// A repository, or all repositories below a path that ends in `/*`.
+/// A key of the section: the name of one repository, or a path that ends in `/*` and matches all
+/// repositories below it.
 #[derive(Clone, Debug)]
 struct RepositoryPattern {
     registry: HostPort,
-    /// The pattern without its `*`, so a final `/` stands for `/*`. It begins with the registry as
-    /// image names spell it, such as `docker.io` for `index.docker.io`.
+    /// The pattern without its `*`, so a final `/` stands for `/*`. The text begins with the
+    /// registry's host as image names spell it, so a configured `index.docker.io` becomes
+    /// `docker.io`.
     text: String,
 }
 
@@ -81,8 +83,9 @@ impl RepositoryPolicies {
         self.0.iter().map(|(pattern, _)| &pattern.registry)
     }
 
-    /// Returns a warning for each repository that clients request under another name, such as
-    /// `docker.io/alpine` for `docker.io/library/alpine`.
+    /// Returns a warning for each pattern that never matches, because clients request its
+    /// repository under another name. For example, they request `docker.io/alpine` as
+    /// `docker.io/library/alpine`.
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (RepositoryPattern { text, .. }, _) in &self.0 {
@@ -101,10 +104,10 @@ impl RepositoryPolicies {
     }
 
     pub(super) fn read(reader: &mut TreeReader<'_>) -> Self {
-        const PATH: &str = "repositories";
-        let mut all = Vec::new();
-        for entry in reader.named_entries(PATH) {
-            let path = join_key_path(PATH, &entry.key);
+        const SECTION: &str = "repositories";
+        let mut policies = Vec::new();
+        for entry in reader.named_entries(SECTION) {
+            let path = join_key_path(SECTION, &entry.key);
             let pattern = entry.key.parse::<RepositoryPattern>();
             if let Err(error) = pattern {
                 reader.report_problem_at(&entry.location, path.as_str(), error);
@@ -118,23 +121,23 @@ impl RepositoryPolicies {
             let shared = reader
                 .field(map, &path, "shared", scalar::boolean)
                 .unwrap_or(false);
-            let keep = reader.field(map, &path, "keep", |text| {
+            let kept_copies = reader.field(map, &path, "keep", |text| {
                 text.parse()
                     .ok()
-                    .filter(|keep| *keep <= KEPT_COPIES_MAX)
+                    .filter(|copies| *copies <= KEPT_COPIES_MAX)
                     .ok_or_else(|| format!("must be 0 to {KEPT_COPIES_MAX} nodes"))
             });
             let unpack = reader.field(map, &path, "unpack", scalar::boolean);
             if let Ok(pattern) = pattern {
                 let policy = RepositoryPolicy {
                     shared,
-                    kept_copies: keep.unwrap_or(0),
+                    kept_copies: kept_copies.unwrap_or(0),
                     unpack: unpack.unwrap_or(false),
                 };
-                all.push((pattern, policy));
+                policies.push((pattern, policy));
             }
         }
-        Self(all)
+        Self(policies)
     }
 }
 
@@ -158,10 +161,10 @@ impl FromStr for RepositoryPattern {
         let (registry, path) = text.split_once('/').ok_or(SYNTAX_ERROR)?;
         let is_allowed =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
-        let mut segments = text.strip_suffix("/*").unwrap_or(text).split('/').skip(1);
+        let mut components = text.strip_suffix("/*").unwrap_or(text).split('/').skip(1);
         let is_host = registry.contains(['.', ':']) || registry == "localhost";
         if !is_host
-            || !segments.all(|segment| !segment.is_empty() && segment.bytes().all(is_allowed))
+            || !components.all(|component| !component.is_empty() && component.bytes().all(is_allowed))
         {
             return Err(SYNTAX_ERROR);
         }
@@ -187,7 +190,7 @@ mod tests {
         let text = "repositories: {r.example/team/*: {shared: true, keep: 2, unpack: true}, \
              r.example/team/vault: {}, index.docker.io/*: {keep: 1}}";
         let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();
-        for (repository, shared, keep) in [
+        for (repository, is_shared_and_unpacked, kept_copies) in [
             ("r.example/team/a/b", true, 2),
             ("r.example/team/vault", false, 0),
             ("r.example/team", false, 0),
@@ -198,9 +201,9 @@ mod tests {
             assert_eq!(
                 config.repositories.policy(repository),
                 RepositoryPolicy {
-                    shared,
-                    kept_copies: keep,
-                    unpack: shared
+                    shared: is_shared_and_unpacked,
+                    kept_copies,
+                    unpack: is_shared_and_unpacked
                 },
                 "{repository}"
             );

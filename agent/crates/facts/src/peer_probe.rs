@@ -1,7 +1,7 @@
-//! Has other members probe an upstream that is down for this node.
+//! Asks other members to probe an upstream that is down for this node.
 //!
-//! A rate limiter that counts by address fails all requests of one node, including its probes. Only
-//! another node can tell such a rate limit from an outage.
+//! A rate limiter that counts by IP address refuses all requests of one node, including its probes.
+//! Only another node can tell such a rate limit from an outage.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,10 +17,10 @@ pub use crate::members::ProbeRequest;
 use crate::members::{MemberClient, MemberRequest};
 
 /// The number of members that are asked. One is not enough: that member may be rate-limited too, or
-/// run a release without this request.
+/// run a release that does not know `ProbeRequest`.
 const ASKED_MAX: usize = 5;
 
-/// How long the members have for their probes.
+/// How long this node waits for the members' replies, and for its own probe on a member's behalf.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Probes an upstream from this node, and returns whether it responds. `None` means that this node
@@ -34,7 +34,8 @@ pub struct PeerProbes {
 }
 
 impl PeerProbes {
-    /// Creates the service, which cannot probe for a member before [`Self::set_local_prober`].
+    /// Creates the service, which cannot probe on a member's behalf until
+    /// [`Self::set_local_prober`] has been called.
     pub fn new(members: MemberClient) -> Self {
         Self {
             members,

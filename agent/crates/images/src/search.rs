@@ -2,8 +2,8 @@
 //! of a task.
 //!
 //! Nodes do not gossip the names of images, so removing an image needs no message. Each name has a
-//! home, as each blob does. That member queries all members on demand and shares the result among
-//! concurrent requests.
+//! home, as each blob does. On demand, the home runs a *survey*, in which it asks all members for
+//! an image with that name. Concurrent requests for the name share one survey.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::inventory::Inventory;
 use crate::members::{ImageRequest, request_image};
 use crate::recorded;
 
-/// How long a home waits for the members in a *survey*, which asks all of them for one name.
+/// How long a home waits for the members' replies in a survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a node waits for the home: the time of a survey, and a second for the reply.
@@ -31,18 +31,18 @@ const SURVEY_LIFETIME: Duration = Duration::from_secs(2);
 /// How long the manifests and blobs of a found image are served without another search.
 const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 
-/// The number of cached surveys and found images. The oldest is evicted and searched for again.
+/// The limit on the cached results of surveys, and separately on the found images. At the limit,
+/// the oldest is evicted, and the next request for it needs a new search.
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 
-/// Finds images.
+/// Searches for this node's clients, and runs the surveys of the names whose home this node is.
 pub(crate) struct ImageSearch {
     inventory: Arc<Inventory>,
     members: MemberClient,
-    /// The surveys that are running.
-    surveying: SingleFlight<ImageName, Option<Image>>,
+    running_surveys: SingleFlight<ImageName, Option<Image>>,
     /// The results of recent surveys, including those that have found nothing.
-    surveyed: Expiring<ImageName, Option<Image>>,
-    /// The images that this node's clients have recently been served.
+    survey_results: Expiring<ImageName, Option<Image>>,
+    /// The images that recent searches have found for this node's clients.
     found: Expiring<ImageName, Image>,
 }
 
@@ -51,9 +51,9 @@ impl ImageSearch {
         Self {
             inventory,
             members,
-            // A request waits for a running survey of the same name without a time limit.
-            surveying: SingleFlight::new(Duration::MAX),
-            surveyed: Expiring::new(CACHED_MAX, SURVEY_LIFETIME),
+            // There is no time limit for waiting for a running survey of the same name.
+            running_surveys: SingleFlight::new(Duration::MAX),
+            survey_results: Expiring::new(CACHED_MAX, SURVEY_LIFETIME),
             found: Expiring::new(CACHED_MAX, FOUND_LIFETIME),
         }
     }
@@ -62,7 +62,8 @@ impl ImageSearch {
     /// manifest or blob with the digest in `name`. This node runs the survey if it is the home, or
     /// if the home does not reply.
     ///
-    /// An image is *named* when containerd assigns its name, or when the registry confirms it.
+    /// An image is *named* when containerd points the name at it, or when the registry confirms
+    /// that the name points to it.
     pub(crate) async fn latest_in_cluster(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
             Some(found) => found.filter(|image| image.resolve(name).is_some()),
@@ -71,7 +72,8 @@ impl ImageSearch {
     }
 
     /// Like [`Self::latest_in_cluster`], for a client that is about to pull the image. This also
-    /// records the image's facts, and remembers the image for [`Self::recently_found`].
+    /// records the image as facts, so that this node can serve it in turn, and remembers the image
+    /// for [`Self::recently_found`].
     pub(crate) async fn find_and_record(&self, name: &ImageName) -> Option<Image> {
         let image = self.latest_in_cluster(name).await?;
         recorded::record_shared_image(&self.inventory.facts, &image);
@@ -80,25 +82,25 @@ impl ImageSearch {
     }
 
     /// Looks for the manifest or blob with the digest in `name` among the images that were recently
-    /// found. A tag always needs a search.
+    /// found. Returns `None` if `name` has no digest, because a tag always needs a search.
     pub(crate) fn recently_found(&self, name: &ImageName) -> Option<ImageContent> {
         name.digest()?;
         self.found.find_map(|image| image.resolve(name))
     }
 
-    /// Queries all members, unless a recent result is cached.
+    /// Runs or joins a survey, unless a recent result is cached.
     pub(crate) async fn latest_from_all_members(&self, name: &ImageName) -> Option<Image> {
-        match self.surveyed.get(name) {
+        match self.survey_results.get(name) {
             Some(image) => image,
             None => {
-                self.surveying
-                    .run_or_join_shared(name.clone(), self.ask_all(name))
+                self.running_surveys
+                    .run_or_join_shared(name.clone(), self.run_survey(name))
                     .await
             }
         }
     }
 
-    async fn ask_all(&self, name: &ImageName) -> Option<Image> {
+    async fn run_survey(&self, name: &ImageName) -> Option<Image> {
         let ask = |member| {
             request_image(
                 &self.members,
@@ -106,23 +108,26 @@ impl ImageSearch {
                 ImageRequest::FindLocally(name.clone()),
             )
         };
-        let (own, others) = tokio::join!(
+        // A pull of the image usually follows. So the inventory also starts to import the image's
+        // runtime blobs into the cache.
+        let (on_this_node, on_other_members) = tokio::join!(
             self.inventory.find_and_request_import(name),
             self.members.query_all(SURVEY_TIMEOUT, ask)
         );
-        let images = others
+        let images = on_other_members
             .into_iter()
             .flatten()
-            .chain(own)
+            .chain(on_this_node)
             .filter(|image| image.resolve(name).is_some());
         let latest = images.max_by_key(|image| image.named_at);
-        self.surveyed.insert(name.clone(), latest.clone());
+        self.survey_results.insert(name.clone(), latest.clone());
         latest
     }
 
     /// Queries the name's home. Returns `None` if the home does not reply or is this node, and
     /// `Some(None)` if the home has found no such image.
     async fn query_home(&self, name: &ImageName) -> Option<Option<Image>> {
+        // In the ranking, `None` stands for this node.
         let home = (*self.members.ranked_as_home_of(&name.to_string()).first()?)?;
         timeout(
             HOME_TIMEOUT,

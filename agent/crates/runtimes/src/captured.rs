@@ -1,6 +1,7 @@
-//! Replacements for `print` and `print_error` in tests. The test harness captures the output of
-//! these, but not that of the originals. The reports of `darter node configure` would otherwise
-//! reach the terminal, and read as if a test had changed the machine's own /etc.
+//! Replacements in tests for `print` and `print_error` of `darter_common::terminal`. The test
+//! harness captures the output of the replacements, but not that of the originals. The reports of
+//! `darter node configure` would otherwise reach the terminal, and read as if a test had changed
+//! the machine's own /etc.
 
 use std::process::ExitCode;
 

@@ -1,10 +1,11 @@
 //! Recovers the cache from disk at startup.
 //!
-//! Published blobs, which are the complete ones under `blobs/`, are trusted by name and size, and
-//! their pieces are verified on use. Pieces of partial blobs are verified here for up to
-//! [`VERIFY_TIME_MAX`], and the rest on use. A blob has two files: its bytes, and its *journal*,
-//! which has its piece layout and the proof of each stored piece. All pieces that a journal lists
-//! are intact after `kill -9`. After a power cut, the corrupt ones are dropped.
+//! Published blobs, which are the complete ones under `blobs/`, are accepted if their file has the
+//! right length, and their pieces are verified when they are read. The pieces of partial blobs,
+//! under `partial/`, are verified here for up to [`VERIFY_TIME_MAX`], and the rest when they are
+//! read. A blob has two files: the data file with its bytes, and its journal. All pieces that a
+//! journal lists are intact after `kill -9`. After a power cut, some may be corrupt, and are
+//! dropped when their verification fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +28,7 @@ use crate::context::StoreContext;
 /// without delaying a restart too much.
 const VERIFY_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The classification of one digest's files.
+/// Where the data file and the journal of one digest are.
 #[derive(Debug, PartialEq, Eq)]
 enum FileArrangement {
     /// Both files are in `blobs/`.
@@ -46,9 +47,9 @@ fn classify(found: &DiskEntry) -> FileArrangement {
         data_file: true,
         journal: true,
     };
-    let complement = |pair: FilePresence| FilePresence {
-        data_file: !pair.data_file,
-        journal: !pair.journal,
+    let missing_files = |present: FilePresence| FilePresence {
+        data_file: !present.data_file,
+        journal: !present.journal,
     };
     match found {
         DiskEntry {
@@ -62,22 +63,21 @@ fn classify(found: &DiskEntry) -> FileArrangement {
         DiskEntry {
             in_partial_directory,
             in_blobs_directory,
-        } if *in_partial_directory == complement(*in_blobs_directory) => FileArrangement::HalfMoved,
+        } if *in_partial_directory == missing_files(*in_blobs_directory) => FileArrangement::HalfMoved,
         DiskEntry { .. } => FileArrangement::Orphaned,
     }
 }
 
-/// A recovered blob and the time of its last use. It holds no open file.
+/// A recovered blob and the time of its last use. Its files are not left open.
 struct RecoveredBlob {
     task: TaskId,
     geometry: Geometry,
-    /// The stored pieces.
-    held: Bitmap,
+    stored_pieces: Bitmap,
     area: CacheArea,
     last_used: SystemTime,
 }
 
-/// Reads the cache directory, and returns the blobs in it. Blocking.
+/// Reads the cache directory, and returns the blobs in it. This blocks the thread.
 pub(super) fn recover(
     context: &Arc<StoreContext>,
 ) -> Result<BTreeMap<TaskId, Arc<Blob>>, StoreError> {
@@ -86,7 +86,7 @@ pub(super) fn recover(
     let entries = listing::scan(directory)?;
     let mut recovered = Vec::with_capacity(entries.len());
     for (digest, found) in entries {
-        match inspect(directory, digest, &found, deadline) {
+        match recover_blob(directory, digest, &found, deadline) {
             Ok(Some(blob)) => recovered.push(blob),
             Ok(None) => {}
             // One unreadable blob does not affect the others.
@@ -94,36 +94,36 @@ pub(super) fn recover(
         }
     }
     // Measure idle time from the newest use of any blob, so that neither downtime nor a clock jump
-    // ages the cache.
-    let newest = recovered
+    // makes all blobs look idle to eviction.
+    let newest_use = recovered
         .iter()
         .map(|blob| blob.last_used)
         .max()
         .unwrap_or(SystemTime::UNIX_EPOCH);
-    let mut index = BTreeMap::new();
+    let mut blobs = BTreeMap::new();
     for RecoveredBlob {
         task,
         geometry,
-        held,
+        stored_pieces,
         area,
         last_used,
     } in recovered
     {
         if area == CacheArea::Partial {
-            for _ in held.iter() {
+            for _ in stored_pieces.iter() {
                 context.metrics.record_piece_stored(PieceOrigin::Disk);
             }
         }
-        let idle = newest.duration_since(last_used).unwrap_or_default();
-        let blob = Blob::new(context, task, geometry, held, area, idle);
-        index.insert(task, Arc::new(blob));
+        let idle_time = newest_use.duration_since(last_used).unwrap_or_default();
+        let blob = Blob::new(context, task, geometry, stored_pieces, area, idle_time);
+        blobs.insert(task, Arc::new(blob));
     }
-    Ok(index)
+    Ok(blobs)
 }
 
 /// Recovers the blob of one digest, and removes its unusable files. Pieces are verified until
 /// `deadline`.
-fn inspect(
+fn recover_blob(
     directory: &CacheDirectory,
     digest: Digest,
     found: &DiskEntry,
@@ -151,8 +151,8 @@ fn inspect(
     } else {
         found.in_blobs_directory
     };
-    // Only files that exist are removed. Any removal fails on a read-only disk, whose published
-    // blobs are still readable.
+    // A removal is tried only if a file is left over. On a read-only disk, even the removal of a
+    // missing file fails, and would cost a published blob that is still readable.
     if arrangement != FileArrangement::HalfMoved && leftover != FilePresence::default() {
         directory.remove(other_area, &digest)?;
     }
@@ -179,12 +179,12 @@ fn recover_published(
         tracing::warn!(%digest, "a cached blob is dropped: its length has changed on disk");
         return Ok(None);
     }
-    let held = Bitmap::full(files.geometry.pieces());
+    let stored_pieces = Bitmap::full(files.geometry.pieces());
     let last_used = files.last_used()?;
     Ok(Some(RecoveredBlob {
         task: files.task,
         geometry: files.geometry,
-        held,
+        stored_pieces,
         area: CacheArea::Blobs,
         last_used,
     }))
@@ -203,11 +203,13 @@ fn recover_partial(
     if let Err(error) = files.truncate_to_blob_length() {
         tracing::warn!(%digest, %error, "a partial blob cannot be cut to its length");
     }
-    let mut held = Bitmap::new(files.geometry.pieces());
+    let mut stored_pieces = Bitmap::new(files.geometry.pieces());
     let mut dropped = 0_u32;
     for (piece, _) in files.proofs()? {
-        if Instant::now() >= deadline || verify::check_on_disk(&files, piece, |_| {}).is_ok() {
-            held.insert(piece);
+        let ignore_chunk = |_: &[u8]| {};
+        if Instant::now() >= deadline || verify::check_on_disk(&files, piece, ignore_chunk).is_ok()
+        {
+            stored_pieces.insert(piece);
         } else {
             dropped += 1;
             files.erase_record(piece)?;
@@ -216,16 +218,16 @@ fn recover_partial(
     if dropped > 0 {
         tracing::warn!(%digest, pieces = dropped, "dropped pieces that were corrupt on disk");
     }
-    if held.is_empty() {
+    if stored_pieces.is_empty() {
         return Ok(None);
     }
     // The cache counts only the space of a recovered blob's stored pieces (see `reservation`), so
     // the space of the missing ones is freed.
-    files.punch_holes(held.missing());
+    files.punch_holes(stored_pieces.missing());
     Ok(Some(RecoveredBlob {
         task: files.task,
         geometry: files.geometry,
-        held,
+        stored_pieces,
         area: CacheArea::Partial,
         last_used,
     }))
@@ -237,7 +239,8 @@ mod tests {
 
     #[test]
     fn classifies_every_combination_of_files() {
-        let pair = |bits: u8| FilePresence {
+        // In `bits`, 1 stands for the data file and 2 for the journal, so 3 is both.
+        let presence = |bits: u8| FilePresence {
             data_file: bits & 1 != 0,
             journal: bits & 2 != 0,
         };
@@ -251,8 +254,8 @@ mod tests {
                 };
                 assert_eq!(
                     classify(&DiskEntry {
-                        in_partial_directory: pair(partial),
-                        in_blobs_directory: pair(blobs)
+                        in_partial_directory: presence(partial),
+                        in_blobs_directory: presence(blobs)
                     }),
                     expected,
                     "{partial} {blobs}"

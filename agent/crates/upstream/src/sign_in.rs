@@ -1,19 +1,21 @@
-//! Answers a registry's challenge in place of a client. `steps` decides, and this module sends.
+//! Answers a registry's challenge in place of a client. The module `steps` decides what to do next,
+//! and this module sends the requests.
 //!
 //! The agent signs in with the first of these that a request has:
 //!
 //! 1. the operator's `credentials_file`, if that covers the URL;
 //! 2. a delegation, from the client or the node;
-//! 3. no credentials, where the client's were withheld: at the target of a redirect, and at a
-//!    pull-through cache in front of the registry that the client has named.
+//! 3. no credentials, which gets an anonymous token. This applies where the agent has removed the
+//!    client's credentials: at the target of a redirect, and at a pull-through cache in front of
+//!    the registry that the client has named.
 //!
-//! A *delegation* is the credentials with which the agent signs in on somebody's behalf. A *read*
-//! is a GET or HEAD for which the agent signs in. A *session* holds the `Authorization` that one
-//! repository has last accepted for one set of credentials.
+//! A *read* is a GET or HEAD for which the agent signs in. An *account* is the agent's record for
+//! one registry and one set of credentials. A *session* is a sign-in session: it has the
+//! `Authorization` that one repository has last accepted for one set of credentials.
 //!
 //! A password goes only to the registry, and to the token service (the *realm*) that the registry
-//! names in its challenge to that very read, or to a request for the API root (`/v2/`) that the
-//! agent sends for that read.
+//! names in a challenge. That challenge must be the response to the read itself, or to a request
+//! for the API root (`/v2/`) that the agent has sent on behalf of that read.
 
 mod steps;
 
@@ -82,7 +84,7 @@ impl Upstream {
         auth: &Auth,
     ) -> Result<Response<Incoming>, UpstreamError> {
         if let Some(read) = self.signed_in_read(purpose, target, method, headers, auth) {
-            let _pull = self.accounts.join_image_pull(&read.session);
+            let _image_pull_guard = self.accounts.join_image_pull(&read.session);
             return Box::pin(read.send()).await;
         }
         let request = Outgoing {
@@ -96,15 +98,15 @@ impl Upstream {
         self.send_repeatable(request, Bytes::new()).await
     }
 
-    /// Makes a client's request part of a pull, if the agent signs in for the request. A *pull*
-    /// here is a client's series of requests for one image. The pull keeps its token while the
-    /// guard exists, even if the cache serves the request.
+    /// Counts a client's request towards an *image pull*, a client's series of requests for one
+    /// image, if the agent signs in for the request. The agent retains the image pull's token while
+    /// the guard exists, even if the cache serves the request.
     #[must_use]
     pub fn retain_token_for_image_pull(&self, request: &UpstreamRequest) -> Option<ImagePullGuard> {
         let target = self.target(&request.url).ok()?;
         let UpstreamRequest { headers, auth, .. } = request;
-        // This read only names the session. It is never sent, so its purpose and method do not
-        // matter.
+        // This read is built only to compute the session's key. It is never sent, so its purpose
+        // and method do not matter.
         let read = self.signed_in_read(
             Purpose::ReadWithoutFailover,
             &target,
@@ -115,8 +117,8 @@ impl Upstream {
         Some(self.accounts.join_image_pull(&read.session))
     }
 
-    /// Returns when the agent requested the token that it holds for the delegation of `request`.
-    /// Returns `None` if the request has no delegation, or its session has no token.
+    /// Returns when the agent requested the token that it has cached for the delegation of
+    /// `request`. Returns `None` if the request has no delegation, or its session has no token.
     #[must_use]
     pub fn signed_in_at(
         &self,
@@ -126,7 +128,7 @@ impl Upstream {
     ) -> Option<Instant> {
         let password = PasswordSource::Delegation(request.auth.delegation()?);
         let session = SignInSessionKey {
-            account: password.account(registry, &request.headers, request.auth.certificate),
+            account: password.account_key(registry, &request.headers, request.auth.certificate),
             repository: repository.to_owned(),
         };
         match self.accounts.accepted_authorization(&session)? {
@@ -146,7 +148,7 @@ impl Upstream {
     ) -> Option<SignedInRead<'a>> {
         let (password, repository) = self.choose_password(target, auth)?;
         let session = SignInSessionKey {
-            account: password.account(&target.server, headers, auth.certificate),
+            account: password.account_key(&target.server, headers, auth.certificate),
             repository,
         };
         let mut headers = headers.clone();
@@ -174,8 +176,9 @@ impl Upstream {
             let files = self.credentials_files.iter();
             let covering =
                 files.filter_map(|file| Some((file, file.repository_if_password_applies(target)?)));
-            // The file whose `via` has the longest path wins. Below that path, the repository has
-            // the shortest name.
+            // Each file belongs to a pull-through cache (`via`), and a repository's name is
+            // relative to the path of that cache's URL. The file with the longest such path wins,
+            // which is the file that yields the shortest name.
             if let Some((file, repository)) = covering.min_by_key(|(_, name)| name.len()) {
                 return Some((PasswordSource::File(file), repository.to_owned()));
             }
@@ -222,10 +225,10 @@ impl PasswordSource<'_> {
         }
     }
 
-    /// Returns the account that holds the tokens for this password and a client's other
-    /// credentials. All clients that use one `credentials_file` share one account. A delegation's
-    /// owner plays no part.
-    fn account(
+    /// Returns the key of the account for this password and a client's other credentials. All
+    /// clients that use one `credentials_file` share one account. The key does not depend on who
+    /// has delegated the password.
+    fn account_key(
         self,
         registry: &Server,
         headers: &HeaderMap,
@@ -256,13 +259,14 @@ impl PasswordSource<'_> {
 
 impl SignedInRead<'_> {
     /// Sends the read, and answers its challenge. If the registry refuses the credentials, the
-    /// result is its challenge. For a `credentials_file`, the result is an error instead.
+    /// result is the registry's 401 response. For a `credentials_file`, the result is an error
+    /// instead.
     async fn send(self) -> Result<Response<Incoming>, UpstreamError> {
         match self.password {
-            PasswordSource::File(file) => self.send_with_file(file).await,
-            // The path is not one of the registry API, and only a registry's challenges are
-            // answered.
-            _ if self.path().is_none() => self.send_with(None).await,
+            PasswordSource::File(file) => self.send_with_credentials_file(file).await,
+            // The path is outside the registry API, and the agent answers only a registry's
+            // challenges.
+            _ if self.registry_path().is_none() => self.send_without_authorization().await,
             PasswordSource::Delegation(delegation) if delegation.owner.is_node() => {
                 self.send_for_node().await
             }
@@ -270,8 +274,9 @@ impl SignedInRead<'_> {
         }
     }
 
-    /// Sends the read with the node's credentials. A challenge reaches the client, because only
-    /// that makes a runtime send a pod's own secret.
+    /// Sends the read with the node's credentials. If the registry refuses them, its challenge is
+    /// passed on to the client, because only a challenge makes a runtime send the pod's own pull
+    /// Secret.
     async fn send_for_node(&self) -> Result<Response<Incoming>, UpstreamError> {
         let mut response = self.send_in_session().await?;
         retain_headers(response.headers_mut(), |name| {
@@ -280,7 +285,7 @@ impl SignedInRead<'_> {
         Ok(response)
     }
 
-    async fn send_with_file(
+    async fn send_with_credentials_file(
         &self,
         file: &CredentialsFile,
     ) -> Result<Response<Incoming>, UpstreamError> {
@@ -301,7 +306,7 @@ impl SignedInRead<'_> {
     /// Sends the read, beginning with the session's `Authorization` if [`decide_reuse`] allows
     /// that.
     async fn send_in_session(&self) -> Result<Response<Incoming>, UpstreamError> {
-        let is_manifest = self.path().is_some_and(|path| path.is_manifest());
+        let is_manifest = self.registry_path().is_some_and(|path| path.is_manifest());
         let judge_cached = || {
             let cached = self
                 .upstream
@@ -324,9 +329,9 @@ impl SignedInRead<'_> {
             _ => None,
         };
         let response = self.take_steps(cached.as_ref()).await?;
-        // The cached token was too old for this read, and the registry has responded without a new
-        // token replacing it. The password may have been revoked, so running downloads must not
-        // keep that token either.
+        // In the following case, the cached token was too old for this read, and the registry's
+        // response has not led to a new one. The password may have been revoked, so running
+        // downloads must not go on using the old token either.
         if !is_rate_limit_or_server_error(response.status())
             && matches!(judge_cached(), Some((Reuse::SignInWithoutDiscarding, _)))
         {
@@ -335,20 +340,21 @@ impl SignedInRead<'_> {
         Ok(response)
     }
 
-    /// Sends the read with `cached`, and then takes the steps that [`next_step`] chooses.
+    /// Sends the read with the session's `cached` authorization, if any, and then takes the steps
+    /// that [`next_step`] chooses.
     async fn take_steps(
         &self,
         cached: Option<&AcceptedAuthorization>,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let signer = self.password.credential_kind();
+        let credential_kind = self.password.credential_kind();
         let sent = match cached {
             None => SentAuthorization::Nothing,
             Some(AcceptedAuthorization::Password(_)) => SentAuthorization::Password,
             Some(AcceptedAuthorization::Token { .. }) => SentAuthorization::Token,
         };
         let cached = cached.map(AcceptedAuthorization::secret);
-        let mut response = self.send_with(cached).await?;
-        let mut next = next_step(signer, Step::Send(sent), Outcome::Status(response.status()));
+        let mut response = self.send_with_authorization(cached).await?;
+        let mut next = next_step(credential_kind, Step::Send(sent), Outcome::Status(response.status()));
         while let Next::Take(step) = next {
             let result = self.take_step(step, cached, response.headers()).await;
             let outcome = match &result {
@@ -356,7 +362,7 @@ impl SignedInRead<'_> {
                 Ok(None) => Outcome::NotSent,
                 Err(_) => Outcome::Failed,
             };
-            next = next_step(signer, step, outcome);
+            next = next_step(credential_kind, step, outcome);
             if next != Next::ReturnPrevious
                 && let Some(latest) = result?
             {
@@ -366,22 +372,22 @@ impl SignedInRead<'_> {
         Ok(response)
     }
 
-    /// Carries out one step. `previous` are the headers of the last response. Returns `None` if the
-    /// step has not sent its request.
+    /// Carries out one step. `previous_headers` are those of the last response. Returns `None` if
+    /// the step has not sent its request.
     async fn take_step(
         &self,
         step: Step,
         cached: Option<&Secret>,
-        previous: &HeaderMap,
+        previous_headers: &HeaderMap,
     ) -> Result<Option<Response<Incoming>>, UpstreamError> {
         match step {
-            Step::Send(_) => self.send_with(cached).await.map(Some),
+            Step::Send(_) => self.send_with_authorization(cached).await.map(Some),
             Step::RetryWithoutToken => {
                 self.forget_accepted();
-                self.send_with(None).await.map(Some)
+                self.send_without_authorization().await.map(Some)
             }
-            Step::FetchRootChallenge => match self.for_root() {
-                Some(root) => root.send_with(None).await.map(Some),
+            Step::FetchRootChallenge => match self.api_root_read() {
+                Some(root) => root.send_without_authorization().await.map(Some),
                 None => Ok(None),
             },
             Step::SignIn { rejected } => {
@@ -389,15 +395,15 @@ impl SignedInRead<'_> {
                 if rejected.is_some() {
                     self.forget_accepted();
                 }
-                self.sign_in(previous, rejected).await
+                self.sign_in(previous_headers, rejected).await
             }
-            Step::FetchChallengeForClient => self.send_with(None).await.map(Some),
+            Step::FetchChallengeForClient => self.send_without_authorization().await.map(Some),
         }
     }
 
     /// Answers a challenge, unless the password is locked out after a recent refusal (see
-    /// `lockout_duration`). `rejected` is the `Authorization` that the registry has refused with
-    /// this challenge. Returns `None` if the read was not sent again.
+    /// `CredentialKind::lockout_duration`). `rejected` is the `Authorization` that the registry has
+    /// refused with this challenge. Returns `None` if the read was not sent again.
     async fn sign_in(
         &self,
         challenge: &HeaderMap,
@@ -421,9 +427,9 @@ impl SignedInRead<'_> {
             self.upstream
                 .accounts
                 .get_or_create_lockout(&self.target.server, password, duration);
-        // One request of a burst tries the password, as a *trial*, while the others wait. So a
-        // wrong password causes few failed sign-ins.
-        let _trial = lockout.wait_to_try_password().await;
+        // Of several concurrent reads, one tries the password while the others wait for its guard
+        // to be dropped. So a wrong password causes few failed sign-ins.
+        let _attempt_guard = lockout.wait_to_try_password().await;
         if lockout.applies_to(&self.session.repository) {
             return Ok(None);
         }
@@ -445,9 +451,10 @@ impl SignedInRead<'_> {
     }
 
     /// Returns the repository that a refused password is locked out of, or [`API_ROOT_REPOSITORY`]
-    /// for all. Returns `None` if it is locked out of none, as when the API root accepts it.
+    /// for all. Returns `None` if the password is locked out of none, as when the API root accepts
+    /// it.
     ///
-    /// Registries also refuse a right password for a repository that is missing or that the user
+    /// Registries also refuse a correct password for a repository that is missing or that the user
     /// may not read, and any client can name such a repository. So the API root (`/v2/`) decides,
     /// as it does for `docker login`.
     async fn scope_of_refusal(
@@ -456,11 +463,11 @@ impl SignedInRead<'_> {
         password: &Secret,
         lockout: &Lockout,
     ) -> Option<&str> {
-        if self.is_root() || lockout.applies_to(API_ROOT_REPOSITORY) {
+        if self.is_api_root() || lockout.applies_to(API_ROOT_REPOSITORY) {
             return Some(API_ROOT_REPOSITORY);
         }
-        let root = self.for_root()?;
-        let is_wrong = match root.send_with(None).await {
+        let root = self.api_root_read()?;
+        let is_password_wrong = match root.send_without_authorization().await {
             Ok(response) if is_challenge(&response) => {
                 match root
                     .answer_challenge(response.headers(), Some(password))
@@ -476,16 +483,18 @@ impl SignedInRead<'_> {
             }
             // The root is open to anybody, but the token service can still judge the password.
             Ok(response) if response.status().is_success() && !lockout.was_password_accepted() => {
+                // `Ok(None)` means that the token service has refused the password.
                 let token = root.authorization_for(challenge, Some(password)).await;
                 matches!(token, Ok(None))
             }
             _ => false,
         };
-        if is_wrong {
+        if is_password_wrong {
             return Some(API_ROOT_REPOSITORY);
         }
         // Nothing shows that the password is wrong everywhere. A path without a repository has the
-        // same empty name as `API_ROOT_REPOSITORY`, and must not lock it out of all.
+        // same empty name as `API_ROOT_REPOSITORY`, and must not lock the password out of all
+        // repositories.
         Some(self.session.repository.as_str())
             .filter(|repository| *repository != API_ROOT_REPOSITORY)
     }
@@ -500,7 +509,7 @@ impl SignedInRead<'_> {
         let Some(authorization) = self.authorization_for(challenge, password).await? else {
             return Ok(None);
         };
-        let response = self.send_with(Some(&authorization)).await?;
+        let response = self.send_with_authorization(Some(&authorization)).await?;
         if !is_challenge(&response) && authorization.expose().len() <= TOKEN_BYTES_MAX {
             let accepted = if Some(&authorization) == password {
                 AcceptedAuthorization::Password(authorization)
@@ -524,12 +533,12 @@ impl SignedInRead<'_> {
         challenge: &HeaderMap,
         password: Option<&Secret>,
     ) -> Result<Option<Secret>, UpstreamError> {
-        let realm = if self.is_root() {
+        let realm = if self.is_api_root() {
             // Some API roots name a made-up repository in their challenge, so the challenge's
             // `scope` is ignored.
             token::url_without_scope(challenge)
         } else {
-            let name = self.path().map(|path| path.name).unwrap_or_default();
+            let name = self.registry_path().map(|path| path.name).unwrap_or_default();
             token::url_for_pull(challenge, &name)
         };
         let Some(realm) = realm else {
@@ -555,8 +564,8 @@ impl SignedInRead<'_> {
             .await
     }
 
-    /// Sends the read once.
-    async fn send_with(
+    /// Sends the read with `authorization`, and answers no challenge.
+    async fn send_with_authorization(
         &self,
         authorization: Option<&Secret>,
     ) -> Result<Response<Incoming>, UpstreamError> {
@@ -571,14 +580,19 @@ impl SignedInRead<'_> {
         self.upstream.send_repeatable(request, Bytes::new()).await
     }
 
+    async fn send_without_authorization(&self) -> Result<Response<Incoming>, UpstreamError> {
+        self.send_with_authorization(None).await
+    }
+
     /// Returns the same client's read of the registry's API root.
-    fn for_root(&self) -> Option<Self> {
+    fn api_root_read(&self) -> Option<Self> {
         let (prefix, _) = self.target.uri.path().split_once("/v2/")?;
         let mut root = self.clone();
         root.target.uri = resolve_location(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
         root.method = &Method::GET;
         root.session.repository = API_ROOT_REPOSITORY.to_owned();
-        // The purpose selects the connection's timeouts, and the root has those of a manifest.
+        // The purpose selects the connection's timeouts. This purpose is the one for manifests and
+        // for the API root.
         root.purpose = Purpose::ReadWithFailover;
         root.headers.remove(RANGE);
         Some(root)
@@ -595,11 +609,11 @@ impl SignedInRead<'_> {
             .is_locked_out(&self.target.server, secret)
     }
 
-    fn path(&self) -> Option<RegistryPath> {
+    fn registry_path(&self) -> Option<RegistryPath> {
         RegistryPath::parse(self.target.uri.path())
     }
 
-    fn is_root(&self) -> bool {
+    fn is_api_root(&self) -> bool {
         self.target.uri.path().ends_with("/v2/")
     }
 }

@@ -1,10 +1,10 @@
 //! Copies the kubelet's image credential provider from the node into the agent's pod.
 //!
-//! The agent runs without privileges and sees none of the node's configuration. On AKS, only root
-//! may read the file that the provider gets as its argument, and the program may be a link into
-//! `/usr/bin`. So an init container copies the configuration, its programs and the files that the
-//! configuration names. Each copy keeps the node's path below the target directory, so that the
-//! agent's messages still show which of the node's files is meant.
+//! The agent runs without privileges and sees none of the node's configuration. On Azure's AKS,
+//! only root may read the file that the provider gets as its argument, and the provider's program
+//! may be a symlink into `/usr/bin`. So an init container copies the providers' configuration, and
+//! the programs and files that it names. Each copy keeps the node's path below the target
+//! directory, so that the agent's messages still show which of the node's files is meant.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -26,7 +26,8 @@ const COPIES_BYTES_MAX: u64 = 512 << 20;
 /// memory limit.
 const FLUSH_BYTES: u64 = 8 << 20;
 
-/// The files that the kubelet reads if its configuration is a directory.
+/// The extensions of the files that the kubelet reads if the providers' configuration is a
+/// directory.
 const CONFIG_EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 
 /// The modes of the copies. Only their owner and their group may read them, and that group is the
@@ -51,15 +52,17 @@ pub struct ProviderArgs {
     bin_dir: PathBuf,
 }
 
-/// One run of the command. The paths that its methods take are paths on the node, without `--root`.
-/// `locate_below` finds them below `--root`, and resolves their links as the node would.
+/// One invocation of the command. The paths that its methods take are paths on the node, without
+/// `--root`. `locate_below` finds them below `--root`, and resolves their symlinks as the node
+/// would.
 struct Copier<'a> {
     args: &'a ProviderArgs,
+    /// What is left of `COPIES_BYTES_MAX`.
     bytes_left: u64,
     report: Vec<String>,
 }
 
-/// Copies as much as possible, and returns a line for each file.
+/// Copies as much as possible, and returns a report with a line for each file.
 pub(super) fn copy_config_and_programs(args: &ProviderArgs) -> String {
     let mut copier = Copier {
         args,
@@ -98,10 +101,10 @@ impl Copier<'_> {
     }
 
     /// Copies a configuration file with the programs and files that it names. In the copied
-    /// configuration, the paths in `args` and `env` point at the copies.
+    /// configuration, the paths in each provider's `args` and `env` point at the copies.
     fn copy_config(&mut self, path: &Path) -> anyhow::Result<()> {
         let text = io::read_to_string(self.open(path, CONFIG_BYTES_MAX)?)?;
-        // The parser's error quotes the file, which may hold a password.
+        // The parser's error is dropped, because it quotes the file, which may contain a password.
         let mut config: Value =
             serde_saphyr::from_str(&text).map_err(|_| anyhow!("it is neither YAML nor JSON"))?;
         for provider in items(&mut config, "providers") {
@@ -111,10 +114,10 @@ impl Copier<'_> {
                 self.add_to_report(&program, copied);
             }
             for argument in items(provider, "args") {
-                self.redirect(argument);
+                self.copy_named_file(argument);
             }
             for value in items(provider, "env").filter_map(|variable| variable.get_mut("value")) {
-                self.redirect(value);
+                self.copy_named_file(value);
             }
         }
         let mut copy = self.create(path, FILE_MODE)?;
@@ -123,7 +126,7 @@ impl Copier<'_> {
 
     /// If `value` is `PATH` or `--flag=PATH`, the path is absolute and the node has that file,
     /// copies the file and points `value` at the copy.
-    fn redirect(&mut self, value: &mut Value) {
+    fn copy_named_file(&mut self, value: &mut Value) {
         let Some(text) = value.as_str() else {
             return;
         };
@@ -144,8 +147,8 @@ impl Copier<'_> {
         }
         let is_program = metadata.permissions().mode() & 0o111 != 0;
         let copied = self.copy_file(&path, if is_program { PROGRAM_MODE } else { FILE_MODE });
-        if let Ok(target) = self.target(&path) {
-            *value = format!("{flag}{}", target.display()).into();
+        if let Ok(copy_path) = self.copy_path(&path) {
+            *value = format!("{flag}{}", copy_path.display()).into();
         }
         self.add_to_report(&path, copied);
     }
@@ -174,23 +177,23 @@ impl Copier<'_> {
         Ok(File::open(source)?.take(metadata.len()))
     }
 
-    /// Creates the copy of `path`. The container runs again after a reboot, so an earlier copy may
-    /// exist, which is read-only.
+    /// Creates the empty file for the copy of `path`. The container runs again after a reboot, so
+    /// an earlier copy may exist. That copy is read-only, and so is removed first.
     fn create(&self, path: &Path, mode: u32) -> anyhow::Result<File> {
-        let target = self.target(path)?;
-        fs::create_dir_all(target.parent().context("it has no directory")?)?;
-        super::none_if_not_found(fs::remove_file(&target))?;
+        let copy_path = self.copy_path(path)?;
+        fs::create_dir_all(copy_path.parent().context("it has no directory")?)?;
+        super::none_if_not_found(fs::remove_file(&copy_path))?;
         let mut options = File::options();
         options.write(true).create_new(true).mode(mode);
-        let copy = options.open(target)?;
+        let copy = options.open(copy_path)?;
         copy.set_permissions(Permissions::from_mode(mode))?;
         Ok(copy)
     }
 
-    /// Returns the place of the copy of `path`.
-    fn target(&self, path: &Path) -> anyhow::Result<PathBuf> {
+    /// Returns the path of the copy of the node's file `path`.
+    fn copy_path(&self, path: &Path) -> anyhow::Result<PathBuf> {
         ensure!(
-            !path.components().any(|part| part == Component::ParentDir),
+            !path.components().any(|component| component == Component::ParentDir),
             "its path contains `..`"
         );
         Ok(self.args.into.join(path.strip_prefix("/").unwrap_or(path)))
@@ -220,22 +223,22 @@ mod tests {
     use super::*;
 
     /// A node's files, and the pod's volume.
-    struct Scene {
+    struct Fixture {
         args: ProviderArgs,
-        _top: tempfile::TempDir,
+        _directory: tempfile::TempDir,
     }
 
-    impl Scene {
+    impl Fixture {
         fn new() -> Self {
-            let top = tempfile::tempdir().unwrap();
+            let directory = tempfile::tempdir().unwrap();
             let args = ProviderArgs {
-                root: top.path().join("host"),
-                into: top.path().join("node"),
+                root: directory.path().join("host"),
+                into: directory.path().join("node"),
                 config: "/kubelet/config".into(),
                 bin_dir: "/kubelet/bin".into(),
             };
             fs::create_dir_all(args.root.join("kubelet/bin")).unwrap();
-            Self { args, _top: top }
+            Self { args, _directory: directory }
         }
 
         fn write(&self, path: &str, text: &str) {
@@ -253,8 +256,9 @@ mod tests {
     }
 
     #[test]
-    fn the_copies_name_each_other_and_are_closed_to_other_users() {
-        let scene = Scene::new();
+    fn the_copied_config_names_the_copies_and_other_users_cannot_read_them() {
+        let fixture = Fixture::new();
+        // `top` is the directory below which the configuration expects the files that it names.
         let config = |top: &str| {
             let file = format!("{top}/etc/azure.json");
             let args = json!([
@@ -268,18 +272,18 @@ mod tests {
             let env = json!([{"name": "FILE", "value": format!("{top}/etc/env")}]);
             json!({"providers": [{"name": "acr", "args": args, "env": env}]})
         };
-        scene.write("kubelet/config", &config("").to_string());
-        scene.write("etc/azure.json", "secret");
-        scene.write("etc/env", "profile");
-        scene.write("usr/bin/real", "program");
-        scene.write("kubelet/bin/kubelet", "another program");
-        symlink("/usr/bin/real", scene.args.root.join("kubelet/bin/acr")).unwrap();
+        fixture.write("kubelet/config", &config("").to_string());
+        fixture.write("etc/azure.json", "secret");
+        fixture.write("etc/env", "profile");
+        fixture.write("usr/bin/real", "program");
+        fixture.write("kubelet/bin/kubelet", "another program");
+        symlink("/usr/bin/real", fixture.args.root.join("kubelet/bin/acr")).unwrap();
         // The second run finds the first one's copies.
         for _ in 0..2 {
-            let report = copy_config_and_programs(&scene.args);
+            let report = copy_config_and_programs(&fixture.args);
             assert!(!report.contains("cannot"), "{report}");
         }
-        let redirected = config(scene.args.into.to_str().unwrap()).to_string();
+        let redirected = config(fixture.args.into.to_str().unwrap()).to_string();
         for (path, expected) in [
             ("kubelet/config", Some((redirected, 0o440))),
             ("kubelet/bin/acr", Some(("program".to_owned(), 0o550))),
@@ -287,22 +291,22 @@ mod tests {
             ("etc/env", Some(("profile".to_owned(), 0o440))),
             ("kubelet/bin/kubelet", None),
         ] {
-            assert_eq!(scene.copy_of(path), expected, "{path}");
+            assert_eq!(fixture.copy_of(path), expected, "{path}");
         }
     }
 
     #[test]
-    fn a_faulty_file_of_a_directory_does_not_stop_the_others() {
-        let scene = Scene::new();
-        scene.write("kubelet/config/1.yaml", "[hunter2");
-        scene.write("kubelet/config/2.json", &" ".repeat((1 << 20) + 1));
-        scene.write("kubelet/config/3.json", "[1]");
+    fn a_faulty_file_in_the_config_directory_does_not_stop_the_other_copies() {
+        let fixture = Fixture::new();
+        fixture.write("kubelet/config/1.yaml", "[hunter2");
+        fixture.write("kubelet/config/2.json", &" ".repeat((1 << 20) + 1));
+        fixture.write("kubelet/config/3.json", "[1]");
         let names =
             "providers: [3, {name: gone}, {name: ../config/notes}, {name: ''}, {name: ecr}]";
-        scene.write("kubelet/config/4.yml", names);
-        scene.write("kubelet/config/notes", "");
-        scene.write("kubelet/bin/ecr", "program");
-        let report = copy_config_and_programs(&scene.args);
+        fixture.write("kubelet/config/4.yml", names);
+        fixture.write("kubelet/config/notes", "");
+        fixture.write("kubelet/bin/ecr", "program");
+        let report = copy_config_and_programs(&fixture.args);
         for line in [
             "1.yaml: it is neither YAML nor JSON",
             "2.json: it is larger than 1048576 bytes",
@@ -315,14 +319,14 @@ mod tests {
             assert!(report.contains(line), "{report}");
         }
         assert!(!report.contains("hunter2"), "{report}");
-        assert_eq!(scene.copy_of("kubelet/config/notes"), None);
+        assert_eq!(fixture.copy_of("kubelet/config/notes"), None);
     }
 
     #[test]
-    fn a_node_without_a_provider_is_only_reported() {
-        let scene = Scene::new();
-        let report = copy_config_and_programs(&scene.args);
+    fn a_missing_config_is_reported_and_nothing_is_created() {
+        let fixture = Fixture::new();
+        let report = copy_config_and_programs(&fixture.args);
         assert!(report.starts_with("cannot copy the node's /kubelet/config: No such file"));
-        assert!(!scene.args.into.exists());
+        assert!(!fixture.args.into.exists());
     }
 }

@@ -1,5 +1,4 @@
-//! Fetches a run, which is consecutive pieces, from the upstream with one range request. Sends its
-//! progress to the node's loop as events.
+//! Fetches a run from the upstream, and sends the run's progress to the node's loop as events.
 //!
 //! A *batch* is consecutive pieces of a run that are stored together.
 
@@ -53,13 +52,14 @@ pub(super) enum RunError {
     Unwanted,
 }
 
-/// A piece that has been read. Clients read its bytes from the `PieceArrival`, which therefore
-/// lives until the piece is in the store.
-type ReadPiece<'a> = (PieceArrival<'a>, Vec<Bytes>);
+/// A piece that has been received from the upstream, with its chunks. Until the piece is in the
+/// store, clients read its bytes from the `PieceArrival`, which must therefore live that long.
+type ReceivedPiece<'a> = (PieceArrival<'a>, Vec<Bytes>);
 
 impl Run {
     /// Fetches `pieces` with one range request. The node's loop controls the run's speed through
-    /// `credits`: each credit allows the next batch, and is its number of pieces. Returns an event
+    /// `credits`: each credit allows one further batch, and its value is that batch's number of
+    /// pieces. `is_awaited` says that a client is waiting for one of the pieces. Returns an event
     /// if the run has failed.
     pub(super) async fn fetch(
         &self,
@@ -73,7 +73,7 @@ impl Run {
             .url
             .authority()
             .map(ToString::to_string);
-        let result = self.read(pieces, is_awaited, credits).await;
+        let result = self.request_and_store(pieces, is_awaited, credits).await;
         let span = || FinishedSpan {
             error: match &result {
                 Err(RunError::Upstream(error)) => Some(error.to_string()),
@@ -88,18 +88,18 @@ impl Run {
         self.failure_event(result)
     }
 
-    async fn read(
+    async fn request_and_store(
         &self,
         pieces: PieceRange,
         is_awaited: bool,
         mut credits: mpsc::Receiver<u32>,
     ) -> Result<(), RunError> {
-        // Send the request only with the first credit, so that a delayed run does not keep the
-        // registry waiting.
+        // Send the request only with the first credit, so that a delayed run does not leave a
+        // response of the upstream unread.
         let mut batch_pieces_left = credits.recv().await.ok_or(RunError::Unwanted)?;
         let mut body = self.await_headers(self.request(pieces, is_awaited)).await?;
-        // The response has confirmed the blob's length, so its space can be reserved. A full disk
-        // must be noticed before a client gets bytes.
+        // The response has confirmed the blob's length, so the blob's disk space can be reserved. A
+        // full disk must be noticed before a client gets bytes.
         self.handle.blob.reserve_space().await?;
         let mut unstored = Vec::new();
         for piece in pieces.iter() {
@@ -108,33 +108,34 @@ impl Run {
                 batch_pieces_left = credits.recv().await.ok_or(RunError::Unwanted)?;
             }
             batch_pieces_left -= 1;
-            let began = clock::now();
+            let piece_began_at = clock::now();
             self.extend_batch(&mut unstored, &mut body, piece).await?;
-            // This estimates when the next piece would be done. It allows twice the time of this
-            // piece, and a moment to store the batch.
-            let next_piece_due = clock::now() + 2 * clock::since(began) + times::PULSE;
+            // This estimates when the next piece would be done. The estimate allows twice the time
+            // of this piece, and `times::PULSE` to store the batch.
+            let next_piece_done_at = clock::now() + 2 * clock::since(piece_began_at) + times::PULSE;
             // The run ends between two pieces if the agent is due to stop before the next piece is
-            // done. The run still finishes if only its last piece is left. That piece may be short,
-            // and a signed URL may allow no further request for it.
+            // done. The run still finishes if only its last piece is left. The last piece may be
+            // short, and a signed URL may allow no further request for it.
             let has_several_left = piece.0 + 2 < pieces.end();
-            if has_several_left && self.pulls.running.stops_before(next_piece_due) {
+            if has_several_left && self.pulls.running.stops_before(next_piece_done_at) {
                 break;
             }
         }
         self.store_batch(&mut unstored).await
     }
 
-    /// Reads `piece` into a batch. If that fails, or takes longer than `times::PULSE`, the batch's
-    /// earlier pieces are stored without it, because clients and peers may be waiting for them.
+    /// Reads `piece`, and adds it to the batch in `unstored`. If that fails, or takes longer than
+    /// `times::PULSE`, the batch's earlier pieces are stored without it, because clients and peers
+    /// may be waiting for them.
     async fn extend_batch<'a>(
         &'a self,
-        unstored: &mut Vec<ReadPiece<'a>>,
+        unstored: &mut Vec<ReceivedPiece<'a>>,
         body: &mut RangeBody,
         piece: PieceIndex,
     ) -> Result<(), RunError> {
         let mut reading = pin!(self.read_piece(body, piece));
-        let read = match timeout(times::PULSE, &mut reading).await {
-            Ok(Ok(read)) => read,
+        let received = match timeout(times::PULSE, &mut reading).await {
+            Ok(Ok(received)) => received,
             Ok(Err(error)) => {
                 self.store_batch(unstored).await?;
                 return Err(error.into());
@@ -144,7 +145,7 @@ impl Run {
                 reading.await?
             }
         };
-        unstored.push(read);
+        unstored.push(received);
         Ok(())
     }
 
@@ -182,22 +183,24 @@ impl Run {
         &self,
         body: &mut RangeBody,
         piece: PieceIndex,
-    ) -> Result<ReadPiece<'_>, UpstreamError> {
+    ) -> Result<ReceivedPiece<'_>, UpstreamError> {
         let arrival = self.handle.arriving.begin(piece);
-        let mut remaining = self.handle.blob.geometry().piece_length(piece) as usize;
+        let mut remaining_bytes = self.handle.blob.geometry().piece_length(piece) as usize;
         let mut chunks = Vec::new();
         let mut reported_at = clock::now();
-        while remaining > 0 {
-            let next = body.read(UPSTREAM_READ_BYTES.min(remaining));
+        while remaining_bytes > 0 {
+            let next = body.read(UPSTREAM_READ_BYTES.min(remaining_bytes));
             let chunk = self.receive(next, &mut reported_at).await?;
-            remaining -= chunk.len();
+            remaining_bytes -= chunk.len();
             arrival.push(&chunk);
             chunks.push(chunk);
         }
         Ok((arrival, chunks))
     }
 
-    /// Waits for the `next` bytes of a body within the bandwidth limit, and reports progress.
+    /// Waits until the bandwidth limit allows more bytes, and then for the body's `next` chunk.
+    /// Reports progress to the node's loop if `times::PULSE` has passed since `reported_at`, which
+    /// it then updates.
     pub(super) async fn receive(
         &self,
         next: impl Future<Output = Result<Option<Bytes>, UpstreamError>>,
@@ -211,14 +214,15 @@ impl Run {
         download.bandwidth_limit.record_bytes(bytes.len() as u64);
         if clock::since(*reported_at) >= times::PULSE {
             *reported_at = clock::now();
-            // The event may be dropped, because the next piece shows the progress as well.
+            // The event may be dropped, because the event for the next stored piece shows the
+            // progress as well.
             events.send_if_room(PullEvent::RunProgress(self.id));
         }
         Ok(bytes)
     }
 
     /// Stores the consecutive pieces in `unstored`, if there are any, and tells the node's loop.
-    async fn store_batch(&self, unstored: &mut Vec<ReadPiece<'_>>) -> Result<(), RunError> {
+    async fn store_batch(&self, unstored: &mut Vec<ReceivedPiece<'_>>) -> Result<(), RunError> {
         let Some((arrival, _)) = unstored.first() else {
             return Ok(());
         };
@@ -261,7 +265,8 @@ impl Run {
         reported.await.map_err(|_| RunError::Unwanted)
     }
 
-    /// Returns the event for a run that has failed.
+    /// Returns the event for a run that has failed, or `None` if the run has succeeded or is no
+    /// longer wanted.
     pub(super) fn failure_event(&self, result: Result<(), RunError>) -> Option<PullEvent> {
         let error = match result.err()? {
             RunError::Upstream(error) => error,
@@ -272,10 +277,10 @@ impl Run {
     }
 }
 
-/// Logs a failed run. It is a warning only if `is_news`: the error differs from the pull's previous
-/// one, and the run is not optional. Many runs often fail at once, and the failure of an optional
-/// run costs the client nothing. A run is *optional* if it only competes with peers or with another
-/// run, such as a second request for the rest of a slow run.
+/// Logs a failed run. The line is a warning only if `is_news`, which says that the error differs
+/// from the pull's previous one, and the run is not optional. Many runs often fail at once, and the
+/// failure of an optional run costs the client nothing. A run is *optional* if it only competes
+/// with peers or with another run, as a hedge does.
 pub(super) fn log_failure(
     task: TaskId,
     request: &UpstreamRequest,
@@ -283,7 +288,8 @@ pub(super) fn log_failure(
     is_news: bool,
 ) {
     let url = file_name(request);
-    // An upstream that serves no ranges can still send the blob in one response.
+    // An upstream that serves no ranges can still send the blob in one response, so that error
+    // deserves no warning.
     if is_news && !matches!(error, UpstreamError::RangeNotServed) {
         tracing::warn!(%task, url, %error, "fetching pieces from the upstream failed");
     } else {
@@ -291,7 +297,8 @@ pub(super) fn log_failure(
     }
 }
 
-/// Signs `pieces`, whose bytes this node has from their upstream, and stores them.
+/// Signs `pieces`, whose bytes this node has got from the upstream, and stores them. `chunks` has
+/// those bytes in order.
 pub(super) async fn sign_and_store(
     context: &PullContext,
     blob: &Arc<Blob>,
@@ -302,11 +309,11 @@ pub(super) async fn sign_and_store(
     let task = *blob.task();
     let geometry = *blob.geometry();
     let buffers = context.store.buffers().clone();
-    let mut joined = None;
-    // The iterator is lazy. It runs on the writing thread, which therefore hashes the bytes while
-    // they are in its CPU cache.
+    let mut unsigned_bytes = None;
+    // The iterator is lazy. It runs on the store's thread that writes the pieces, which therefore
+    // hashes the bytes while they are in its CPU cache.
     let signed = pieces.iter().map(move |piece| {
-        let bytes = joined.get_or_insert_with(|| buffers.concat_into_buffer(&chunks));
+        let bytes = unsigned_bytes.get_or_insert_with(|| buffers.concat_into_buffer(&chunks));
         let bytes = bytes.split_to(geometry.piece_length(piece) as usize);
         let bytes = HashedBytes::hash_inline(bytes);
         let proof = key.sign_piece(&task, &geometry, piece, bytes.digest());

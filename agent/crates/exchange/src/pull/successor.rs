@@ -1,9 +1,9 @@
 //! The connection to the successor, which finishes this agent's reads after a hot restart.
 //!
-//! The successor supplies the rest of one task. The client is still connected to this agent, which
-//! keeps all work that spans several tasks. For example, a large file is shared as several tasks
-//! (parts), and this agent checks the digest of the whole file. `serve` is the successor's side,
-//! and `wire` has the messages.
+//! For each request, the successor supplies the remaining bytes of one task. The client is still
+//! connected to this agent, which goes on doing all work that spans several tasks. For example, a
+//! large file is shared as several tasks (parts), and this agent checks the digest of the whole
+//! file. The module `serve` is the successor's side of the connection, and `wire` has the messages.
 
 mod serve;
 mod wire;
@@ -31,8 +31,8 @@ pub struct Successor {
 }
 
 impl Successor {
-    /// Records that a hot restart has happened. `connect` opens a connection to the agent that
-    /// owns the cache now, and must fail once there is none.
+    /// Records that a hot restart has happened. `connect` opens a connection to the agent that owns
+    /// the cache now, and must fail once no such agent is running.
     pub fn set(
         &self,
         connect: impl Fn() -> BoxFuture<'static, io::Result<UnixStream>> + Send + Sync + 'static,
@@ -46,7 +46,8 @@ impl Successor {
         self.connect.get().is_some()
     }
 
-    /// Opens the bytes of `read` that have not been delivered.
+    /// Asks the successor for the bytes of `read` that this agent has not `delivered` to its
+    /// client.
     pub(super) async fn open_rest(
         &self,
         read: TaskRead,
@@ -55,10 +56,10 @@ impl Successor {
         self.send(&Request::Read(read, delivered)).await
     }
 
-    /// Has the successor handle a notice about wrong bytes, and send it to `member_count` other
-    /// members (`wrong_bytes::notify`). Returns whether the successor or any of those members has
-    /// acted on the notice: it has recorded the damage, refuses a client's resumption, or has
-    /// discarded its copy.
+    /// Has the successor handle a notice about wrong bytes, and pass the notice on to
+    /// `member_count` other members (`wrong_bytes::notify`). Returns whether the successor or any
+    /// of those members has acted on the notice: that agent has recorded the damage, will refuse to
+    /// let a client resume the download, or has discarded its copy of the task.
     pub(super) async fn send_damage_notice(
         &self,
         task: TaskId,
@@ -77,7 +78,7 @@ impl Successor {
         loop {
             let connection = connect().await.or(Err(PullError::Stopping))?;
             match wire::request(connection, request).await {
-                // The successor is being replaced itself, and its own successor will respond.
+                // The successor is itself being replaced, and its own successor will respond.
                 // `times::PULSE` serves only as a short delay before the retry.
                 Err(PullError::Stopping) => tokio::time::sleep(times::PULSE).await,
                 reply => return reply,

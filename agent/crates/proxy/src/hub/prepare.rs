@@ -1,11 +1,11 @@
-//! Prepares a commit of a model hub's repository for an outage, by fetching the listing of its
-//! files and the hub's description of it once a client downloads one of its files. Many clients
+//! Prepares for an outage of a model hub. Once a client downloads a file of some commit, the agent
+//! gets the listing of that commit's files, and the hub's description of the commit. Many clients
 //! request neither, but stale responses are derived from both.
 //!
 //! The listing and the description come from the cluster, or else from the hub with the client's
 //! credentials. Each page of the listing, and the description, is a *document*: a response whose
-//! body is stored in the cache. These requests record no grant, no refusal and no new commit of a
-//! branch.
+//! body is stored in the cache. Unlike a client's own requests, the requests of this module record
+//! no grant, no refusal and no new commit of a branch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +27,8 @@ use crate::documents::{self, DOCUMENT_BYTES_MAX};
 use crate::endpoint::Endpoint;
 use crate::rewrite::{self, EntryScanner};
 
-/// The most pages of a listing that are fetched. Each counts against the client's rate limit, so a
-/// longer listing is saved only by a preheat, which downloads a model before any client asks for
-/// it.
+/// The limit on the pages of a listing that are fetched, because each counts against the client's
+/// rate limit. Only a preheat saves all pages of a longer listing.
 const PAGES_MAX: usize = 10;
 
 /// The timeout for preparing one commit. The documents that are saved by then stay, and the
@@ -59,8 +58,8 @@ impl OutagePreparation {
             let page = self.get(HubItem::ROOT, &[&query]).await?;
             match NextPage::from_headers(&documents::headers(&page)) {
                 NextPage::Query(next) => query = next,
-                // `UnsafeToSave` is a next page whose link has no query, or one that may have a
-                // credential.
+                // `UnsafeToSave` means that the link to the next page has no query, or that it may
+                // contain a credential.
                 NextPage::End | NextPage::UnsafeToSave => break,
             }
         }
@@ -69,8 +68,9 @@ impl OutagePreparation {
             .map(drop)
     }
 
-    /// Gets a document from the cluster under any of these queries, or else from the hub with the
-    /// last one.
+    /// Gets the document for `item`. `queries` are alternative URL queries for it. The cluster may
+    /// have saved the document under any of them. If it has not, the hub is asked with the last
+    /// query.
     async fn get(&self, item: HubItem, queries: &[&str]) -> Option<SavedResponse> {
         let hub_facts = &self.hub_facts;
         for query in queries {
@@ -95,31 +95,35 @@ impl OutagePreparation {
         let commit = &self.commit;
         let forwarder = &self.services.forwarder;
         let wants_listing = item == HubItem::ROOT;
-        let call = format!(
+        let api_call = format!(
             "{}/{commit}",
             if wants_listing { "tree" } else { "revision" }
         );
         let url = paths::api_url(
             hub,
             &hub_facts.resource.repository_url_path,
-            &call,
+            &api_call,
             &format!("?{query}"),
         )?;
         let resource = HubResource::parse(hub, &url)?;
         let mut upstream_request = UpstreamRequest::new(url, self.headers.clone());
         let follows_redirects = false;
-        let first = forwarder
+        let first_response = forwarder
             .send_without_body(&Method::GET, &upstream_request, follows_redirects)
             .await
             .ok()?;
         let followed =
-            redirect::follow(hub, &self.services, &resource, &mut upstream_request, first);
+            redirect::follow(hub, &self.services, &resource, &mut upstream_request, first_response);
         let mut response = forwarder.require_success(followed.await.ok()?).ok()?;
         if wants_listing {
+            // The link to the next page must not lead a client's token to another server.
             listing::keep_pagination_on_server(hub, &upstream_request.url, response.headers_mut());
-            // The entries are the objects at depth 1, in the listing's array. Their hints would
-            // lead clients to Xet, the hub's chunk-based protocol, which bypasses the agent.
-            response = rewrite::entries(response, EntryScanner::json(1), listing::without_xet_hint);
+            // Each file's entry is an object in the listing's JSON array. Its field `xetHash`, the
+            // *hint*, would lead clients to Xet, the hub's chunk-based protocol, which bypasses the
+            // agent.
+            let entry_depth = 1;
+            let scanner = EntryScanner::json(entry_depth);
+            response = rewrite::entries(response, scanner, listing::without_xet_hint);
         }
         let (head, body) = response.into_parts();
         let body = Limited::new(body, DOCUMENT_BYTES_MAX).boxed_unsync();

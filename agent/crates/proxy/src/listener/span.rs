@@ -17,12 +17,13 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// reads a task.
 pub(super) fn for_request(method: &Method) -> Span {
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-    // A span is shown only if its level is enabled, and `log: warn` must not hide it from warnings.
+    // A span is shown only if its level is enabled. This one has the level `error`, so that
+    // warnings still show it with the setting `log: warn`.
     tracing::error_span!("request", id, method = %loggable(method), task = tracing::field::Empty)
 }
 
 /// Returns the name of a common method, or else "other". A client can send any text of any length
-/// as a method.
+/// as a method, which must not reach the log.
 fn loggable(method: &Method) -> &str {
     match method.as_str() {
         name @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS" | "CONNECT") => {

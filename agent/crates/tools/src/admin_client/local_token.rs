@@ -1,4 +1,5 @@
-//! Finds the local agent's admin token, so that users who can read it need no extra option.
+//! Finds the local agent's admin token, so that users who can read the agent's configuration need
+//! not pass the token to a command.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
@@ -9,22 +10,22 @@ use darter_config::{Config, DEFAULT_CONFIG_FILE, env_variables, host};
 
 use crate::listening;
 
-/// Returns the configured token if `admin` is the admin port of the local agent, and only root or
-/// the agent's user listens there.
-pub(super) fn token(admin: SocketAddr) -> Option<String> {
+/// Returns the configured token if `admin_address` is the address of the local agent's admin port,
+/// and no user but root or the agent's user listens there.
+pub(super) fn token(admin_address: SocketAddr) -> Option<String> {
     let file = env::var_os("DARTER_CONFIG")
         .map_or_else(|| PathBuf::from(DEFAULT_CONFIG_FILE), PathBuf::from);
     // `DARTER_ADMIN` sets the command's option `--admin`, and must not be read as a configuration
     // key.
     let variables = env_variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
-    let is_local = admin.port() == config.admin.listen.port() && host::has_address(admin.ip());
+    let is_local = admin_address.port() == config.admin.listen.port() && host::has_address(admin_address.ip());
     // Another user could listen on the port while the agent is down, and must not get the token.
-    // The agent's user is the owner of the cache.
+    // The agent's user is taken to be the owner of the cache directory.
     let agent_uid = fs::metadata(&config.cache.dir).ok()?.uid();
-    let are_listeners_trusted = listening::listener_user_ids(admin)
+    let are_listeners_trusted = listening::listener_user_ids(admin_address)
         .into_iter()
-        .all(|owner| owner == 0 || owner == agent_uid);
+        .all(|uid| uid == 0 || uid == agent_uid);
     let token = config.admin.token?;
     (is_local && are_listeners_trusted).then(|| token.expose().clone())
 }

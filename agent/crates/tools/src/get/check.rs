@@ -1,4 +1,4 @@
-//! Verifies a file's hashes.
+//! Verifies the hashes, or the length, of a file that `darter get` downloads.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,12 +25,12 @@ impl ExpectedChecksum {
     /// Returns a message for the user if the text is invalid.
     pub(super) fn parse_digest(text: &str) -> Result<Self, String> {
         let text = text.trim().to_ascii_lowercase();
-        let named = match text.len() {
+        let with_algorithm = match text.len() {
             64 => format!("sha256:{text}"),
             128 => format!("sha512:{text}"),
             _ => text,
         };
-        Digest::from_str(&named)
+        Digest::from_str(&with_algorithm)
             .map(Self::Digest)
             .map_err(|error| format!("{error}, as in sha256:HEX"))
     }
@@ -41,8 +41,8 @@ impl ExpectedChecksum {
     /// Returns a message for the user if the text is invalid.
     pub(super) fn parse_md5(text: &str) -> Result<Self, String> {
         let digits = text.trim();
-        let byte = |offset: usize| u8::from_str_radix(digits.get(offset..offset + 2)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
+        let byte_at = |offset: usize| u8::from_str_radix(digits.get(offset..offset + 2)?, 16).ok();
+        let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte_at).collect();
         let bytes = bytes.filter(|_| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
         let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
         bytes
@@ -61,7 +61,7 @@ impl fmt::Display for ExpectedChecksum {
     }
 }
 
-/// A file whose hash differs from the expected one.
+/// A file whose hash or length differs from the expected one.
 #[derive(Debug, thiserror::Error)]
 #[error("the file is not the right one: it has {got}, not {expected}")]
 pub(crate) struct ChecksumMismatch {
@@ -78,45 +78,44 @@ enum ChecksumHasher {
 /// Hashes a file while it is written.
 pub(super) struct ChecksumVerifier {
     /// Each expected hash, with the hasher that computes the actual one.
-    running: Vec<(ExpectedChecksum, ChecksumHasher)>,
-    /// The number of bytes hashed so far.
-    hashed: u64,
+    checksums: Vec<(ExpectedChecksum, ChecksumHasher)>,
+    hashed_bytes: u64,
 }
 
 impl ChecksumVerifier {
     pub(super) fn new(expected: impl IntoIterator<Item = ExpectedChecksum>) -> Self {
-        let running = expected.into_iter().map(|expected| {
-            let hash = match expected {
+        let checksums = expected.into_iter().map(|expected| {
+            let hasher = match expected {
                 ExpectedChecksum::Digest(digest) => {
                     ChecksumHasher::Digest(DigestHasher::for_digest(&digest))
                 }
                 ExpectedChecksum::Md5(_) => ChecksumHasher::Md5(Md5::new()),
                 ExpectedChecksum::Length(_) => ChecksumHasher::Length,
             };
-            (expected, hash)
+            (expected, hasher)
         });
         Self {
-            running: running.collect(),
-            hashed: 0,
+            checksums: checksums.collect(),
+            hashed_bytes: 0,
         }
     }
 
     /// Restarts from the first byte.
     pub(super) fn restart(&mut self) {
-        *self = Self::new(self.running.iter().map(|(expected, _)| *expected));
+        *self = Self::new(self.checksums.iter().map(|(expected, _)| *expected));
     }
 
     /// Returns whether exactly `position` bytes have been hashed, or no hash is needed.
     pub(super) fn is_caught_up_to(&self, position: u64) -> bool {
-        self.running.is_empty() || self.hashed == position
+        self.checksums.is_empty() || self.hashed_bytes == position
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
-        self.hashed += bytes.len() as u64;
-        for (_, hash) in &mut self.running {
-            match hash {
-                ChecksumHasher::Digest(hash) => hash.update(bytes),
-                ChecksumHasher::Md5(hash) => hash.update(bytes),
+        self.hashed_bytes += bytes.len() as u64;
+        for (_, hasher) in &mut self.checksums {
+            match hasher {
+                ChecksumHasher::Digest(hasher) => hasher.update(bytes),
+                ChecksumHasher::Md5(hasher) => hasher.update(bytes),
                 ChecksumHasher::Length => {}
             }
         }
@@ -124,11 +123,11 @@ impl ChecksumVerifier {
 
     /// Compares the hashes with the expected ones.
     pub(super) fn verify(&self) -> Result<(), ChecksumMismatch> {
-        for (expected, hash) in &self.running {
-            let got = match hash {
-                ChecksumHasher::Digest(hash) => ExpectedChecksum::Digest(hash.clone().finish()),
-                ChecksumHasher::Md5(hash) => ExpectedChecksum::Md5(hash.clone().finalize().into()),
-                ChecksumHasher::Length => ExpectedChecksum::Length(self.hashed),
+        for (expected, hasher) in &self.checksums {
+            let got = match hasher {
+                ChecksumHasher::Digest(hasher) => ExpectedChecksum::Digest(hasher.clone().finish()),
+                ChecksumHasher::Md5(hasher) => ExpectedChecksum::Md5(hasher.clone().finalize().into()),
+                ChecksumHasher::Length => ExpectedChecksum::Length(self.hashed_bytes),
             };
             if got != *expected {
                 return Err(ChecksumMismatch {
@@ -188,18 +187,18 @@ mod tests {
     fn every_expectation_has_to_be_met() {
         let sha256 = ExpectedChecksum::parse_digest(SHA256).unwrap();
         let md5 = ExpectedChecksum::parse_md5(MD5).unwrap();
-        let mut check = ChecksumVerifier::new([sha256, md5]);
-        check.update(b"ab");
-        assert!(check.is_caught_up_to(2) && !check.is_caught_up_to(3));
-        check.restart();
-        check.update(b"abc");
-        assert!(check.verify().is_ok());
-        let mut check = ChecksumVerifier::new([
+        let mut verifier = ChecksumVerifier::new([sha256, md5]);
+        verifier.update(b"ab");
+        assert!(verifier.is_caught_up_to(2) && !verifier.is_caught_up_to(3));
+        verifier.restart();
+        verifier.update(b"abc");
+        assert!(verifier.verify().is_ok());
+        let mut verifier = ChecksumVerifier::new([
             sha256,
             ExpectedChecksum::parse_md5(&"0".repeat(32)).unwrap(),
         ]);
-        check.update(b"abc");
-        assert!(check.verify().unwrap_err().to_string().contains(MD5));
+        verifier.update(b"abc");
+        assert!(verifier.verify().unwrap_err().to_string().contains(MD5));
         assert!(ChecksumVerifier::new([]).is_caught_up_to(7));
     }
 }
