@@ -1,10 +1,11 @@
 //! An address list from any source, whose host names are resolved periodically.
 //!
-//! The addresses are *seeds*, which an agent contacts to join the cluster. A *source* is where the
-//! list comes from: the configuration, a file, a web server, or the members that the agent has
-//! remembered.
+//! This crate calls the addresses *seeds*. They are the bootstrap addresses, which an agent
+//! contacts to join the cluster. A *source* is where the list comes from: the configuration, a
+//! file, a web server, or the members that the agent has remembered.
 //!
-//! A name keeps its last addresses if a later lookup fails, so a resolver outage loses none.
+//! If a name's lookup fails, its addresses from the last successful lookup stay in the list. So no
+//! address is lost while the DNS resolver is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -24,10 +25,10 @@ use crate::update::SourceUpdate;
 /// change. A list at a URL is also fetched this often.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Timeout per lookup. Resolvers try their second server after 5 s.
+/// Timeout per lookup. It allows for resolvers that try their second server after 5 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A source's addresses, and the last results for its names.
+/// A source's addresses, and the last lookup results for its host names.
 #[derive(Debug)]
 pub(crate) struct SeedList {
     source: SourceId,
@@ -62,7 +63,7 @@ impl SeedList {
     }
 
     /// Replaces the list and sends it to the `SeedCollector` immediately, so literal addresses do
-    /// not wait for lookups. Names that are in both lists keep their addresses.
+    /// not wait for lookups. Names that are in both the old and the new list keep their addresses.
     pub(crate) async fn replace(&mut self, addresses: Vec<SeedAddress>) {
         self.literals.clear();
         self.names.clear();
@@ -76,7 +77,8 @@ impl SeedList {
         self.next_lookup_at = Instant::now();
         // The new list starts with the shortest retry delay.
         self.backoff.succeeded();
-        self.report(self.names.is_empty()).await;
+        let are_all_resolved = self.names.is_empty();
+        self.send_update(are_all_resolved).await;
     }
 
     /// Waits for `duration`, resolving names as they come due. Returns false once the receiver of
@@ -85,23 +87,24 @@ impl SeedList {
         let end = Instant::now() + duration;
         loop {
             if !self.names.is_empty() && self.next_lookup_at <= Instant::now() {
-                let complete = self.look_up().await;
-                let wait = if complete {
+                let are_all_resolved = self.look_up().await;
+                let wait = if are_all_resolved {
                     self.backoff.succeeded();
                     REFRESH_INTERVAL
                 } else {
-                    self.backoff.failed(rand::random())
+                    let jitter = rand::random();
+                    self.backoff.failed(jitter)
                 };
                 self.next_lookup_at = Instant::now() + wait;
-                self.report(complete).await;
+                self.send_update(are_all_resolved).await;
             }
-            let next = if self.names.is_empty() {
+            let wake_at = if self.names.is_empty() {
                 end
             } else {
                 end.min(self.next_lookup_at)
             };
             tokio::select! {
-                () = sleep_until(next) => {}
+                () = sleep_until(wake_at) => {}
                 () = self.updates.closed() => return false,
             }
             if end <= Instant::now() {
@@ -110,13 +113,12 @@ impl SeedList {
         }
     }
 
-    /// Sends all known addresses to the `SeedCollector`, which merges all sources. `complete` says
-    /// whether every name has been resolved.
-    async fn report(&self, complete: bool) {
+    /// Sends all known addresses to the `SeedCollector`, which merges all sources.
+    async fn send_update(&self, are_all_resolved: bool) {
         let update = SourceUpdate {
             source: self.source,
             seeds: self.seeds(),
-            complete,
+            complete: are_all_resolved,
         };
         // `resolve_names_for` detects a dropped receiver.
         let _ = self.updates.send(update).await;
@@ -167,19 +169,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_name_keeps_its_addresses() {
-        // `is_confined` reruns this test in a network namespace that has only loopback.
+        // `is_confined` reruns this test in a network namespace that has only loopback, and returns
+        // true only there.
         if !darter_testing::is_confined() {
             return;
         }
-        let before: SocketAddr = "10.0.0.9:8002".parse().unwrap();
-        let gone = ("gone.invalid".to_owned(), 8002);
-        let found = ("127.0.0.3".to_owned(), 8002);
+        let earlier_address: SocketAddr = "10.0.0.9:8002".parse().unwrap();
+        let failing_name = ("gone.invalid".to_owned(), 8002);
+        let resolving_name = ("127.0.0.3".to_owned(), 8002);
         let mut list = SeedList::new(SourceId(0), mpsc::channel(1).0);
-        list.names.extend([gone.clone(), found.clone()]);
-        list.resolved.insert(gone.clone(), vec![before]);
+        list.names.extend([failing_name.clone(), resolving_name.clone()]);
+        list.resolved.insert(failing_name.clone(), vec![earlier_address]);
         assert!(!list.look_up().await);
-        assert_eq!(list.resolved[&gone], [before]);
-        assert_eq!(list.resolved[&found], ["127.0.0.3:8002".parse().unwrap()]);
+        assert_eq!(list.resolved[&failing_name], [earlier_address]);
+        assert_eq!(list.resolved[&resolving_name], ["127.0.0.3:8002".parse().unwrap()]);
         list.replace(vec![
             "gone.invalid:8002".parse().unwrap(),
             "10.0.0.1:8002".parse().unwrap(),
@@ -187,7 +190,7 @@ mod tests {
         .await;
         assert_eq!(
             list.seeds(),
-            BTreeSet::from([before, "10.0.0.1:8002".parse().unwrap()])
+            BTreeSet::from([earlier_address, "10.0.0.1:8002".parse().unwrap()])
         );
         list.replace(Vec::new()).await;
         assert_eq!(list.seeds(), BTreeSet::new());

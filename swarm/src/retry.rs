@@ -6,8 +6,8 @@
 //! asked for, usually with `Retry-After`.
 //!
 //! After a 429, a client without any bytes usually does not wait for the retries. It waits only if
-//! the swarm's own requests may have caused the limit, or a peer may deliver
-//! (`Downloader::is_rate_limited_without_agent_too`).
+//! the swarm's own requests may have caused the limit, or a peer may deliver.
+//! `Downloader::is_rate_limited_without_agent_too` decides that.
 
 use std::time::{Duration, Instant};
 
@@ -30,8 +30,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// longer one, the client gets that response and decides for itself.
 pub(crate) const PAUSE_WAITED_MAX: Duration = Duration::from_secs(10);
 
-/// The number of failed requests after which a pull that has no bytes, and to which no neighbour
-/// offers a piece, gives up.
+/// The number of failed requests after which a pull gives up, if it has no bytes and no neighbour
+/// offers it a piece.
 const FAILURES_MAX: u32 = 3;
 
 /// The reason that an upstream did not serve a request.
@@ -97,7 +97,7 @@ impl ErrorClass {
     }
 }
 
-/// The state of a pull that the downloader does not know, and its caller supplies.
+/// The circumstances of a pull that the downloader does not know itself. Its caller supplies them.
 #[derive(Clone, Copy, Debug)]
 pub struct PullConditions {
     /// Whether a client has received bytes.
@@ -110,7 +110,6 @@ pub struct PullConditions {
 /// The state that decides whether a pull gives up.
 pub(crate) struct PullState<'a> {
     pub(crate) conditions: PullConditions,
-    /// The number of pieces held.
     pub(crate) stored_piece_count: u32,
     /// Whether the pull has a reason of its own not to fetch: no piece is wanted at present, it has
     /// recently waited behind this node's other pulls, or it is a prefetch that is suspended during
@@ -142,16 +141,16 @@ pub enum GiveUpReason {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetryPolicy {
     started_at: Instant,
-    /// The number of pieces that the pull started with.
-    held_at_start: u32,
-    /// The number of pieces held at the last progress.
-    held: u32,
+    stored_piece_count_at_start: u32,
+    /// The number of stored pieces when the pull was last polled.
+    last_stored_piece_count: u32,
     /// When the pull last made progress, or had a good reason not to.
     progress_at: Instant,
     /// Failed requests since the upstream last delivered. They lengthen the backoff.
-    attempts: u32,
-    /// The weighted count of failures since the last piece from the upstream or a peer.
-    failure_count: u32,
+    consecutive_failures: u32,
+    /// The sum of the `ErrorClass::weight` of the failures since the last piece from the upstream
+    /// or a peer.
+    weighted_failures: u32,
     is_refused: bool,
     retry_at: Option<Instant>,
     /// The time since which the upstream has only asked for pauses.
@@ -161,14 +160,14 @@ pub(crate) struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    pub(crate) fn new(held: u32, now: Instant) -> Self {
+    pub(crate) fn new(stored_piece_count: u32, now: Instant) -> Self {
         Self {
             started_at: now,
-            held_at_start: held,
-            held,
+            stored_piece_count_at_start: stored_piece_count,
+            last_stored_piece_count: stored_piece_count,
             progress_at: now,
-            attempts: 0,
-            failure_count: 0,
+            consecutive_failures: 0,
+            weighted_failures: 0,
             is_refused: false,
             retry_at: None,
             paused_since: None,
@@ -176,28 +175,29 @@ impl RetryPolicy {
         }
     }
 
-    /// Records a failed request. `is_replaced` means that the next one uses another client's
-    /// credentials, to which the pause of the failed request does not apply.
+    /// Records a failed request. If the next request uses another client's credentials, the pause
+    /// of the failed request does not apply to it.
     pub(crate) fn record_failure(
         &mut self,
         error_class: ErrorClass,
-        is_replaced: bool,
+        next_uses_other_credentials: bool,
         now: Instant,
     ) {
-        // The backoff doubles from the first duration up to the second.
-        let backoff = backoff(times::PULSE, self.attempts, times::TIMEOUT);
-        self.attempts += 1;
+        // The backoff doubles with each failure. `PULSE` is the first delay, and `TIMEOUT` the
+        // longest.
+        let backoff = backoff(times::PULSE, self.consecutive_failures, times::TIMEOUT);
+        self.consecutive_failures += 1;
         self.is_rate_limited = matches!(error_class, ErrorClass::Limited(_));
         self.paused_since = error_class
             .pause()
             .map(|_| self.paused_since.unwrap_or(now));
-        if is_replaced {
-            self.failure_count += error_class.weight().min(1);
+        if next_uses_other_credentials {
+            self.weighted_failures += error_class.weight().min(1);
             self.retry_at = Some(now + backoff);
             return;
         }
         let pause = error_class.pause().unwrap_or_default();
-        self.failure_count += error_class.weight();
+        self.weighted_failures += error_class.weight();
         self.mark_failing_if_long_pause(pause, now);
         match error_class {
             ErrorClass::Refused => self.is_refused = true,
@@ -208,16 +208,16 @@ impl RetryPolicy {
     /// Counts the upstream as failing if `pause` would last until about [`HEADERS_DELAY_MAX`].
     /// After that, the client could no longer be given the upstream's own status.
     pub(crate) fn mark_failing_if_long_pause(&mut self, pause: Duration, now: Instant) {
-        let status_at = self.started_at + HEADERS_DELAY_MAX;
-        // `times::BACKOFF` serves only as a margin here.
-        if now < status_at && now + pause + times::BACKOFF >= status_at {
-            self.failure_count = self.failure_count.max(FAILURES_MAX);
+        let headers_deadline = self.started_at + HEADERS_DELAY_MAX;
+        let margin = times::BACKOFF;
+        if now < headers_deadline && now + pause + margin >= headers_deadline {
+            self.weighted_failures = self.weighted_failures.max(FAILURES_MAX);
         }
     }
 
     /// Records that the upstream has delivered a piece.
     pub(crate) fn record_upstream_piece(&mut self) {
-        self.attempts = 0;
+        self.consecutive_failures = 0;
     }
 
     /// Allows no request before `until`.
@@ -227,8 +227,8 @@ impl RetryPolicy {
 
     /// Forgets the failures, because they occurred with another client's credentials.
     pub(crate) fn reset_failures(&mut self) {
-        self.attempts = 0;
-        self.failure_count = 0;
+        self.consecutive_failures = 0;
+        self.weighted_failures = 0;
         self.is_refused = false;
         self.retry_at = None;
         self.paused_since = None;
@@ -236,7 +236,7 @@ impl RetryPolicy {
 
     /// Returns whether a request has failed since the upstream last delivered a piece.
     pub(crate) fn is_retrying(&self) -> bool {
-        self.attempts > 0
+        self.consecutive_failures > 0
     }
 
     pub(crate) fn is_refused(&self) -> bool {
@@ -245,16 +245,16 @@ impl RetryPolicy {
 
     /// Returns whether the upstream refuses, or has failed repeatedly since the last piece.
     pub(crate) fn is_failing(&self) -> bool {
-        self.is_refused || self.failure_count >= FAILURES_MAX
+        self.is_refused || self.weighted_failures >= FAILURES_MAX
     }
 
-    /// Returns whether the pull is waiting out a rate limit, and is old enough to know of any other
-    /// members that began to pull the blob at the same time.
+    /// Returns whether the pull is waiting out a rate limit, and has run long enough to know of any
+    /// other members that began to pull the blob at the same time.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
-        // `times::SIGN_OF_LIFE` serves only as that minimum age here.
+        let age_min = times::SIGN_OF_LIFE;
         self.is_rate_limited
             && self.retry_at.is_some_and(|at| now < at)
-            && now >= self.started_at + times::SIGN_OF_LIFE
+            && now >= self.started_at + age_min
     }
 
     /// Returns the end of the current backoff.
@@ -273,19 +273,21 @@ impl RetryPolicy {
         now: Instant,
     ) -> Option<GiveUpReason> {
         self.update_progress(pull, now);
-        let stalled = now.saturating_duration_since(self.progress_at);
-        let is_unstarted = pull.stored_piece_count == self.held_at_start
+        let stalled_for = now.saturating_duration_since(self.progress_at);
+        // The pull has gained no piece, and its clients have received nothing.
+        let has_moved_no_bytes = pull.stored_piece_count == self.stored_piece_count_at_start
             && !pull.conditions.has_client_received_bytes;
-        // Some clients cannot resume a download, so a pull that has run for longer also waits for
-        // longer. Peers may still deliver, and new clients may bring other credentials.
+        // Some clients cannot resume a download, so the longer a pull has made progress, the longer
+        // it waits before it gives up. Meanwhile peers may still deliver, and new clients may bring
+        // other credentials.
         let productive_time = self.progress_at.saturating_duration_since(self.started_at);
         // After a home's death, the next one needs time to name the holders.
         let awaits_home = pull.is_home_awaited && now < self.started_at + HOME_TIMEOUT;
         let has_no_alternative =
-            is_unstarted && !pull.conditions.has_neighbours_or_exporters && !awaits_home;
+            has_moved_no_bytes && !pull.conditions.has_neighbours_or_exporters && !awaits_home;
         if self.is_refused
             && (has_no_alternative
-                || stalled >= productive_time.clamp(times::TIMEOUT, STALL_TIMEOUT))
+                || stalled_for >= productive_time.clamp(times::TIMEOUT, STALL_TIMEOUT))
         {
             return Some(GiveUpReason::Refused);
         }
@@ -293,17 +295,18 @@ impl RetryPolicy {
         let may_be_offered = || awaits_home || (pull.is_wanted_piece_offered)();
         // The upstream keeps failing, and the pull has no piece, or has neither gained nor served
         // any. It then waits for peers at most as long as it would wait out a pause.
-        let is_failing = self.failure_count >= FAILURES_MAX
-            && (pull.stored_piece_count == 0 || is_unstarted)
-            && (stalled >= PAUSE_WAITED_MAX || is_unstarted && !may_be_offered());
+        let is_failing = self.weighted_failures >= FAILURES_MAX
+            && (pull.stored_piece_count == 0 || has_moved_no_bytes)
+            && (stalled_for >= PAUSE_WAITED_MAX || has_moved_no_bytes && !may_be_offered());
         // The upstream has asked for one pause after another.
-        let pauses_max = productive_time.clamp(PAUSE_WAITED_MAX * 2, STALL_TIMEOUT);
+        let total_pause_max = productive_time.clamp(PAUSE_WAITED_MAX * 2, STALL_TIMEOUT);
         let is_paused_too_long = self
             .paused_since
-            .is_some_and(|since| now >= since + pauses_max);
-        let is_stalled = stalled >= STALL_TIMEOUT && !pull.is_receiving_from_upstream;
+            .is_some_and(|since| now >= since + total_pause_max);
+        let is_stalled = stalled_for >= STALL_TIMEOUT && !pull.is_receiving_from_upstream;
         // A client without any bytes faces a long pause, and can still be given the upstream's
-        // status. Pieces that have arrived from peers do not help it unless it gets its first one.
+        // status. Pieces that have arrived from peers do not help that client while the piece that
+        // it needs first is missing.
         let faces_long_pause = pull.has_waiting_reader
             && !pull.conditions.has_client_received_bytes
             && now < self.started_at + HEADERS_DELAY_MAX
@@ -315,17 +318,17 @@ impl RetryPolicy {
 
     /// Restarts the stall timer if the pull has gained a piece, or has a good reason not to.
     fn update_progress(&mut self, pull: &PullState<'_>, now: Instant) {
-        if pull.stored_piece_count != self.held {
-            self.held = pull.stored_piece_count;
+        if pull.stored_piece_count != self.last_stored_piece_count {
+            self.last_stored_piece_count = pull.stored_piece_count;
             self.progress_at = now;
-            self.failure_count = 0;
+            self.weighted_failures = 0;
             self.paused_since = None;
             return;
         }
         let is_preparing =
             pull.is_upstream_preparing && now < self.started_at + times::LONGEST_WAIT;
         // The bytes of responses that keep breaking off are no progress.
-        let is_receiving = pull.is_receiving_from_upstream && self.attempts == 0;
+        let is_receiving = pull.is_receiving_from_upstream && self.consecutive_failures == 0;
         if pull.has_reason_not_to_fetch || is_preparing || is_receiving {
             self.progress_at = now;
         }
@@ -340,16 +343,25 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns when and why a pull with `held` pieces ends, if every request meets `error_class`.
-    fn end_of(error_class: ErrorClass, held: u32, is_offered: bool) -> (Duration, GiveUpReason) {
+    /// The values of `record_failure`'s parameter `next_uses_other_credentials`.
+    const SAME_CREDENTIALS: bool = false;
+    const OTHER_CREDENTIALS: bool = true;
+
+    /// Returns when and why a pull with `stored_piece_count` pieces ends, if every request fails
+    /// with `error_class`.
+    fn end_of(
+        error_class: ErrorClass,
+        stored_piece_count: u32,
+        is_offered: bool,
+    ) -> (Duration, GiveUpReason) {
         let start = Instant::now();
         let mut policy = RetryPolicy::new(0, start);
         let pull = PullState {
             conditions: PullConditions {
-                has_client_received_bytes: held > 0,
+                has_client_received_bytes: stored_piece_count > 0,
                 has_neighbours_or_exporters: is_offered,
             },
-            stored_piece_count: held,
+            stored_piece_count,
             has_reason_not_to_fetch: false,
             is_receiving_from_upstream: false,
             is_upstream_preparing: false,
@@ -360,7 +372,7 @@ mod tests {
         let mut now = start;
         loop {
             if policy.may_request(now) {
-                policy.record_failure(error_class, false, now);
+                policy.record_failure(error_class, SAME_CREDENTIALS, now);
             }
             if let Some(give_up_reason) = policy.poll_give_up(&pull, now) {
                 return (now - start, give_up_reason);
@@ -370,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_without_bytes_gives_up_before_its_client_gets_a_status() {
+    fn a_pull_without_bytes_gives_up_before_the_headers_must_be_sent() {
         for error_class in [
             ErrorClass::Refused,
             ErrorClass::Down,
@@ -380,7 +392,8 @@ mod tests {
             ErrorClass::Limited(5 * SECOND),
             ErrorClass::Limited(280 * SECOND),
         ] {
-            let (after, give_up_reason) = end_of(error_class, 0, false);
+            let (stored_piece_count, is_offered) = (0, false);
+            let (after, give_up_reason) = end_of(error_class, stored_piece_count, is_offered);
             assert!(after < HEADERS_DELAY_MAX, "{error_class:?}: {after:?}");
             assert_eq!(
                 give_up_reason == GiveUpReason::Refused,
@@ -390,15 +403,15 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_holds_out_for_its_neighbours_and_for_a_running_download() {
-        for (error_class, held, is_offered, seconds) in [
+    fn a_pull_waits_longer_for_its_neighbours_and_for_a_running_download() {
+        for (error_class, stored_piece_count, is_offered, gives_up_after_s) in [
             (ErrorClass::Down, 0, true, 10),
             (ErrorClass::Refused, 0, true, 5),
             (ErrorClass::Down, 1, false, 60),
             (ErrorClass::Limited(SECOND), 1, false, 21),
         ] {
-            let (after, _) = end_of(error_class, held, is_offered);
-            assert_eq!(after, seconds * SECOND, "{error_class:?}");
+            let (after, _) = end_of(error_class, stored_piece_count, is_offered);
+            assert_eq!(after, gives_up_after_s * SECOND, "{error_class:?}");
         }
     }
 
@@ -412,8 +425,8 @@ mod tests {
     fn waits_for_a_home(error_class: ErrorClass) {
         let start = Instant::now();
         let mut policy = RetryPolicy::new(0, start);
-        (0..FAILURES_MAX).for_each(|_| policy.record_failure(error_class, false, start));
-        let mut ends = |is_home_awaited, after| {
+        (0..FAILURES_MAX).for_each(|_| policy.record_failure(error_class, SAME_CREDENTIALS, start));
+        let mut gives_up = |is_home_awaited, after| {
             let pull = PullState {
                 conditions: PullConditions {
                     has_client_received_bytes: false,
@@ -430,21 +443,21 @@ mod tests {
             policy.poll_give_up(&pull, start + after).is_some()
         };
         // `times::GONE` is shorter than `HOME_TIMEOUT`.
-        assert!(!ends(true, times::GONE));
-        assert!(ends(false, times::GONE));
-        assert!(ends(true, HEADERS_DELAY_MAX - times::PULSE));
+        assert!(!gives_up(true, times::GONE));
+        assert!(gives_up(false, times::GONE));
+        assert!(gives_up(true, HEADERS_DELAY_MAX - times::PULSE));
     }
 
     #[test]
     fn a_piece_may_take_minutes_while_its_bytes_arrive() {
-        for breaks in [false, true] {
+        for responses_break_off in [false, true] {
             let start = Instant::now();
             let mut policy = RetryPolicy::new(0, start);
-            let ends = |second: &u32| {
+            let gives_up = |second: &u32| {
                 let now = start + SECOND * *second;
-                let is_receiving_from_upstream = !breaks || !second.is_multiple_of(10);
+                let is_receiving_from_upstream = !responses_break_off || !second.is_multiple_of(10);
                 if !is_receiving_from_upstream {
-                    policy.record_failure(ErrorClass::Down, false, now);
+                    policy.record_failure(ErrorClass::Down, SAME_CREDENTIALS, now);
                 }
                 let pull = PullState {
                     conditions: PullConditions {
@@ -461,18 +474,18 @@ mod tests {
                 };
                 policy.poll_give_up(&pull, now).is_some()
             };
-            assert_eq!((0..600).find(ends), breaks.then_some(60));
+            assert_eq!((0..600).find(gives_up), responses_break_off.then_some(60));
         }
     }
 
     #[test]
     fn only_the_pause_after_a_429_counts_as_a_rate_limit() {
         for (error_class, is_replaced, millis, expected) in [
-            (ErrorClass::Limited(SECOND), false, 300, true),
-            (ErrorClass::Limited(SECOND), false, 100, false),
-            (ErrorClass::Limited(SECOND), false, 1000, false),
-            (ErrorClass::Limited(SECOND), true, 300, false),
-            (ErrorClass::Overloaded(SECOND), false, 300, false),
+            (ErrorClass::Limited(SECOND), SAME_CREDENTIALS, 300, true),
+            (ErrorClass::Limited(SECOND), SAME_CREDENTIALS, 100, false),
+            (ErrorClass::Limited(SECOND), SAME_CREDENTIALS, 1000, false),
+            (ErrorClass::Limited(SECOND), OTHER_CREDENTIALS, 300, false),
+            (ErrorClass::Overloaded(SECOND), SAME_CREDENTIALS, 300, false),
         ] {
             let start = Instant::now();
             let mut policy = RetryPolicy::new(0, start);
@@ -486,7 +499,7 @@ mod tests {
     fn another_client_need_not_wait_out_a_pause() {
         let now = Instant::now();
         let mut policy = RetryPolicy::new(0, now);
-        policy.record_failure(ErrorClass::Limited(280 * SECOND), true, now);
+        policy.record_failure(ErrorClass::Limited(280 * SECOND), OTHER_CREDENTIALS, now);
         assert!(!policy.may_request(now) && policy.may_request(now + times::PULSE));
     }
 

@@ -1,18 +1,18 @@
 //! The upload scheduler. It limits concurrent uploads, orders turns and suggests a piece with each
 //! turn.
 //!
-//! A *turn* is this node's offer to a peer to upload one batch of pieces now. A peer queues for a
-//! task and picks a piece only when its turn comes. By then it knows what it still lacks, and no
-//! piece waits for a busy link while it is available elsewhere.
+//! A *turn* is this node's permission for a peer to download one batch of pieces now. A peer queues
+//! for a task and picks a piece only when its turn comes. By then it knows what it still lacks, and
+//! meanwhile it is free to get any piece from a member that is less busy.
 //!
 //! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
 //! Ordering by need across all tasks would let an image's last layers, which have barely started,
 //! starve its first ones. The last pieces of those first layers would stay with one holder for so
-//! long that other members fetch them from the upstream again. With 16 nodes at 25 Mb/s, that order
-//! fetches 1.02 to 1.04 copies from the upstream instead of 1.00 to 1.01.
+//! long that other members fetch them from the upstream again. With 16 nodes at 25 Mb/s and that
+//! order, the upstream sends 1.02 to 1.04 copies of the image, instead of 1.00 to 1.01.
 //!
-//! The number of concurrent uploads depends on the uplink (`slots`) and on the round-trip time
-//! (`latency`).
+//! The number of concurrent uploads depends on the uplink (the module `slots`) and on the
+//! round-trip time (the module `latency`).
 
 mod slots;
 
@@ -26,7 +26,7 @@ use crate::latency::LatencyEstimator;
 use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 use slots::UploadSlots;
 
-/// Turns that may be offered or accepted in addition to the active uploads. The next piece is
+/// The number of turns that may be given in addition to the active uploads. The next piece is
 /// requested while one is being sent, so the link never idles for a round trip.
 pub const TURNS_AHEAD: usize = 1;
 
@@ -34,42 +34,43 @@ pub const TURNS_AHEAD: usize = 1;
 /// a holder.
 pub const QUEUE_PER_TASK: usize = 64;
 
-/// Limit on upload counters, one per task and peer. Exceeding it clears all of them.
-const COUNTERS_MAX: usize = 8192;
+/// Limit on the entries of `Uploads::served_pieces`. Exceeding it clears all of them.
+const SERVED_COUNTERS_MAX: usize = 8192;
 
 /// Identifies a peer's request for a turn, until its upload ends.
 ///
-/// Its magnitude also tells the peer which features the uploader supports, since each release
-/// counts from a higher base.
+/// Its magnitude also tells the peer which features the uploader supports, since releases with more
+/// features number their tickets from a higher base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TurnTicket(pub u64);
 
 impl TurnTicket {
-    /// Release 0.3.0 counts from here. Releases that send only single pieces count from zero.
-    const BATCHES: Self = Self(1 << 62);
+    /// The base of release 0.3.0, which sends batches. Releases that send only single pieces count
+    /// from zero.
+    const BATCHES_BASE: Self = Self(1 << 62);
 
-    /// Releases that send shortcuts, including this one, count from here.
-    const SHORTCUTS: Self = Self(3 << 61);
+    /// The base of the releases that also send verification shortcuts, including this one.
+    const SHORTCUTS_BASE: Self = Self(3 << 61);
 
     /// Whether the member that issued this ticket sends
     /// [`VerificationShortcuts`](crate::wire::VerificationShortcuts): midstates and vouchers, which
     /// make pieces cheaper to verify.
     #[must_use]
     pub fn allows_verification_shortcuts(self) -> bool {
-        self >= Self::SHORTCUTS
+        self >= Self::SHORTCUTS_BASE
     }
 
     /// Whether the member that issued this ticket sends batches.
     #[must_use]
     pub fn allows_batch(self) -> bool {
-        self >= Self::BATCHES
+        self >= Self::BATCHES_BASE
     }
 }
 
 /// The next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UploadStep {
-    /// Offer the turn. Call [`Uploads::take_turn`] when the peer picks a piece, or
+    /// Give the peer its turn. Call [`Uploads::take_turn`] when the peer picks a piece, or
     /// [`Uploads::finish`] if it declines the turn.
     GiveTurn(TurnTicket),
     /// Serve the chosen piece, then call [`Uploads::finish`].
@@ -81,11 +82,10 @@ pub enum UploadStep {
 pub struct Uploads {
     next_ticket: u64,
     requests: BTreeMap<TurnTicket, UploadRequest>,
-    /// Per task: the value of `turns_offered` when it last got a turn. A new task starts at the
+    /// Per task: the value of `turns_given` when the task last got a turn. A new task starts at the
     /// back of the queue.
     last_turn: BTreeMap<TaskId, u64>,
-    /// The number of turns offered so far.
-    turns_offered: u64,
+    turns_given: u64,
     /// The number of pieces served, per task and peer.
     served_pieces: BTreeMap<(TaskId, NodeId), u32>,
     /// Suggestion state for requested tasks that this node is not pulling.
@@ -93,7 +93,7 @@ pub struct Uploads {
     slots: UploadSlots,
     latency: LatencyEstimator,
     /// Limit on concurrent uploads of a blob's first piece ([`Tuning::first_piece_uploads`]).
-    first_uploads: usize,
+    first_piece_uploads_max: usize,
 }
 
 #[derive(Debug)]
@@ -105,14 +105,14 @@ struct UploadRequest {
     /// The piece that was suggested to the peer, or that it chose.
     piece: Option<PieceIndex>,
     /// An upper bound on the size of the chosen piece, or zero until the peer has chosen.
-    bytes: u32,
+    piece_bytes: u32,
     state: UploadState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum UploadState {
     Waiting,
-    Offered,
+    TurnGiven,
     /// The peer has chosen a piece and is waiting for a slot.
     Ready,
     Active,
@@ -129,25 +129,25 @@ impl Uploads {
     #[must_use]
     pub fn new(tuning: &Tuning) -> Self {
         Self {
-            next_ticket: TurnTicket::SHORTCUTS.0,
+            next_ticket: TurnTicket::SHORTCUTS_BASE.0,
             requests: BTreeMap::new(),
             last_turn: BTreeMap::new(),
-            turns_offered: 0,
+            turns_given: 0,
             served_pieces: BTreeMap::new(),
             suggestions: BTreeMap::new(),
             slots: UploadSlots::new(tuning),
             latency: LatencyEstimator::new(tuning.extra_in_flight_max),
-            first_uploads: tuning.first_piece_uploads,
+            first_piece_uploads_max: tuning.first_piece_uploads,
         }
     }
 
-    /// Queues a peer that holds `holds` pieces of `task`. Returns `None` (busy) if the queue is
+    /// Queues a peer that has `peer_piece_count` pieces of `task`. Returns `None` if the queue is
     /// full or the peer is already in it.
     pub fn queue_turn_request(
         &mut self,
         task: TaskId,
         peer: NodeId,
-        holds: u32,
+        peer_piece_count: u32,
     ) -> Option<(TurnTicket, Vec<UploadStep>)> {
         let waiting = || {
             self.requests_for(&task)
@@ -157,7 +157,7 @@ impl Uploads {
             return None;
         }
         // A peer holds at least the pieces that this node has served it, whatever it claims.
-        let holds = holds.max(
+        let peer_piece_count = peer_piece_count.max(
             self.served_pieces
                 .get(&(task, peer))
                 .copied()
@@ -170,36 +170,36 @@ impl Uploads {
             UploadRequest {
                 task,
                 peer,
-                holds,
+                holds: peer_piece_count,
                 piece: None,
-                bytes: 0,
+                piece_bytes: 0,
                 state: UploadState::Waiting,
             },
         );
-        self.last_turn.entry(task).or_insert(self.turns_offered);
+        self.last_turn.entry(task).or_insert(self.turns_given);
         Some((ticket, self.schedule()))
     }
 
-    /// Records the peer's choice of pieces of at most `bytes` each. `delay` is the time since the
-    /// turn was offered. Returns no steps if the peer had no turn or must wait for a slot.
+    /// Records the peer's choice of pieces of at most `piece_bytes` each. `delay` is the time since
+    /// the turn was given. Returns no steps if the peer had no turn or must wait for a slot.
     pub fn take_turn(
         &mut self,
         ticket: TurnTicket,
         pieces: PieceRange,
-        bytes: u32,
+        piece_bytes: u32,
         delay: Duration,
     ) -> Vec<UploadStep> {
         match self.requests.get_mut(&ticket) {
-            Some(request) if request.state == UploadState::Offered => {
+            Some(request) if request.state == UploadState::TurnGiven => {
                 request.state = UploadState::Ready;
-                request.bytes = bytes;
+                request.piece_bytes = piece_bytes;
                 let suggested = request.piece.replace(pieces.first);
                 if let Some(suggestion) = self.suggestions.get_mut(&request.task) {
                     suggestion.record_choice(suggested, pieces);
                 }
                 self.latency.record_response(request.peer, delay);
                 let key = (request.task, request.peer);
-                if self.served_pieces.len() >= COUNTERS_MAX
+                if self.served_pieces.len() >= SERVED_COUNTERS_MAX
                     && !self.served_pieces.contains_key(&key)
                 {
                     self.served_pieces.clear();
@@ -213,18 +213,18 @@ impl Uploads {
     }
 
     /// Returns the piece to suggest with a turn, for a task that this node is not pulling. The
-    /// pieces in `have` are suggested in rounds, and a piece leaves the round once a peer has taken
-    /// or skipped it.
-    pub fn suggest(&mut self, ticket: TurnTicket, have: &Bitmap) -> Option<PieceIndex> {
+    /// stored pieces are suggested in rounds, and a piece leaves the round once a peer has taken or
+    /// skipped it.
+    pub fn suggest(&mut self, ticket: TurnTicket, stored_pieces: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
-        // A peer that has not chosen yet may take a batch from its suggested piece on, so no piece
-        // of that batch is suggested to another peer.
+        // A peer that has not chosen yet may take a batch that starts at its suggested piece, so no
+        // piece of that batch is suggested to another peer.
         let batch_size = self
             .suggestions
             .get(&task)
             .map_or(1, |suggestion| suggestion.batch_size);
         let claimed = |request: &UploadRequest| {
-            let is_undecided = request.state == UploadState::Offered;
+            let is_undecided = request.state == UploadState::TurnGiven;
             let first = request.piece?;
             let count = if is_undecided { batch_size } else { 1 };
             Some(PieceRange { first, count }.iter())
@@ -235,12 +235,12 @@ impl Uploads {
             .flatten()
             .collect();
         let suggestion = self.suggestions.entry(task).or_insert_with(|| Suggestions {
-            remaining: have.clone(),
-            all_served: false,
+            remaining: stored_pieces.clone(),
+            are_all_pieces_taken: false,
             batch_size: 1,
         });
         if suggestion.remaining.is_empty() {
-            suggestion.remaining = have.clone();
+            suggestion.remaining = stored_pieces.clone();
         }
         let piece = suggestion
             .remaining
@@ -251,8 +251,9 @@ impl Uploads {
     }
 
     /// Whether `piece` should be left out of a batch that starts at `first`, because another peer
-    /// has taken it and can pass it on. That applies if the batch follows the turn's suggestion, or
-    /// if every piece has been sent once and other peers are waiting.
+    /// can pass it on. That applies if the batch starts at the turn's suggested piece and `piece`
+    /// has already left the round. It also applies if a whole round has ended and other peers have
+    /// requests for the task.
     #[must_use]
     pub fn can_other_peer_pass_on(
         &self,
@@ -270,7 +271,7 @@ impl Uploads {
         if follows_suggestion && !suggestion.remaining.contains(piece) {
             return true;
         }
-        suggestion.all_served
+        suggestion.are_all_pieces_taken
             && self
                 .requests_for(&request.task)
                 .any(|other| other.peer != request.peer)
@@ -291,13 +292,14 @@ impl Uploads {
     /// [`Self::finish`]. `download_rate` is in bytes per second and comes from
     /// [`crate::download_slots`].
     pub fn record_upload(&mut self, bytes: u32, duration: Duration, download_rate: Option<u64>) {
-        let active = self.active();
-        self.latency.record_upload(duration, active);
-        // Subtract one response time, during which only the acknowledgement was in transit.
+        let active_count = self.active();
+        self.latency.record_upload(duration, active_count);
+        // Subtract one response time, because for that long no bytes of the upload were in transit,
+        // but only the peer's acknowledgement.
         self.slots.record_upload(
             bytes,
             duration.saturating_sub(self.latency.response_time()),
-            active,
+            active_count,
             download_rate,
         );
     }
@@ -311,16 +313,17 @@ impl Uploads {
     /// The extra slots for high latency. Pieces are held in memory, so these slots are capped by
     /// `BYTES_MAX`, the limit on bytes in flight that downloads use too.
     fn extra_slots(&self) -> usize {
-        let bytes_max = self
+        let piece_bytes_max = self
             .requests
             .values()
-            .map(|request| request.bytes)
+            .map(|request| request.piece_bytes)
             .max()
             .unwrap_or_default();
-        let fit = usize::try_from(BYTES_MAX / u64::from(bytes_max.max(1))).unwrap_or(usize::MAX);
+        let pieces_within_limit =
+            usize::try_from(BYTES_MAX / u64::from(piece_bytes_max.max(1))).unwrap_or(usize::MAX);
         self.latency
             .extra_upload_slots()
-            .min(fit.saturating_sub(self.slots.max()))
+            .min(pieces_within_limit.saturating_sub(self.slots.max()))
     }
 
     /// The time that the peers take to respond to a turn, or zero if unknown. Pass it to
@@ -345,33 +348,33 @@ impl Uploads {
             .filter(move |request| request.task == *task)
     }
 
-    /// Fills free slots with peers that have chosen a piece, then offers turns.
+    /// Fills free slots with peers that have chosen a piece, then gives turns.
     fn schedule(&mut self) -> Vec<UploadStep> {
         let mut steps = Vec::new();
-        // The loops below change neither value.
+        // The loops below change neither of the next two values.
         let slots = self.slots();
-        let turns = TURNS_AHEAD + self.latency.extra_turns().min(self.extra_slots());
+        let turns_ahead = TURNS_AHEAD + self.latency.extra_turns().min(self.extra_slots());
         while self.active() < slots
             && let Some(ticket) = self.next_in_state(UploadState::Ready)
         {
             self.set_state(ticket, UploadState::Active);
             steps.push(UploadStep::Serve(ticket));
         }
-        while self.dequeued() < slots + turns
+        while self.dequeued_count() < slots + turns_ahead
             && let Some(ticket) = self.next_in_state(UploadState::Waiting)
         {
-            self.set_state(ticket, UploadState::Offered);
-            self.turns_offered += 1;
+            self.set_state(ticket, UploadState::TurnGiven);
+            self.turns_given += 1;
             if let Some(request) = self.requests.get(&ticket) {
-                self.last_turn.insert(request.task, self.turns_offered);
+                self.last_turn.insert(request.task, self.turns_given);
             }
             steps.push(UploadStep::GiveTurn(ticket));
         }
         steps
     }
 
-    /// The number of requests that have left the queue.
-    fn dequeued(&self) -> usize {
+    /// The number of requests that have got their turn and have not finished.
+    fn dequeued_count(&self) -> usize {
         self.requests
             .values()
             .filter(|request| request.state != UploadState::Waiting)
@@ -387,29 +390,33 @@ impl Uploads {
     /// Whether `request` is for a blob's first piece that enough other peers are receiving. With
     /// fewer receivers, each gets the piece sooner and can pass it on.
     fn is_held_back(&self, request: &UploadRequest) -> bool {
-        let same = |other: &&UploadRequest| {
+        let is_sending_same_piece = |other: &&UploadRequest| {
             other.state == UploadState::Active && other.piece == request.piece
         };
         request.piece == Some(PieceIndex(0))
-            && self.requests_for(&request.task).filter(same).count() >= self.first_uploads
+            && self
+                .requests_for(&request.task)
+                .filter(is_sending_same_piece)
+                .count()
+                >= self.first_piece_uploads_max
     }
 
-    /// Returns the request in `state` of the peer with the fewest pieces, within the task that has
-    /// waited longest for a turn. A task whose pieces have all been served once is delayed by a few
-    /// turns, since its receivers can spread it.
+    /// Returns the next of the requests in `state`. The task that has waited longest for a turn
+    /// goes first, and within it the peer with the fewest pieces. A task whose pieces have all been
+    /// served once is delayed by a few turns, since its receivers can spread it.
     fn next_in_state(&self, state: UploadState) -> Option<TurnTicket> {
         let candidates = self
             .requests
             .iter()
             .filter(|(_, request)| request.state == state && !self.is_held_back(request));
         let queue_position = |request: &UploadRequest| {
-            let all_served = self
+            let are_all_pieces_taken = self
                 .suggestions
                 .get(&request.task)
-                .is_some_and(|suggestion| suggestion.all_served);
+                .is_some_and(|suggestion| suggestion.are_all_pieces_taken);
             // `PIECES_SERVED_AHEAD_MAX` serves as a number of turns here: other tasks get that many
             // first.
-            let penalty = if all_served {
+            let penalty = if are_all_pieces_taken {
                 u64::from(PIECES_SERVED_AHEAD_MAX)
             } else {
                 0
@@ -429,36 +436,36 @@ impl Uploads {
 /// The pieces of a running pull that this node has not passed on, and that no neighbour is known to
 /// have. The node suggests them in rotation along with turns.
 ///
-/// Peers choose independently. If each took a random rarest piece, many would take the same one: of
-/// thirteen pieces, the last is expected to be taken only on the forty-first turn. In a simulation
-/// with 16 nodes, suggestions reduce the time from 1.091 to 1.062 times the shortest that the links
-/// allow.
+/// Peers choose independently. If each took one of the rarest pieces at random, many would take the
+/// same one: with thirteen pieces, it would take 41 turns on average until every piece had been
+/// taken. In a simulation with 16 nodes, suggestions reduce the download time from 1.091 to 1.062
+/// times the shortest time that the links allow.
 #[derive(Debug, Default)]
 pub struct UnsharedPieces {
     /// How often each piece was suggested.
-    suggested: BTreeMap<PieceIndex, u32>,
+    suggestion_counts: BTreeMap<PieceIndex, u32>,
     /// The most pieces that a peer has taken on one turn.
     batch_size: u32,
 }
 
 impl UnsharedPieces {
-    /// Limit on candidate pieces. It exceeds the number of concurrent turns, so each gets a
-    /// different suggestion.
+    /// Limit on the pieces that are candidates for suggestion. It exceeds the number of concurrent
+    /// turns, so each turn gets a different suggestion.
     pub const PIECES_MAX: usize = 128;
 
     /// Replaces the candidates. `pieces` must be sorted.
     pub fn set(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
         // This runs before every suggestion, and the set rarely changes.
-        if self.suggested.keys().copied().eq(pieces.clone()) {
+        if self.suggestion_counts.keys().copied().eq(pieces.clone()) {
             return;
         }
-        let suggested = |piece| {
+        let with_count = |piece| {
             (
                 piece,
-                self.suggested.get(&piece).copied().unwrap_or_default(),
+                self.suggestion_counts.get(&piece).copied().unwrap_or_default(),
             )
         };
-        self.suggested = pieces.map(suggested).collect();
+        self.suggestion_counts = pieces.map(with_count).collect();
     }
 
     /// Records that a peer has taken `batch`. Its pieces after the first then count as suggested
@@ -466,18 +473,18 @@ impl UnsharedPieces {
     pub fn record_batch(&mut self, batch: PieceRange) {
         self.batch_size = self.batch_size.max(batch.count);
         for piece in batch.iter().skip(1) {
-            self.suggested.entry(piece).and_modify(|count| *count += 1);
+            self.suggestion_counts.entry(piece).and_modify(|count| *count += 1);
         }
     }
 
     /// Returns the piece that was suggested least often.
     pub fn suggest(&mut self) -> Option<PieceIndex> {
-        let (&piece, _) = self.suggested.iter().min_by_key(|(_, count)| **count)?;
+        let (&piece, _) = self.suggestion_counts.iter().min_by_key(|(_, count)| **count)?;
         // The peer may take a batch from this piece up to the next multiple of the batch size, so
         // all those pieces count as suggested.
         let size = self.batch_size.next_power_of_two();
         let end = PieceIndex(piece.0 + size - piece.0 % size);
-        for (_, count) in self.suggested.range_mut(piece..end) {
+        for (_, count) in self.suggestion_counts.range_mut(piece..end) {
             *count += 1;
         }
         Some(piece)
@@ -489,15 +496,15 @@ impl UnsharedPieces {
 struct Suggestions {
     /// Pieces that no peer has taken in the current round. A new round begins when none is left.
     remaining: Bitmap,
-    /// Whether every piece has been taken at least once.
-    all_served: bool,
+    /// Whether a round has ended, so that every piece has been taken or skipped at least once.
+    are_all_pieces_taken: bool,
     /// The most pieces that a peer has taken on one turn.
     batch_size: u32,
 }
 
 impl Suggestions {
-    /// Removes the pieces of `batch`, and those that the peer skipped because other members supply
-    /// them.
+    /// Removes the pieces of `batch`, and those that the peer has skipped, from the suggested piece
+    /// up to the batch. Other members supply the skipped ones.
     fn record_choice(&mut self, suggested: Option<PieceIndex>, batch: PieceRange) {
         for piece in batch.iter() {
             self.remaining.remove(piece);
@@ -514,7 +521,7 @@ impl Suggestions {
                 self.remaining.remove(PieceIndex(skipped));
             }
         }
-        self.all_served |= self.remaining.is_empty();
+        self.are_all_pieces_taken |= self.remaining.is_empty();
     }
 }
 

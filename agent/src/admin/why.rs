@@ -1,7 +1,8 @@
 //! `/api/v1/why`: what every node has recorded about one image, file or model.
 //!
-//! This agent sends the name to all members. Each selects its own records (`activity`) by that name
-//! (`query`), so the records of other names never leave their node. `darter why` writes the text.
+//! This agent sends the name of that image, file or model to all members. Each member selects its
+//! own records (the module `activity`) that match the name (the module `query`), so the records of
+//! other names never leave their node. `darter why` turns the result into text.
 
 mod activity;
 mod query;
@@ -17,11 +18,11 @@ use super::members;
 use super::response::{AdminResponse, TEXT, json, reply};
 use super::state::AdminState;
 
-/// The longest name that can be asked for. The request goes to every member.
+/// The longest name that can be asked for. It is limited because the name is sent to every member.
 const NAME_BYTES_MAX: usize = 4096;
 
-/// The largest reply to a member, which has room for about a hundred pulls. A longer reply loses
-/// its oldest records.
+/// The largest reply to another member. It is enough for about a hundred pulls. A longer reply
+/// loses its oldest records.
 const REPLY_BYTES_MAX: usize = 32 << 10;
 
 /// The records of all nodes about one name.
@@ -49,7 +50,7 @@ pub(crate) fn parse_name(what: &str) -> Result<WhyQuery<'_>, String> {
 }
 
 impl AdminState {
-    /// Answers the route, whose query is `what=NAME`.
+    /// Responds to `/api/v1/why`, whose query is `what=NAME`.
     pub(super) async fn why(&self, url_query: Option<&str>) -> AdminResponse {
         let mut pairs = form_urlencoded::parse(url_query.unwrap_or_default().as_bytes());
         let what = pairs.find_map(|(key, value)| (key == "what").then_some(value));
@@ -60,18 +61,18 @@ impl AdminState {
         };
         let mut view = WhyView::default();
         view.nodes.push(self.activity(&query).await);
-        self.add_members(&what, &mut view).await;
+        self.add_peer_replies(&what, &mut view).await;
         json(&view)
     }
 
     /// Asks all peers, and adds their replies to `view`.
-    async fn add_members(&self, what: &str, view: &mut WhyView) {
+    async fn add_peer_replies(&self, what: &str, view: &mut WhyView) {
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.member_reports.as_ref()) else {
             return;
         };
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
-        // The names are needed for members that send no reply.
+        // The members' names are fetched so that the view can name those that send no reply.
         let (replies, ()) = tokio::join!(reports.ask_why(what), self.fetch_member_names());
         for (member, reply) in replies {
             let activity = match reply {
@@ -90,12 +91,13 @@ impl AdminState {
         }
         let roster = gossip.roster().borrow().clone();
         let discovered = self.bootstrap_addresses();
-        let absent = members::addresses_without_member(&roster, &discovered);
-        let name = |address| {
+        let addresses_without_member = members::addresses_without_member(&roster, &discovered);
+        let name_at = |address| {
             self.last_member_name_at(address)
                 .unwrap_or_else(|| address.to_string())
         };
-        view.silent.extend(absent.map(name));
+        view.silent.extend(addresses_without_member.map(name_at));
+        // This node stays first.
         view.nodes[1..].sort_by(|one, other| one.name.cmp(&other.name));
         view.members_of_earlier_release.sort();
         view.silent.sort();

@@ -1,7 +1,7 @@
-//! Saves the last known members next to the cache. A restarted agent contacts them too, so it
-//! rejoins at once even if discovery is down or lists only this node. The node's current epoch is
-//! saved as well. That number tells the starts of a node apart, and rises while the agent runs if
-//! the members know a higher one.
+//! Saves the last known members in the cache directory. A restarted agent contacts them in addition
+//! to its bootstrap addresses, so it rejoins at once even if discovery is down or lists only this
+//! node. The node's current epoch is saved as well. That number tells the starts of a node apart,
+//! and also rises while the agent runs, if other members know a higher epoch for this node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,13 +17,14 @@ use tokio::sync::watch;
 
 use super::epoch;
 
-/// The file next to the cache, with one address per line.
-const FILE: SavedFile = SavedFile {
+/// The file in the cache directory, with one address per line.
+const MEMBERS_FILE: SavedFile = SavedFile {
     name: "members",
     version: 1,
 };
 
-/// The most members to save. If this many are gone, the cluster is assumed to be gone.
+/// The most members to save. If none of so many responds after a restart, further ones are unlikely
+/// to.
 const SAVED_MEMBERS_MAX: usize = 32;
 
 /// The shortest time between two writes.
@@ -32,7 +33,7 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Loads the members that an earlier agent has saved, as one more source of addresses at which to
 /// join the cluster.
 pub(super) fn load(dir: &Path) -> Option<SeedSource> {
-    let addresses: Vec<SeedAddress> = FILE.read(dir, |_, body| {
+    let addresses: Vec<SeedAddress> = MEMBERS_FILE.read(dir, |_, body| {
         let lines = str::from_utf8(body).ok()?.lines().take(SAVED_MEMBERS_MAX);
         let parse = |line: &str| line.parse().ok().map(SeedAddress::Literal);
         lines.map(parse).collect()
@@ -40,13 +41,13 @@ pub(super) fn load(dir: &Path) -> Option<SeedSource> {
     (!addresses.is_empty()).then_some(SeedSource::Remembered { addresses })
 }
 
-/// How often to check that the files still exist. People empty cache directories while the agent
-/// runs.
+/// How often to check that the files with the members and the epoch still exist. People empty cache
+/// directories while the agent runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Saves the members and the epoch whenever they change. Returns when gossip has ended.
 pub(super) async fn save_on_change(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) {
-    let mut saved = BTreeSet::new();
+    let mut saved_members = BTreeSet::new();
     let mut saved_epoch = None;
     loop {
         let (members, epoch) = {
@@ -58,8 +59,8 @@ pub(super) async fn save_on_change(dir: PathBuf, mut roster: watch::Receiver<Arc
                 .take(SAVED_MEMBERS_MAX);
             (members.collect::<BTreeSet<SocketAddr>>(), roster.me.epoch)
         };
-        if !exists(&dir, FILE).await {
-            saved.clear();
+        if !exists(&dir, MEMBERS_FILE).await {
+            saved_members.clear();
         }
         // A failed write is retried on the next check.
         if saved_epoch != Some(epoch) || !exists(&dir, epoch::FILE).await {
@@ -69,20 +70,20 @@ pub(super) async fn save_on_change(dir: PathBuf, mut roster: watch::Receiver<Arc
             }
         }
         // Keep the old list while alone, because those members may be back at the next start.
-        if !members.is_empty() && members != saved {
+        if !members.is_empty() && members != saved_members {
             let dir = dir.clone();
             let addresses = members.clone();
-            if try_write(move || write(&dir, &addresses)).await {
-                saved = members;
+            if try_write(move || write_members(&dir, &addresses)).await {
+                saved_members = members;
             }
         }
-        let next = async {
+        let next_change = async {
             let delay = tokio::time::sleep(SAVE_INTERVAL_MIN);
             let (changed, ()) = tokio::join!(roster.changed(), delay);
             changed
         };
         tokio::select! {
-            changed = next => if changed.is_err() { return },
+            changed = next_change => if changed.is_err() { return },
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
@@ -106,9 +107,9 @@ async fn try_write(write: impl FnOnce() -> io::Result<()> + Send + 'static) -> b
     false
 }
 
-fn write(dir: &Path, addresses: &BTreeSet<SocketAddr>) -> io::Result<()> {
+fn write_members(dir: &Path, addresses: &BTreeSet<SocketAddr>) -> io::Result<()> {
     let lines: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-    FILE.write(dir, lines.join("\n").as_bytes())
+    MEMBERS_FILE.write(dir, lines.join("\n").as_bytes())
 }
 
 #[cfg(test)]
@@ -127,9 +128,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(load(dir.path()), None);
         let addresses: BTreeSet<SocketAddr> = ["10.0.0.1:8002", "[fd00::2]:8002"]
-            .map(|a| a.parse().unwrap())
+            .map(|text| text.parse().unwrap())
             .into();
-        write(dir.path(), &addresses).unwrap();
+        write_members(dir.path(), &addresses).unwrap();
         let expected = addresses.into_iter().map(SeedAddress::Literal).collect();
         assert_eq!(
             load(dir.path()),
@@ -137,21 +138,22 @@ mod tests {
                 addresses: expected
             })
         );
-        fs::write(dir.path().join(FILE.name), "\0\u{1}\nnot an address\n").unwrap();
+        fs::write(dir.path().join(MEMBERS_FILE.name), "\0\u{1}\nnot an address\n").unwrap();
         assert_eq!(load(dir.path()), None);
         assert!(dir.path().join("members.unreadable").exists());
     }
 
     #[tokio::test]
     async fn the_epoch_known_to_the_cluster_is_saved() {
-        // The epoch that the other members know for this node, far ahead of the clock.
+        // The epoch that the other members know for this node, far above any that would be derived
+        // from the clock.
         const BELIEVED: u64 = 9_000_000_000_000_000_000;
         let dir = tempfile::tempdir().unwrap();
-        let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
+        let address: SocketAddr = "10.0.0.1:8002".parse().unwrap();
         let mut me = Member {
             id: NodeId::from_bytes([1; 16]),
-            gossip_address: at,
-            peer_address: at,
+            gossip_address: address,
+            peer_address: address,
             epoch: 1,
             role: Role::Node,
             zone: 0,
@@ -166,12 +168,12 @@ mod tests {
         let saving = tokio::spawn(save_on_change(dir.path().to_owned(), receiver));
         me.epoch = BELIEVED;
         sender.send_replace(roster(me));
-        let saved = || {
+        let is_epoch_saved = || {
             fs::read_to_string(dir.path().join("epoch"))
                 .is_ok_and(|text| text.starts_with(&format!("{BELIEVED}\n")))
         };
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
-            while !saved() {
+            while !is_epoch_saved() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
@@ -184,11 +186,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn deleted_files_are_rewritten() {
         let dir = tempfile::tempdir().unwrap();
-        let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
+        let address: SocketAddr = "10.0.0.1:8002".parse().unwrap();
         let me = Member {
             id: NodeId::from_bytes([1; 16]),
-            gossip_address: at,
-            peer_address: at,
+            gossip_address: address,
+            peer_address: address,
             epoch: 7,
             role: Role::Node,
             zone: 0,
@@ -202,8 +204,9 @@ mod tests {
             other_members: [(other.id, other)].into(),
         }));
         let saving = tokio::spawn(save_on_change(dir.path().to_owned(), receiver));
+        // Each round waits for both files to appear, and deletes them.
         for _ in 0..2 {
-            for file in [FILE.name, epoch::FILE.name] {
+            for file in [MEMBERS_FILE.name, epoch::FILE.name] {
                 let waited = tokio::time::timeout(3 * CHECK_INTERVAL, async {
                     while fs::remove_file(dir.path().join(file)).is_err() {
                         tokio::time::sleep(SAVE_INTERVAL_MIN).await;

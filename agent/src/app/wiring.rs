@@ -17,15 +17,17 @@ pub fn store_settings(config: &Config) -> store::StoreSettings {
         runtime_blob_dir: config.cache.runtime_blobs_dir.clone(),
         max_size: config.cache.max_size,
         min_free: config.cache.min_free,
-        // This much may be stored despite `min_free`, so that the node can pass blobs on to peers.
+        // This many bytes may be stored even if less than `min_free` is then free, so that the node
+        // can pass blobs on to peers.
         relay_allowance_bytes: store::RELAY_ALLOWANCE_BYTES,
-        // Without `cache.idle`, an unused blob stays until its space is needed.
+        // Without the configuration key `cache.idle`, an unused blob stays until its space is
+        // needed.
         idle_timeout: config
             .cache
             .idle_timeout
             .unwrap_or(std::time::Duration::MAX),
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
-        // This is for recently received pieces, and is separate from the write buffer.
+        // This memory for recently received pieces is separate from the write buffer.
         piece_cache_bytes: store::RECENT_PIECE_CACHE_BYTES,
         write_buffer_bytes: config.cache.write_buffer_bytes,
         buffered_blob_bytes_min: config.sizes.buffered_blob_bytes_min,
@@ -33,7 +35,8 @@ pub fn store_settings(config: &Config) -> store::StoreSettings {
     }
 }
 
-/// Returns the rate limits for swarm traffic.
+/// Returns the rate limits for all downloads, for all uploads to peers, and for one task's
+/// download.
 #[must_use]
 pub fn rate_limits(config: &Config) -> Arc<RateLimits> {
     let LimitsConfig {

@@ -12,8 +12,9 @@ impl Swarm {
     /// Blames the fetcher that withholds the piece that a client of `requester` is waiting for.
     /// Without this, the home would keep naming that fetcher and never lease the piece again.
     ///
-    /// One complaint is filed for `requester` and one for this home. Two are enough: the fetcher is
-    /// no longer named as a holder, and pieces that only it holds are leased again.
+    /// One complaint is filed in the name of `requester`, and one in the name of this home. Two are
+    /// enough: the fetcher is no longer named as a holder, and pieces that only it holds are leased
+    /// again.
     pub(super) fn detect_withholding(
         &mut self,
         requester: NodeId,
@@ -23,19 +24,20 @@ impl Swarm {
         let Some(piece) = request.urgent else { return };
         // The urgent piece is one that a reader has waited too long for. A member lists it as
         // lacking if no neighbour offers it, or the only one that offers it does not deliver.
-        let is_overdue = request.lacking.iter().any(|run| run.contains(piece));
-        let Some(since) = self.record_overdue(requester, piece, is_overdue, now) else {
+        let is_overdue = request.lacking.iter().any(|range| range.contains(piece));
+        let Some(overdue_since) = self.record_overdue(requester, piece, is_overdue, now) else {
             return;
         };
         let Some(fetched_at) = self.fetched_at(piece) else {
             return;
         };
-        // A member that had registered before the fetch has wanted the piece since then. For a
-        // later member, the wait counts from its first call that lists the piece as lacking, by
-        // which time its reader has already waited for `SILENCE`. `since` is that call's time.
+        // A member that had registered before the fetch has been able to get the piece since the
+        // fetch, so its wait counts from then. For a member that has registered later, the wait
+        // counts from its first call that lists the piece as lacking, at `overdue_since`. By that
+        // time its reader has already waited for the duration `SILENCE`, which counts too.
         let timeout = self.withhold_timeout();
         let has_waited = self.had_registered_by(requester, fetched_at)
-            || now + times::SILENCE >= since + timeout;
+            || now + times::SILENCE >= overdue_since + timeout;
         if !has_waited || now < fetched_at + timeout {
             return;
         }
@@ -50,11 +52,12 @@ impl Swarm {
             .find(|member| *member != requester && !banned.contains(member));
         let Some(fetcher) = fetcher else { return };
         tracing::debug!(keeper = %fetcher, piece = piece.0, "a fetcher is withholding a piece");
-        // A complaint about mere silence would not count while this home sees the fetcher alive.
+        // The complaints are not marked as being about mere silence, because such a complaint would
+        // not count while this home sees the fetcher alive.
         let is_mere_silence = false;
         self.blame(fetcher, requester, is_mere_silence, now);
-        // The home files its own complaint under the fetcher's id, since no member can complain
-        // about itself.
+        // The home files its own complaint under the fetcher's ID. No other complaint has that ID,
+        // since no member can complain about itself.
         self.blame(fetcher, fetcher, is_mere_silence, now);
     }
 }

@@ -4,13 +4,13 @@
 //! The current home is the highest-ranked one that responds. When it falls silent, the downloader
 //! moves to the next. Higher-ranked homes are retried periodically, and the first to respond
 //! becomes current again. Runs in progress are registered with the new home
-//! ([`RegisterRequest::runs`]), so they are not fetched twice.
+//! ([`RegisterRequest::runs`]), so that it need not lease their pieces to another member.
 //!
 //! A `Register` call joins the task at a home. A `PullPiece` call asks the home for the holders of
 //! the pieces that this node lacks, or for a lease. A *report* in this module is a `ReportPiece`
 //! call, which tells the home about new pieces, and renews or releases a lease. A *sign of life* is
-//! any packet from the home. A run is *open* until only its last few pieces remain and are being
-//! read.
+//! any packet from the home. A run is *open*, and counts towards the limit on concurrent runs,
+//! until only its last few pieces remain and are being read.
 
 mod calls;
 
@@ -33,26 +33,27 @@ use crate::{batch, run_length, scatter, times};
 
 /// Limit on the total size of the batches that a node's runs from one upstream are reading. A
 /// *batch* here is the consecutive pieces that a run reads and stores together. Each run holds its
-/// current batch in memory, so large batches allow fewer runs. A partial read, whose readers want
-/// only some pieces, may exceed this, because each of its readers may have a run.
-const RUNS_BYTES_MAX: u32 = 48 << 20;
+/// current batch in memory, so large batches allow fewer runs. A *partial read*, which is a pull
+/// whose readers want only some pieces, may exceed this limit, because each of its readers may have
+/// a run.
+const RUN_BATCHES_BYTES_MAX: u32 = 48 << 20;
 
 /// The state of the calls to the homes.
 #[derive(Debug)]
 pub(super) struct HomeLink {
     /// The possible homes, best first.
-    order: Vec<NodeId>,
-    /// The index of the current home in `order`.
-    current: usize,
+    ranked_homes: Vec<NodeId>,
+    /// The index of the current home in `ranked_homes`.
+    current_rank: usize,
     /// Whether the current home has answered a Register.
-    registered: bool,
+    is_registered: bool,
     /// Whether any home has ever answered a Register. Later homes are told that the pull has moved
     /// to them, because leases of the earlier home may still be active.
     has_ever_registered: bool,
     /// The Register state of each home that was tried.
     register_states: BTreeMap<NodeId, RegisterState>,
     pub(super) pull_piece_calls: PullPieceCalls,
-    reports: ReportPieceCalls,
+    report_calls: ReportPieceCalls,
     /// The current home's last observed sign of life.
     last_seen: Option<Instant>,
     /// Since when no home has responded. A failover sets it, and a response from the current home
@@ -77,7 +78,8 @@ impl RegisterState {
     }
 
     fn back_off(&mut self, now: Instant) {
-        // The delay doubles from `BACKOFF` up to `STALE`.
+        // The delay doubles with each failure. `BACKOFF` is the first delay, and `STALE` the
+        // longest.
         let delay = backoff(times::BACKOFF, self.failures, times::STALE);
         self.failures += 1;
         self.retry_at = Some(now + delay);
@@ -85,81 +87,81 @@ impl RegisterState {
 }
 
 impl HomeLink {
-    pub(super) fn new(order: Vec<NodeId>, now: Instant) -> Self {
+    pub(super) fn new(ranked_homes: Vec<NodeId>, now: Instant) -> Self {
         Self {
-            order,
-            current: 0,
-            registered: false,
+            ranked_homes,
+            current_rank: 0,
+            is_registered: false,
             has_ever_registered: false,
             register_states: BTreeMap::new(),
             pull_piece_calls: PullPieceCalls::new(now),
-            reports: ReportPieceCalls::default(),
+            report_calls: ReportPieceCalls::default(),
             last_seen: None,
             failing_over_since: None,
         }
     }
 
     pub(super) fn home(&self) -> Option<NodeId> {
-        self.order.get(self.current).copied()
+        self.ranked_homes.get(self.current_rank).copied()
     }
 
     /// Whether there is no home to call.
     pub(super) fn is_homeless(&self) -> bool {
-        self.order.is_empty()
+        self.ranked_homes.is_empty()
     }
 
     pub(super) fn registered_home(&self) -> Option<NodeId> {
-        if self.registered { self.home() } else { None }
+        if self.is_registered { self.home() } else { None }
     }
 
     /// Replaces the possible homes. Fails over to the first one if the current home is not among
     /// them.
-    pub(super) fn set_ranked_homes(&mut self, order: Vec<NodeId>, now: Instant) {
-        let current = self.home();
-        self.order = order;
+    pub(super) fn set_ranked_homes(&mut self, ranked_homes: Vec<NodeId>, now: Instant) {
+        let current_home = self.home();
+        self.ranked_homes = ranked_homes;
         self.register_states
-            .retain(|node, _| self.order.contains(node));
-        match self.order.iter().position(|node| Some(*node) == current) {
-            Some(at) => self.current = at,
+            .retain(|node, _| self.ranked_homes.contains(node));
+        match self.ranked_homes.iter().position(|node| Some(*node) == current_home) {
+            Some(rank) => self.current_rank = rank,
             None => self.fail_over(0, now),
         }
     }
 
     /// Handles a Register response and returns whether its sender is now the current home.
-    /// `began_since` returns whether a run has started since the request.
     pub(super) fn record_registered(
         &mut self,
         home: NodeId,
-        have: &Bitmap,
-        began_since: impl FnOnce(Instant) -> bool,
+        stored_pieces: &Bitmap,
+        has_run_started_since: impl FnOnce(Instant) -> bool,
         now: Instant,
     ) -> bool {
-        let Some(at) = self.order.iter().position(|node| *node == home) else {
+        let Some(rank) = self.ranked_homes.iter().position(|node| *node == home) else {
             return false;
         };
         let sent_at = self
             .register_states
             .insert(home, RegisterState::default())
             .and_then(|state| state.sent_at);
-        // A late response from a home that ranks below the current one.
-        if at > self.current {
+        // This is a late response from a home that ranks below the current one.
+        if rank > self.current_rank {
             return false;
         }
         // A higher-ranked home has answered late. It does not know the runs that began after the
-        // Register, so switching to it would stop them. It gets another Register instead.
-        if at < self.current && sent_at.is_some_and(began_since) {
+        // Register, so switching to it would stop those runs. That home gets another Register
+        // instead.
+        if rank < self.current_rank && sent_at.is_some_and(has_run_started_since) {
             return false;
         }
-        if at < self.current {
-            self.current = at;
+        if rank < self.current_rank {
+            self.current_rank = rank;
             self.last_seen = None;
             self.pull_piece_calls.pending_since = None;
-            self.reports.pending_since = None;
+            self.report_calls.pending_since = None;
             // The Register may be old, so report all pieces again to bring the home up to date.
-            self.reports.unreported_pieces = have.iter().collect();
-            self.reports.is_due_without_renewal = true;
+            self.report_calls.unreported_pieces = stored_pieces.iter().collect();
+            self.report_calls.is_due_without_renewal = true;
         }
-        self.registered = true;
+        self.is_registered = true;
         self.has_ever_registered = true;
         self.failing_over_since = None;
         self.pull_piece_calls.next_at = now;
@@ -173,18 +175,19 @@ impl HomeLink {
 
     /// Records a response to a ReportPiece, and returns whether it came from the current home.
     pub(super) fn record_report_piece_response(&mut self, home: NodeId, now: Instant) -> bool {
-        self.record_answered(home, now, |link| link.reports.pending_since = None)
+        self.record_answered(home, now, |link| link.report_calls.pending_since = None)
     }
 
-    /// Records a response. If it came from the current home, runs `clear` and returns true.
+    /// Records a response. If it came from the current home, runs `clear_pending_call` and returns
+    /// true.
     fn record_answered(
         &mut self,
         home: NodeId,
         now: Instant,
-        clear: impl FnOnce(&mut Self),
+        clear_pending_call: impl FnOnce(&mut Self),
     ) -> bool {
         if self.home() == Some(home) {
-            clear(self);
+            clear_pending_call(self);
             self.failing_over_since = None;
             return true;
         }
@@ -195,11 +198,12 @@ impl HomeLink {
         false
     }
 
-    /// Records a failed call, and fails over if the current home cannot serve.
+    /// Records a failed call. Fails over if the current home is unreachable, refuses the call or is
+    /// overloaded.
     pub(super) fn record_failure(&mut self, home: NodeId, error: &TrackerError, now: Instant) {
         let state = self.register_states.entry(home).or_default();
         state.sent_at = None;
-        let is_current = self.order.get(self.current) == Some(&home);
+        let is_current = self.ranked_homes.get(self.current_rank) == Some(&home);
         match error {
             // The home has restarted. Register again.
             TrackerError::NotRegistered { .. } if is_current => {
@@ -211,7 +215,7 @@ impl HomeLink {
             | TrackerError::Overloaded => {
                 state.back_off(now);
                 if is_current {
-                    self.fail_over(self.current + 1, now);
+                    self.fail_over(self.current_rank + 1, now);
                 }
             }
         }
@@ -222,9 +226,9 @@ impl HomeLink {
         if let Some(home) = self.home() {
             self.register_states.insert(home, RegisterState::default());
         }
-        self.registered = false;
+        self.is_registered = false;
         self.pull_piece_calls.pending_since = None;
-        self.reports.pending_since = None;
+        self.report_calls.pending_since = None;
     }
 
     /// Schedules the next PullPiece.
@@ -233,10 +237,10 @@ impl HomeLink {
     }
 
     pub(super) fn queue_report(&mut self, piece: PieceIndex) {
-        self.reports.unreported_pieces.push(piece);
+        self.report_calls.unreported_pieces.push(piece);
     }
 
-    /// The current home, if a response is pending.
+    /// The current home, if a response from it is pending.
     pub(super) fn awaited_home(&self) -> Option<NodeId> {
         self.pending_since()?;
         self.home()
@@ -267,11 +271,11 @@ impl HomeLink {
         let register = self
             .current_state()
             .and_then(|state| state.sent_at)
-            .filter(|_| !self.registered);
+            .filter(|_| !self.is_registered);
         [
             register,
             self.pull_piece_calls.pending_since,
-            self.reports.pending_since,
+            self.report_calls.pending_since,
         ]
         .into_iter()
         .flatten()
@@ -279,11 +283,12 @@ impl HomeLink {
     }
 
     fn current_state(&self) -> Option<&RegisterState> {
-        self.register_states.get(self.order.get(self.current)?)
+        self.register_states.get(self.ranked_homes.get(self.current_rank)?)
     }
 
-    /// The start of the wait for a pending response. Signs of life restart it for at most
-    /// [`times::TIMEOUT`], or a home that is alive but never answers would be waited for forever.
+    /// The start of the wait for a pending response. Each sign of life restarts the wait, but only
+    /// during the first [`times::TIMEOUT`] after the call. Otherwise a home that is alive but never
+    /// answers would be waited for forever.
     fn waiting_since(&self) -> Option<Instant> {
         let pending = self.pending_since()?;
         Some(self.last_seen.map_or(pending, |last_seen| {
@@ -297,15 +302,15 @@ impl HomeLink {
         Some(self.waiting_since()? + timeouts.timeout(self.home()?, times::SILENCE))
     }
 
-    /// Whether there is a home, and the task is waiting for one to respond.
+    /// Whether there is a home, and the downloader is waiting for a home to respond.
     pub(super) fn is_unanswered(&self) -> bool {
         !self.is_homeless() && self.unanswered_since().is_some()
     }
 
-    /// Whether the home, if there is one, has had its chance to name the holders. A routine call to
-    /// it may be pending.
+    /// Whether the home, if there is one, has had its chance to name the holders. That is so once
+    /// it has answered a Register, even if a later call is pending.
     pub(super) fn had_chance_to_name_holders(&self) -> bool {
-        self.is_homeless() || (self.registered && self.failing_over_since.is_none())
+        self.is_homeless() || (self.is_registered && self.failing_over_since.is_none())
     }
 
     /// Since when no home has responded.
@@ -316,43 +321,43 @@ impl HomeLink {
             .min()
     }
 
-    /// Whether readers have waited long enough for a home. They are then served from the registry,
-    /// piece by piece.
+    /// Whether there is no home, or none has responded for too long. The pieces that readers wait
+    /// for may then be fetched from the upstream without a lease.
     pub(super) fn is_silent_or_homeless(&self, timeouts: &SilenceEstimator, now: Instant) -> bool {
         self.is_homeless() || self.silent_at(timeouts).is_some_and(|at| now >= at)
     }
 
     /// When [`Self::is_silent_or_homeless`] becomes true, unless a home responds.
     fn silent_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
-        let silence = self.home().map_or(times::SILENCE, |home| {
+        let silence_timeout = self.home().map_or(times::SILENCE, |home| {
             timeouts.timeout(home, times::SILENCE)
         });
-        Some(self.unanswered_since()? + silence)
+        Some(self.unanswered_since()? + silence_timeout)
     }
 
-    /// Fails over to the home at index `at`, or to the first if that is past the end.
-    fn fail_over(&mut self, at: usize, now: Instant) {
+    /// Fails over to the home at index `rank`, or to the first if that is past the end.
+    fn fail_over(&mut self, rank: usize, now: Instant) {
         self.failing_over_since = self.unanswered_since().or(Some(now));
         // Without a backoff, the home that was just left would be retried at once.
-        if let Some(left) = self.order.get(self.current) {
-            let state = self.register_states.entry(*left).or_default();
+        if let Some(left_home) = self.ranked_homes.get(self.current_rank) {
+            let state = self.register_states.entry(*left_home).or_default();
             if state.retry_at.is_none_or(|retry_at| retry_at <= now) {
                 state.back_off(now);
             }
         }
-        self.current = if at < self.order.len() { at } else { 0 };
-        self.registered = false;
+        self.current_rank = if rank < self.ranked_homes.len() { rank } else { 0 };
+        self.is_registered = false;
         self.last_seen = None;
-        self.reports.pending_since = None;
+        self.report_calls.pending_since = None;
         self.pull_piece_calls.reset_for_new_home();
     }
 
-    /// Returns the homes to register with now: the current one and any higher-ranked ones that are
-    /// due a retry.
+    /// Returns the homes to register with now: the current one and any higher-ranked ones for which
+    /// a retry is due. Records that their Register calls are sent.
     fn homes_to_register(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
-        for (rank, node) in self.order.iter().take(self.current + 1).enumerate() {
-            let needs_register = rank < self.current || !self.registered;
+        for (rank, node) in self.ranked_homes.iter().take(self.current_rank + 1).enumerate() {
+            let needs_register = rank < self.current_rank || !self.is_registered;
             let is_ready = self
                 .register_states
                 .get(node)
@@ -372,12 +377,13 @@ impl HomeLink {
         timeouts: &SilenceEstimator,
         now: Instant,
     ) -> impl Iterator<Item = Instant> {
-        let pull = (self.registered && self.pull_piece_calls.pending_since.is_none())
-            .then_some(self.pull_piece_calls.next_at);
+        let next_pull_piece_at = (self.is_registered
+            && self.pull_piece_calls.pending_since.is_none())
+        .then_some(self.pull_piece_calls.next_at);
         let retry_at: Vec<Instant> = self
-            .order
+            .ranked_homes
             .iter()
-            .take(self.current + 1)
+            .take(self.current_rank + 1)
             .filter_map(|node| {
                 self.register_states
                     .get(node)
@@ -385,7 +391,7 @@ impl HomeLink {
                     .retry_at
             })
             .collect();
-        [self.failover_at(timeouts), self.silent_at(timeouts), pull]
+        [self.failover_at(timeouts), self.silent_at(timeouts), next_pull_piece_at]
             .into_iter()
             .flatten()
             .chain(retry_at)
@@ -396,26 +402,26 @@ impl HomeLink {
 impl Downloader {
     /// Replaces the list of homes. The current home is kept if it is still listed. Higher-ranked
     /// ones are tried, and the first to respond takes over. With an empty list, everything is
-    /// fetched from the registry.
+    /// fetched from the upstream.
     pub(crate) fn handle_homes(&mut self, homes: Vec<NodeId>, now: Instant) {
         self.link.set_ranked_homes(homes, now);
         self.advance(now);
     }
 
-    /// Handles a membership change. A pull keeps the home it is registered with as long as that is
-    /// a member, since that home knows the leases and holders. The exception is a home that comes
-    /// last in `homes`, since that may be this node itself, which is its own home only if no other
+    /// Handles a membership change. A pull keeps the home it is registered with as long as that
+    /// home is a member, since it knows the leases and holders. The exception is a home that comes
+    /// last in `homes`. That may be this node itself, which is its own home only if no other home
     /// responds.
     pub(crate) fn handle_membership_change(
         &mut self,
         mut homes: Vec<NodeId>,
-        current_is_member: bool,
+        is_current_home_member: bool,
         now: Instant,
     ) {
         let current_home = self
             .link
             .registered_home()
-            .filter(|home| current_is_member && homes.last() != Some(home));
+            .filter(|home| is_current_home_member && homes.last() != Some(home));
         if let Some(current_home) = current_home {
             homes.retain(|home| *home != current_home);
             homes.insert(0, current_home);
@@ -440,37 +446,42 @@ impl Downloader {
                 );
                 self.timeouts.record_timeout(home, silent_since, now);
             }
-            self.link.fail_over(self.link.current + 1, now);
+            self.link.fail_over(self.link.current_rank + 1, now);
         }
         for home in self.link.homes_to_register(now) {
             let request = RegisterRequest {
                 task: self.id,
                 geometry: Some(self.geometry),
-                have: self.held_for_request(),
-                moved: self.link.has_ever_registered || self.link.order.first() != Some(&home),
+                have: self.stored_pieces_for_request(),
+                moved: self.link.has_ever_registered
+                    || self.link.ranked_homes.first() != Some(&home),
                 runs: self.runs_to_register(),
             };
             if self.link.home() == Some(home) {
-                // The request carries the whole bitmap.
-                self.link.reports.unreported_pieces.clear();
+                // The Register lists all stored pieces, so none is left to report.
+                self.link.report_calls.unreported_pieces.clear();
             }
             self.actions.push_back(Action::Register { home, request });
         }
         if let Some(home) = self.link.registered_home() {
             self.send_report_if_due(home, now);
-            self.send_pull_if_due(home, now);
+            self.send_pull_piece_if_due(home, now);
         }
     }
 
     /// Sends a ReportPiece if one is due. Only one is pending at a time. Pieces from peers wait for
     /// the next report or the end of the task, which saves the home a call per piece.
     fn send_report_if_due(&mut self, home: NodeId, now: Instant) {
-        if self.link.reports.pending_since.is_some() {
+        if self.link.report_calls.pending_since.is_some() {
             return;
         }
         let next_report = self.upstream.take_due_report(home, now);
-        let is_final_report = self.is_complete() && !self.link.reports.unreported_pieces.is_empty();
-        if next_report.is_none() && !self.link.reports.is_due_without_renewal && !is_final_report {
+        let is_final_report =
+            self.is_complete() && !self.link.report_calls.unreported_pieces.is_empty();
+        if next_report.is_none()
+            && !self.link.report_calls.is_due_without_renewal
+            && !is_final_report
+        {
             return;
         }
         let RunReport {
@@ -478,10 +489,10 @@ impl Downloader {
             release,
             pause,
         } = next_report.unwrap_or_default();
-        self.link.reports.unreported_pieces.sort_unstable();
-        let pieces = PieceRange::gather(self.link.reports.unreported_pieces.drain(..));
-        self.link.reports.is_due_without_renewal = false;
-        self.link.reports.pending_since = Some(now);
+        self.link.report_calls.unreported_pieces.sort_unstable();
+        let pieces = PieceRange::gather(self.link.report_calls.unreported_pieces.drain(..));
+        self.link.report_calls.is_due_without_renewal = false;
+        self.link.report_calls.pending_since = Some(now);
         let request = ReportPieceRequest {
             task: self.id,
             lease,
@@ -495,8 +506,8 @@ impl Downloader {
 
     /// The number of this task's open runs, plus one while its request for a lease is pending. The
     /// node's tasks at one upstream share a limit on this number. A run whose response is unusually
-    /// slow to begin does not count, or a repository that hangs would use up the limit and hold up
-    /// the other tasks.
+    /// slow to begin does not count. Otherwise a repository that hangs would use up the limit and
+    /// delay the other tasks.
     #[must_use]
     pub fn run_count_towards_limit(&self) -> usize {
         self.upstream.open_count() - self.upstream.preparing_count()
@@ -506,7 +517,7 @@ impl Downloader {
             )
     }
 
-    /// Returns the measurements of the upstream since the last call.
+    /// Returns the measurements of the upstream since this method was last called.
     pub(crate) fn take_upstream_sample(&mut self) -> UpstreamSample {
         std::mem::take(&mut self.upstream.sample)
     }
@@ -524,19 +535,20 @@ impl Downloader {
     }
 
     /// Sets the number of runs that this node's other tasks have at the same upstream, and the
-    /// limit for all tasks together. Returns whether this task was waiting for room under that
-    /// limit and now resumes.
+    /// limit for all tasks together. Returns whether this task was waiting because of that limit,
+    /// and now resumes.
     pub(crate) fn handle_runs_of_other_pulls(
         &mut self,
-        runs: usize,
+        other_pulls_run_count: usize,
         runs_max: usize,
         now: Instant,
     ) -> bool {
         let could_start = self.upstream.can_start_regular_run(now);
         let batch_bytes =
             batch::piece_count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
-        self.upstream.other_pulls_run_count = runs;
-        self.upstream.upstream_runs_max = runs_max.min((RUNS_BYTES_MAX / batch_bytes) as usize);
+        self.upstream.other_pulls_run_count = other_pulls_run_count;
+        self.upstream.upstream_runs_max =
+            runs_max.min((RUN_BATCHES_BYTES_MAX / batch_bytes) as usize);
         let was_waiting = self.link.pull_piece_calls.is_at_run_limit
             || (!could_start && self.upstream.can_start_regular_run(now));
         let resumes = was_waiting && self.is_another_run_allowed();
@@ -548,15 +560,15 @@ impl Downloader {
     }
 
     /// Whether this is a prefetch, which no client reads yet, from an upstream that rate-limits
-    /// this node. A prefetch must leave the few requests that are allowed to the blobs that clients
-    /// read.
+    /// this node. The upstream then allows few requests, which are needed for the blobs that
+    /// clients read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
         self.readers.is_prefetch && self.upstream.advice.is_limited_to_one_run
     }
 
-    /// Whether the node's limit on runs at this upstream leaves room for another. It leaves none
-    /// for a suspended prefetch. Without the limit, one slow node might take the leases for all
-    /// layers of an image.
+    /// Whether the node's limit on runs at this upstream allows another run. A suspended prefetch
+    /// is allowed none. Without the limit, one slow node might take the leases for all layers of an
+    /// image.
     pub(super) fn is_another_run_allowed(&self) -> bool {
         let runs_max = self
             .upstream
@@ -567,7 +579,8 @@ impl Downloader {
                 < self.tuning.runs_per_node.max(runs_max)
     }
 
-    /// Whether a reader has been waiting for a piece that no neighbour offers.
+    /// Whether a reader has waited at least `reader_priority_delay` for a piece that no neighbour
+    /// offers.
     fn reader_needs_unoffered(&self, unoffered: &Bitmap, now: Instant) -> bool {
         let waits = |waiting: &WaitingReader| {
             now >= waiting.since + self.tuning.reader_priority_delay
@@ -577,25 +590,26 @@ impl Downloader {
     }
 
     /// Sends a PullPiece if one is due and the home could help with it.
-    fn send_pull_if_due(&mut self, home: NodeId, now: Instant) {
+    fn send_pull_piece_if_due(&mut self, home: NodeId, now: Instant) {
         if self.link.pull_piece_calls.pending_since.is_some() || self.is_complete() {
             return;
         }
         // An upstream trial that is due takes the place of the usual call.
         if let Some(lacking) = self.request_trial(now) {
-            return self.send_pull(home, lacking, None, true, now);
+            let (urgent, can_fetch) = (None, true);
+            return self.send_pull_piece(home, lacking, urgent, can_fetch, now);
         }
-        // A piece that a reader has waited too long for is *urgent*. The home is then asked every
-        // `PULSE`, regardless of the schedule.
+        // A piece that a reader has waited too long for is *urgent*. The home is then asked at the
+        // short interval `PULSE`, regardless of the schedule.
         let urgent = self.urgent_piece(now);
-        let due = if std::mem::take(&mut self.link.pull_piece_calls.is_due_at_once) {
+        let due_at = if std::mem::take(&mut self.link.pull_piece_calls.is_due_at_once) {
             now
         } else if urgent.is_some() {
             self.link.pull_piece_calls.last_sent_at + times::PULSE
         } else {
             self.link.pull_piece_calls.next_at
         };
-        if now < due {
+        if now < due_at {
             return;
         }
         let wanted = self.pieces_to_request();
@@ -609,15 +623,15 @@ impl Downloader {
         }
         // Neighbours that offer some pieces will offer the rest later. More holders would only mean
         // more queues to wait in.
-        let is_supplied = unoffered.count() < wanted.count();
+        let is_any_piece_offered = unoffered.count() < wanted.count();
         // In a partial read, a reader is waiting for every wanted piece.
         let is_partial = self.is_partial_read();
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
         let overrides_run_limit = is_partial || self.reader_needs_unoffered(&unoffered, now);
         self.link.pull_piece_calls.is_at_run_limit =
             !overrides_run_limit && !self.is_another_run_allowed();
-        // With no neighbours and no room under the limit on runs, the call is pointless until a
-        // reader has waited long enough to override the limit.
+        // With no neighbours, and the limit on runs reached, the call is pointless until a reader
+        // has waited long enough to override the limit.
         if self.link.pull_piece_calls.is_at_run_limit
             && self.neighbours.is_empty()
             && let Some(override_at) = self
@@ -631,32 +645,33 @@ impl Downloader {
             self.link.pull_piece_calls.next_at = override_at;
             return;
         }
-        // A node whose neighbours are slow to download the pieces that it has fetched leaves
-        // further leases to others. Otherwise pieces would pile up behind its uplink.
+        // `can_fetch` asks the home for a lease. A node whose neighbours are slow to download the
+        // pieces that it has fetched leaves further leases to others. Otherwise pieces would pile
+        // up behind its uplink.
         let can_fetch = self.upstream.can_start_regular_run(now)
             && !self.link.pull_piece_calls.is_at_run_limit
             && (overrides_run_limit
                 || self
                     .upstream
                     .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now));
-        // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
-        // the home time, and it may have thousands of members. With zones, the home needs the call
-        // to learn which pieces each zone has, and to assign *imports*, in which one member brings
-        // a piece from another zone.
+        // Skip the call if the neighbours supply this node and it wants no lease. Each call takes
+        // time at the home, which may serve thousands of members. With zones, the home needs the
+        // call to learn which pieces each zone has, and to assign *imports*, in which one member
+        // brings a piece from another zone.
         if urgent.is_none()
             && !self.has_zones
-            && (unoffered.is_empty() || is_supplied && !can_fetch)
+            && (unoffered.is_empty() || is_any_piece_offered && !can_fetch)
         {
             self.link.pull_piece_calls.next_at = now + times::PULSE;
             return;
         }
-        // A partial read names its first unoffered piece as urgent without any wait.
+        // In a partial read, the first unoffered piece counts as urgent at once.
         let urgent = if urgent.is_none() && is_partial {
             unoffered.iter().next()
         } else {
             urgent
         };
-        let mut lacking = if is_supplied && !is_partial {
+        let mut lacking = if is_any_piece_offered && !is_partial {
             Vec::new()
         } else {
             PieceRange::gather(unoffered.iter())
@@ -676,11 +691,11 @@ impl Downloader {
                 },
             );
         }
-        // Requests that the call has no field for are *marks*: empty ranges in `lacking`.
-        // `scatter::append_flag` asks for one lease for all of the ranges, as a *scattered* pull
-        // needs, whose readers want many short ones. `run_length::append_min_length_request` asks
-        // for a lease of the given number of pieces. `Mark::Only` says that the listed pieces are
-        // all that this node wants.
+        // Options for which the call has no field are sent as *marks*, which are empty ranges in
+        // `lacking`. `scatter::append_flag` asks for one lease for all of the ranges, as a
+        // *scattered* pull needs, whose readers want many short ones.
+        // `run_length::append_min_length_request` asks for a lease of at least the given number of
+        // pieces. `Mark::Only` says that the listed pieces are all that this node wants.
         if self.is_scattered {
             lacking.truncate(scatter::RUNS_MAX);
             self.link
@@ -690,35 +705,35 @@ impl Downloader {
             scatter::append_flag(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
-            // An upstream that limits requests gets one run at a time. No other run fills the wait
-            // for each response, so the runs are longer.
+            // An upstream that limits requests gets one run at a time. The link is then idle while
+            // each response is awaited, so longer runs are requested.
             let UpstreamAdvice {
                 desired_run_bytes,
                 is_limited_to_one_run,
             } = self.upstream.advice;
-            let bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
-            let pieces = bytes / u64::from(self.geometry.piece_size().bytes());
-            run_length::append_min_length_request(&mut lacking, pieces as u32);
+            let run_bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
+            let run_piece_count = run_bytes / u64::from(self.geometry.piece_size().bytes());
+            run_length::append_min_length_request(&mut lacking, run_piece_count as u32);
         }
         if is_partial {
             Mark::Only.put(&mut lacking);
         } else if self.readers.window_piece_count.is_some() {
             // This pull normally fetches only a *window*, a limited number of pieces ahead of its
             // readers, but now wants all pieces. `move_window` lifts the window only if the
-            // upstream could not resume the download. So the next request may be the last, and the
-            // mark asks for a lease that covers as much as one response can.
+            // upstream could not resume the download. So the next request may be the last, and
+            // `Mark::Last` asks for a lease that covers as much as one response can.
             Mark::Last.put(&mut lacking);
         }
-        self.send_pull(home, lacking, urgent, can_fetch, now);
+        self.send_pull_piece(home, lacking, urgent, can_fetch, now);
     }
 
-    /// Returns the held pieces for a request to the home, or `None` if there are none.
-    fn held_for_request(&self) -> Option<Bitmap> {
-        let held = self.pieces.stored();
-        (!held.is_empty()).then(|| held.clone())
+    /// Returns `None` if no piece is stored.
+    fn stored_pieces_for_request(&self) -> Option<Bitmap> {
+        let stored = self.pieces.stored();
+        (!stored.is_empty()).then(|| stored.clone())
     }
 
-    fn send_pull(
+    fn send_pull_piece(
         &mut self,
         home: NodeId,
         lacking: Vec<PieceRange>,
@@ -732,7 +747,7 @@ impl Downloader {
         self.link.pull_piece_calls.last_urgent_piece = urgent;
         let request = PullPieceRequest {
             task: self.id,
-            have: self.held_for_request(),
+            have: self.stored_pieces_for_request(),
             lacking,
             urgent,
             can_fetch,

@@ -31,12 +31,13 @@ use crate::gossip::{Member, Roster, zone_number};
 use crate::members::{self, MemberResponse};
 use crate::pull::{Pulls, whole_or_part_tasks};
 
-/// Tasks that one member fetches at a time. Container runtimes request this many layers at once.
+/// The most tasks that one member fetches at a time. Container runtimes request this many layers at
+/// once.
 const CONCURRENT_TASKS_MAX: usize = 3;
 
 /// How many pulls a member starts for one command before it reports a failure. One attempt is not
-/// enough, because such a pull has no upstream, and ends early if no peer offers it a turn (an
-/// upload) for a few seconds.
+/// enough, because such a pull has no upstream, and ends early if no peer gives it a turn for a few
+/// seconds.
 const FETCH_ATTEMPTS: usize = 3;
 
 /// The members that a command applies to. The member that the operator contacts is always included.
@@ -89,7 +90,8 @@ impl fmt::Display for NodeSelector {
 pub struct CommandReport {
     /// The number of members that completed it. A member that had nothing to remove is not counted.
     pub done_count: usize,
-    /// For `Remove`: members that keep the task because they are pulling or reading it.
+    /// For `Remove`: members that have not removed the task, because they are pulling or reading
+    /// it.
     pub in_use: Vec<SocketAddr>,
     /// Members that did not respond, failed, or run a release that does not support the command.
     pub failed: Vec<SocketAddr>,
@@ -135,22 +137,22 @@ pub struct Commander {
 }
 
 impl Commander {
-    /// Returns the peers that `nodes` selects. If `nodes` is a count, it selects the peers that
-    /// rank highest for `task`, so that a repeated command reaches the same ones.
+    /// Returns the peers that `nodes` selects. A count selects the peers that rank highest for
+    /// `task`, so that a repeated command reaches the same ones.
     pub async fn select_peers(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
         let mut selected = select_ranked(&self.roster.borrow().other_members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
-            // Gossip carries no labels, so this borrows the query about an entry of the `hold`
-            // list. The default `entry_id` matches no entry, and each member then only replies
-            // whether the selector matches its labels.
+            // Gossip carries no labels, so this reuses the query about an entry of the `hold` list,
+            // which includes a selector. The default `entry_id` matches no entry, and each member
+            // then only replies whether the selector matches its labels.
             let query = HoldQuery {
                 entry_id: Default::default(),
                 node_selector: selector.to_string(),
                 upstream_check_age_max: None,
             };
             let responses = self.query_hold(&[query]).await;
-            // A member that did not respond may have the labels, so it stays selected. A release
-            // that does not know the query has no labels.
+            // A member that did not respond may have the labels, so it stays selected. A member
+            // whose release does not know the query has no labels.
             let lacks_labels = |response: &MemberResponse<HoldReport>| match response {
                 MemberResponse::Replied(report) => report.states == [HoldState::Unselected],
                 MemberResponse::Unsupported => true,
@@ -183,8 +185,8 @@ impl Commander {
         ask_each(members, ask).await
     }
 
-    /// Makes each of `members` fetch all `tasks`, which are given with their lengths. Calls
-    /// `on_done` once for each member that succeeds.
+    /// Makes each of `members` fetch all `tasks`, which are given with their lengths in bytes.
+    /// Calls `on_done` once for each member that succeeds.
     ///
     /// The members fetch a large file in the form in which this node has it: as one task, or in
     /// parts, which are slices with a task each.
@@ -195,33 +197,34 @@ impl Commander {
         on_done: impl Fn(),
     ) -> CommandReport {
         let mut commands = Vec::new();
-        let mut suits_release_0_1_0 = true;
-        for &(whole, length) in tasks {
-            let stored_as = match self.store.peek(&whole) {
-                Some((_, pieces)) if pieces.is_full() => vec![(whole, length)],
-                _ => whole_or_part_tasks(whole, length, &self.sizes),
+        let mut works_on_release_0_1_0 = true;
+        for &(whole_task, length) in tasks {
+            let stored_as = match self.store.peek(&whole_task) {
+                Some((_, pieces)) if pieces.is_full() => vec![(whole_task, length)],
+                _ => whole_or_part_tasks(whole_task, length, &self.sizes),
             };
             // Release 0.1.0 cannot use parts. It also misreads a task whose ID combines a SHA-256
             // digest with an upstream, and takes that ID for a SHA-512 digest.
-            let id_includes_upstream = whole
+            let id_includes_upstream = whole_task
                 .content()
-                .is_some_and(|digest| digest != *whole.digest());
-            suits_release_0_1_0 &= stored_as.len() == 1 && !id_includes_upstream;
+                .is_some_and(|digest| digest != *whole_task.digest());
+            works_on_release_0_1_0 &= stored_as.len() == 1 && !id_includes_upstream;
             let fetch = |(task, length)| Command::Fetch { task, length };
             commands.extend(stored_as.into_iter().map(fetch));
         }
         let commands = &commands;
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
-            // Release 0.1.0 supports neither such tasks nor `OpeningFrame::RequestMemberName`, so
-            // that request serves as a test of the member's release. `times::STALE` is only the
-            // timeout for its reply.
-            if !suits_release_0_1_0 {
+            // The commands must not go to release 0.1.0 if it would misread them. That release does
+            // not know `OpeningFrame::RequestMemberName`, so that request serves as a test of the
+            // member's release.
+            if !works_on_release_0_1_0 {
+                let reply_timeout = times::STALE;
                 let member_name = members::ask(
                     &self.transport,
                     member,
                     OpeningFrame::RequestMemberName,
-                    times::STALE,
+                    reply_timeout,
                 );
                 match member_name.await {
                     MemberResponse::Replied(MemberName { .. }) => {}
@@ -278,16 +281,16 @@ impl Commander {
             let mut stream =
                 members::open(&self.transport, member, &OpeningFrame::Command(command)).await?;
             // A release that does not know the command closes the stream without a reply.
-            let mut last = MemberResponse::Unsupported;
+            let mut last_response = MemberResponse::Unsupported;
             // The loop needs no timeout, because the transport fails the stream of a dead
             // connection.
             while let Some(reply) = stream.receive::<CommandReply>().await? {
-                last = MemberResponse::Replied(reply);
+                last_response = MemberResponse::Replied(reply);
                 if reply != CommandReply::Working {
                     break;
                 }
             }
-            Ok::<_, NetError>(last)
+            Ok::<_, NetError>(last_response)
         };
         exchange.await.unwrap_or_else(|error| {
             tracing::debug!(
@@ -311,8 +314,8 @@ async fn ask_each<F: Future>(
     responses.collect().await
 }
 
-/// Returns the members that `nodes` selects, in their rank for `task`. The caller filters by
-/// labels, which gossip does not carry.
+/// Returns the members that `nodes` selects, ordered by their rendezvous rank for `task`. The
+/// caller filters by labels, which gossip does not carry.
 fn select_ranked(
     members: &BTreeMap<NodeId, Member>,
     nodes: &NodeSelector,
@@ -347,15 +350,15 @@ pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandRepl
     }
 }
 
-/// Removes the task `name` from this node's cache, together with any copy of the same blob that is
-/// shared only among the clients of one upstream. Gossip announces the removal to the cluster.
-pub async fn remove(name: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
+/// Removes `task` from this node's cache, together with any copy of the same blob that is shared
+/// only among the clients of one upstream. Gossip announces the removal to the cluster.
+pub async fn remove(task: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
     let pulls = pulls.clone();
-    match tokio::task::spawn_blocking(move || pulls.remove_task_and_copies(name)).await {
+    match tokio::task::spawn_blocking(move || pulls.remove_task_and_copies(task)).await {
         Ok(removals) if removals.contains(&Removal::InUse) => CommandReply::InUse,
         Ok(removals) if removals.contains(&Removal::Done) => CommandReply::Done,
         Ok(_) => CommandReply::NotHeld,
-        // The agent is stopping.
+        // The blocking job has been cancelled because the agent is stopping, or has panicked.
         Err(_) => CommandReply::Failed,
     }
 }
@@ -372,16 +375,18 @@ mod tests {
     use super::*;
     use darter_transport::TransportMode;
 
+    const NO_ZONE: u16 = 0;
+
     #[test]
     fn selector_chooses_members() {
-        let member = |last: u8| {
-            let address = SocketAddr::from(([10, 0, 0, last], 1));
-            let zone = if last.is_multiple_of(2) {
+        let member = |number: u8| {
+            let address = SocketAddr::from(([10, 0, 0, number], 1));
+            let zone = if number.is_multiple_of(2) {
                 zone_number("even")
             } else {
-                0
+                NO_ZONE
             };
-            let id = NodeId::from_bytes([last; 16]);
+            let id = NodeId::from_bytes([number; 16]);
             (
                 id,
                 Member {
@@ -403,7 +408,7 @@ mod tests {
         assert_eq!(chosen("100").len(), 6);
         assert!(
             chosen("zone=even").len() == 3
-                && chosen("zone=even").iter().all(|member| member.zone != 0)
+                && chosen("zone=even").iter().all(|member| member.zone != NO_ZONE)
         );
         assert!(chosen("zone=odd").is_empty());
         for wrong in ["", "0", "-1", "zone=", "some"] {
@@ -428,9 +433,9 @@ mod tests {
     }
 
     /// Creates a member that listens on loopback.
-    fn member(seed: u8, mode: TransportMode) -> (Transport, Member) {
+    fn member(key_seed: u8, mode: TransportMode) -> (Transport, Member) {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
-        let key = NodeKey::new(&keys, &[seed; 32], 1).unwrap();
+        let key = NodeKey::new(&keys, &[key_seed; 32], 1).unwrap();
         let transport =
             Transport::bind(([127, 0, 0, 1], 0).into(), mode, keys, &key, Arc::default()).unwrap();
         let address = transport.local_addr();
@@ -440,7 +445,7 @@ mod tests {
             peer_address: address,
             epoch: 1,
             role: Role::Node,
-            zone: 0,
+            zone: NO_ZONE,
         };
         (transport, member)
     }
@@ -465,9 +470,9 @@ mod tests {
     #[tokio::test]
     async fn old_release_is_distinguished_from_failure() {
         for mode in [TransportMode::Quic, TransportMode::Tcp] {
-            let (own, me) = member(1, mode);
-            let (old, old_member) = member(2, mode);
-            let (new, new_member) = member(3, mode);
+            let (own_transport, me) = member(1, mode);
+            let (old_transport, old_member) = member(2, mode);
+            let (new_transport, new_member) = member(3, mode);
             let roster = Roster {
                 me,
                 other_members: BTreeMap::new(),
@@ -475,30 +480,30 @@ mod tests {
             let cache = tempfile::tempdir().unwrap();
             let store = empty_store(&cache);
             let commander = Commander {
-                transport: own,
+                transport: own_transport,
                 roster: watch::channel(Arc::new(roster)).1,
                 store,
                 sizes: Sizes::DEFAULT,
             };
             let old_reply = async {
-                let mut stream = old.accept().await.unwrap().stream;
+                let mut stream = old_transport.accept().await.unwrap().stream;
                 stream.receive::<LegacyOpen>().await.unwrap_err();
                 drop(stream);
                 std::future::pending::<()>().await;
             };
             // This member knows the command, but closes the stream before its final reply.
             let new_reply = async {
-                let mut stream = new.accept().await.unwrap().stream;
+                let mut stream = new_transport.accept().await.unwrap().stream;
                 stream.receive::<OpeningFrame>().await.unwrap();
                 stream.send(&CommandReply::Working).await.unwrap();
                 drop(stream);
                 std::future::pending::<()>().await;
             };
-            let task = (TaskId::blob(Digest::Sha256([7; 32])), 1);
+            let task_and_length = (TaskId::blob(Digest::Sha256([7; 32])), 1);
             let report = tokio::select! {
                 report = commander.make_members_fetch(
                     vec![old_member, new_member],
-                    std::slice::from_ref(&task),
+                    std::slice::from_ref(&task_and_length),
                     || {},
                 ) => report,
                 () = old_reply => unreachable!(),

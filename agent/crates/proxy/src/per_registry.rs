@@ -13,8 +13,9 @@ pub struct PerRegistry<T> {
 }
 
 impl<T: Copy> PerRegistry<T> {
-    /// Returns the value for the registry that the client means, or else for the server that is
-    /// contacted in its place, such as a pull-through cache.
+    /// Returns the value for `named`, the registry that the client means. If that is not listed,
+    /// returns the value for `contacted`, the server that is asked in its place, such as a
+    /// pull-through cache. If neither is listed, returns `default`.
     pub(crate) fn for_registry(&self, named: &Server, contacted: &Server) -> T {
         let override_for = |server: &Server| {
             self.registries

@@ -1,5 +1,6 @@
 //! Turns the outcome of a request into its response, and records what bypassed the swarm, for
-//! `darter status` and `darter why`.
+//! `darter status` and `darter why`. The module `call` records the metrics of the downloads that
+//! `darter get` makes.
 
 mod call;
 
@@ -29,18 +30,18 @@ use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, Item};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 
-/// huggingface_hub 2.8.0 prints this header of an error:
+/// huggingface_hub 2.8.0 prints this header of an error response:
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/utils/_http.py>
 pub(crate) const HUB_ERROR_MESSAGE_HEADER: HeaderName = HeaderName::from_static("x-error-message");
 
-/// Whether a request that names no registry, or one that calls the agent by an unknown host name,
-/// has been logged. Each is logged once, because such clients retry constantly.
+/// Whether the agent has logged a request that names no registry, and one that calls the agent by
+/// an unknown host name. Each kind is logged only once, because such clients retry constantly.
 static NO_REGISTRY_LOGGED: AtomicBool = AtomicBool::new(false);
 static UNKNOWN_HOST_NAME_LOGGED: AtomicBool = AtomicBool::new(false);
 
 /// Clients look for an image's signatures and referrers under tags with this prefix. Most images
 /// have none, so a 404 for such a tag is normal.
-const ATTACHMENT_TAG: &str = "sha256-";
+const ATTACHMENT_TAG_PREFIX: &str = "sha256-";
 
 /// Records the outcome of a request for `requested`, including any reason why the swarm has not
 /// served it.
@@ -82,7 +83,8 @@ pub(crate) fn record_outcome(
         if client_request.method == Method::GET
             && let Some(Resource::Blob(digest)) = client_request.registry_resource()
         {
-            // Without this record, a blob that the runtime stores counts as a bypass.
+            // Without this record, the agent would take the blob for one that the runtime has
+            // pulled without the agent, once it appears in the runtime's store.
             metrics.runtime_bypasses.record_served(*digest);
             is_layer_from_swarm = matches!(reply.served_from, ServedFrom::Swarm(_));
         }
@@ -93,16 +95,16 @@ pub(crate) fn record_outcome(
             .record_accepted(&requested.host, &requested.name);
     }
     if let ServedFrom::Missed(reason, detail) = &reply.served_from {
-        let bytes = metrics.misses.record_miss(requested, *reason, detail);
-        let count = move |count| bytes.add(count);
-        reply.response = reply.response.map(|body| body::counted(body, count));
+        let missed_bytes = metrics.misses.record_miss(requested, *reason, detail);
+        let count_bytes = move |bytes| missed_bytes.add(bytes);
+        reply.response = reply.response.map(|body| body::counted(body, count_bytes));
     }
     Ok(reply)
 }
 
 /// Records a request in an outage that has got no stale response because the client is not allowed
-/// to have the image. `why` names `when_registry_down` or the registry's earlier refusal of this
-/// image, and so says more than the upstream's status.
+/// to have the image. The text `why` names the setting `when_registry_down` or the registry's
+/// earlier refusal of this image, and so says more than the upstream's status.
 fn record_stale_refused(
     requested: &RequestedItem,
     failure: &Failure,
@@ -111,8 +113,8 @@ fn record_stale_refused(
 ) {
     let misses = &metrics.misses;
     match describe_failure(requested, failure) {
-        // The cause is recorded too. A registry that sends no response may be out of reach for this
-        // node alone, and the operator must then fix that.
+        // The cause of the upstream's failure is recorded too. A registry that sends no response
+        // may be out of reach for this node alone, and the operator must then fix that.
         Some((reason, cause)) => {
             misses.record_stale_response_withheld(requested, reason, &format!("{why}. {cause}"));
         }
@@ -130,8 +132,8 @@ fn record_error_response(
     metrics: &Metrics,
 ) {
     let challenges = &metrics.misses.challenges;
-    // Only a runtime's request for `/v2/` begins a pull. Others, such as the probe of
-    // `darter node configure`, just check that the registry responds.
+    // Only a runtime's request for `/v2/` begins a pull. Other clients, such as `darter node
+    // configure`, request it just to check that the registry responds.
     let is_ping = client_request.registry_resource() == Some(&Resource::Root)
         && quirks::runtime(client_request.headers()).is_none();
     if status == StatusCode::UNAUTHORIZED && requested.is_registry_request && !is_ping {
@@ -190,20 +192,20 @@ fn is_routine_error(client_request: &ClientRequest, status: StatusCode) -> bool 
     let is_blob_check =
         client_request.method == Method::HEAD && matches!(resource, Some(Resource::Blob(_)));
     let is_attachment =
-        matches!(resource, Some(Resource::Tag(tag)) if tag.starts_with(ATTACHMENT_TAG));
+        matches!(resource, Some(Resource::Tag(tag)) if tag.starts_with(ATTACHMENT_TAG_PREFIX));
     is_challenge || is_blob_check || is_attachment && status == StatusCode::NOT_FOUND
 }
 
-/// Records whether the registry refuses a client that sends no credentials to mirrors, and that
-/// uses the agent as one.
+/// Records whether the registry refuses a client that uses the agent as its mirror, but sends no
+/// credentials to mirrors.
 ///
 /// podman and CRI-O pull with containers/image, which withholds a registry's credentials from its
 /// mirrors, as in version 5.23.1:
 /// <https://github.com/containers/image/blob/v5.23.1/docker/docker_image_src.go>
 ///
 /// Such a client signs in after `/v2/`, and silently turns to the registry if the mirror then
-/// refuses the manifest. A recorded challenge counts as a failed sign-in once it is refused or
-/// overdue, unless `forget_challenge` forgets it.
+/// refuses the manifest. A recorded challenge counts as a failed sign-in once a refusal follows it,
+/// or it has stayed open for too long. `forget_challenge` prevents that.
 fn record_mirror_sign_in(
     client_request: &ClientRequest,
     requested: &RequestedItem,
@@ -233,7 +235,7 @@ fn record_mirror_sign_in(
             challenges.forget_challenge(&requested.host)
         }
         // Without `link_map`, the client uses the registry's own URLs. It has thus turned to the
-        // registry through the agent's proxy, so it bypasses nothing.
+        // registry through the agent's proxy, so its pull still goes through the agent.
         Item::Registry(_) if client_request.link_map.is_none() => {
             challenges.forget_challenge(&requested.host)
         }
@@ -251,7 +253,7 @@ fn record_mirror_sign_in(
 }
 
 /// Marks a stale response with a header, counts it, and logs it if `should_log`. `confirmed_at` is
-/// the time of the upstream's own response that it repeats.
+/// when the upstream sent the response that the stale one repeats.
 pub(crate) fn record_stale_response(
     requested: &RequestedItem,
     verdict: Verdict,
@@ -333,7 +335,7 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
                 // The text of a failed connection already names the host, unless the agent has
                 // denied the address.
                 UpstreamError::Dial(error) if !error.is_refused_by_agent() => cause,
-                _ => format!("{}: {cause}", summary(&requested.host, error)),
+                _ => format!("{}: {cause}", error_summary(&requested.host, error)),
             };
             (reason, detail)
         }
@@ -342,12 +344,13 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
     Some(description)
 }
 
-/// Writes the response to a request. `admin` is where clients can follow a file's progress.
+/// Builds the response to a request. `admin_address` is the admin port, where clients can follow a
+/// file's progress.
 pub(crate) fn response(
     client_request: &ClientRequest,
     outcome: Outcome,
     upstream: &Upstream,
-    admin: Option<SocketAddr>,
+    admin_address: Option<SocketAddr>,
     metrics: &Metrics,
 ) -> Response<ResponseBody> {
     let Reply {
@@ -380,8 +383,8 @@ pub(crate) fn response(
     }
     if client_request.hints.is_from_darter_get
         && let ServedFrom::Swarm(Some(task)) = served_from
-        && let Some(admin) = admin
-        && let Some(url) = progress_url(admin, task)
+        && let Some(admin_address) = admin_address
+        && let Some(url) = progress_url(admin_address, task)
     {
         headers.append(PROGRESS_URL_HEADER, url);
     }
@@ -398,7 +401,7 @@ fn is_address_denied(error: &UpstreamError) -> bool {
 /// NodePort.
 ///
 /// An error status could hide the registry's own response, because containerd 2.2 reports only one
-/// error for all hosts of a lookup:
+/// error when it has tried all hosts for a manifest (a *lookup*):
 /// <https://github.com/containerd/containerd/blob/v2.2.0/core/remotes/docker/resolver.go>
 fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Option<Reply> {
     let is_denied = matches!(failure, Failure::NoUsableResponse(error) if is_address_denied(error));
@@ -410,15 +413,14 @@ fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Op
     Some(Reply::redirect(client_request.url().to_string()))
 }
 
-/// Logs and counts a failed request for `host`, and writes its response.
+/// Logs and counts a failed request for `host`, and builds its response.
 pub(crate) fn failure_response(
     host: &str,
     failure: Failure,
     metrics: &Metrics,
 ) -> Response<ResponseBody> {
-    // These responses repeat the upstream's status, or are the ones that it would send. All others
-    // are marked as the agent's own with `Proxy-Status`. `UpstreamError::ServerErrorStatus` is a
-    // server error that the upstream has sent.
+    // A response speaks for the upstream if it repeats the upstream's status, or is the one that
+    // the upstream would send. All others are marked as the agent's own with `Proxy-Status`.
     let speaks_for_upstream = match &failure {
         Failure::NoUsableResponse(error) => {
             matches!(
@@ -435,7 +437,7 @@ pub(crate) fn failure_response(
     let (mut response, reason) = match failure {
         Failure::ErrorResponse { response, .. } => return *response,
         Failure::NoUsableResponse(error) => {
-            let reason = format!("{}: {}", summary(host, &error), error_chain(&*error));
+            let reason = format!("{}: {}", error_summary(host, &error), error_chain(&*error));
             (upstream_error_response(host, &error), reason)
         }
         Failure::RefusedByAgent(refusal) => (refusal_response(&refusal), error_chain(&refusal)),
@@ -456,7 +458,7 @@ pub(crate) fn failure_response(
 }
 
 /// Describes an upstream's error in a few words that a client may see, without its causes.
-fn summary(host: &str, error: &UpstreamError) -> String {
+fn error_summary(host: &str, error: &UpstreamError) -> String {
     let what = match (error, error.error_class()) {
         (UpstreamError::CredentialsFile { .. }, _) => {
             "does not accept the agent's login for this repository"
@@ -472,7 +474,8 @@ fn summary(host: &str, error: &UpstreamError) -> String {
     format!("{host} {what}")
 }
 
-/// Builds the response for an upstream that has sent no usable one, or is rate limiting the agent.
+/// Builds the response for an upstream that has sent no usable response, or is rate limiting the
+/// agent.
 fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<ResponseBody> {
     if let UpstreamError::Busy {
         response: Some(response),
@@ -482,14 +485,14 @@ fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<Respon
         return Response::clone(response).map(body::full);
     }
     let status = error.status();
-    let mut response = text_error(status, &summary(host, error));
+    let mut response = text_error(status, &error_summary(host, error));
     if let UpstreamError::Dial(error) = error {
         let cause = format!("{host}: {}", error.cause_for_client());
         if !error.is_refused_by_agent() {
             response = registry_error(status, "UNAVAILABLE", &cause);
         }
-        // containerd 2.2 prints only the status line, and prefers it to the error of its own
-        // connection to the registry. So the cause goes into the reason phrase.
+        // containerd 2.2 prints only the status line, and reports it in preference to the error of
+        // its own direct connection to the registry. So the cause goes into the reason phrase.
         // <https://github.com/containerd/containerd/blob/v2.2.0/core/remotes/errors/errors.go>
         let phrase = status.canonical_reason().unwrap_or_default();
         if let Ok(reason) = ReasonPhrase::try_from(format!("{phrase} ({cause})")) {
@@ -564,8 +567,8 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
     response
 }
 
-/// Builds a plain-text error like Go's `http.Error`, which registries use for errors outside the
-/// API.
+/// Builds a plain-text error like Go's `http.Error`, which registries use for errors that the
+/// distribution specification does not define.
 fn text_error(status: StatusCode, message: &str) -> Response<ResponseBody> {
     let headers = [
         (CONTENT_TYPE, "text/plain; charset=utf-8"),
@@ -576,8 +579,8 @@ fn text_error(status: StatusCode, message: &str) -> Response<ResponseBody> {
     Reply::in_memory(status, headers, format!("{message}\n")).response
 }
 
-/// Builds an error in the distribution specification's form. oras and helm show no other text,
-/// because oras-go 2.5.0 discards a body that is not such JSON:
+/// Builds an error in the distribution specification's JSON format. oras and helm show no other
+/// text, because oras-go 2.5.0 discards a body that is not such JSON:
 /// <https://github.com/oras-project/oras-go/blob/v2.5.0/registry/remote/internal/errutil/errutil.go>
 pub(crate) fn registry_error(
     status: StatusCode,
@@ -589,17 +592,17 @@ pub(crate) fn registry_error(
 }
 
 /// Returns the URL on the admin port at which `darter get` can follow a task's progress.
-fn progress_url(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
+fn progress_url(admin_address: SocketAddr, task: TaskId) -> Option<HeaderValue> {
     // The client is on this host. If the admin port listens on all addresses, the client can
     // therefore reach it on loopback.
-    let ip = if !admin.ip().is_unspecified() {
-        admin.ip()
-    } else if admin.is_ipv4() {
+    let ip = if !admin_address.ip().is_unspecified() {
+        admin_address.ip()
+    } else if admin_address.is_ipv4() {
         Ipv4Addr::LOCALHOST.into()
     } else {
         Ipv6Addr::LOCALHOST.into()
     };
-    let admin = SocketAddr::new(ip, admin.port());
+    let admin_address = SocketAddr::new(ip, admin_address.port());
     format!("http://{admin}/api/v1/tasks/{task}")
         .try_into()
         .ok()

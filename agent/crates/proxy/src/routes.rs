@@ -1,9 +1,10 @@
-//! Tells `darter images`, which predicts the effect of an outage, which routes the pulls of an
-//! image would take. A *route* leads to the registry directly, or to a pull-through cache in front
-//! of it.
+//! Finds the routes that the pulls of an image would take, so that `darter images` can predict the
+//! effect of an outage. A *route* leads to the registry directly, or to a pull-through cache in
+//! front of it.
 //!
-//! It builds the requests that runtimes would send, as a mirror's and as a proxy's clients, and
-//! only passes them through `crate::identify`. Nothing is sent.
+//! This module builds the requests that runtimes would send, both with the agent as their mirror
+//! and with the agent as their proxy. It only passes them through `crate::identify`. Nothing is
+//! sent.
 
 use darter_common::host::host_aliases;
 use darter_images::{ImageName, PullRoute, PullRoutes};
@@ -16,24 +17,30 @@ use crate::identify::inbound::Inbound;
 use crate::links::NS_PARAMETER_PREFIX;
 use crate::listener::Proxy;
 
-/// The starts of the runtimes' `User-Agent`, on which a request's treatment depends.
-const CONTAINERD: &str = "containerd/";
-const DOCKER: &str = "docker/";
+/// Prefixes of the runtimes' `User-Agent` headers. The agent treats a request according to that
+/// header.
+const CONTAINERD_USER_AGENT: &str = "containerd/";
+const DOCKER_USER_AGENT: &str = "docker/";
 
 impl PullRoutes for Proxy {
     fn routes(&self, name: &ImageName) -> Vec<PullRoute> {
         // Only the repository is taken from the result, so any tag will do.
         let path = format!("/v2/{}/manifests/latest", name.repository_path());
-        let mirrored = format!("{path}?{NS_PARAMETER_PREFIX}{}", name.registry());
-        let mut requests = vec![(CONTAINERD, mirrored.clone()), (DOCKER, mirrored)];
+        let mirror_url = format!("{path}?{NS_PARAMETER_PREFIX}{}", name.registry());
+        let mut requests = vec![
+            (CONTAINERD_USER_AGENT, mirror_url.clone()),
+            (DOCKER_USER_AGENT, mirror_url),
+        ];
         for host in host_aliases(name.registry()) {
             requests.extend(
-                ["https", "http"].map(|scheme| (DOCKER, format!("{scheme}://{host}{path}"))),
+                ["https", "http"]
+                    .map(|scheme| (DOCKER_USER_AGENT, format!("{scheme}://{host}{path}"))),
             );
         }
         let mut routes = Vec::new();
         for (user_agent, url) in requests {
-            let Some((client_request, via)) = identify(self, user_agent, &url) else {
+            let Some((client_request, to_pull_through_cache)) = identify(self, user_agent, &url)
+            else {
                 continue;
             };
             // If a pull-through cache is configured, only requests that use the agent as a proxy
@@ -43,9 +50,9 @@ impl PullRoutes for Proxy {
                 .iter()
                 .any(|interception| interception.intercepts(&client_request.named_server));
             let can_use_proxy = is_intercepted || !client_request.named_server.is_https();
-            let reaches_registry = via.is_none() || can_use_proxy;
+            let reaches_registry = to_pull_through_cache.is_none() || can_use_proxy;
             let direct = reaches_registry.then_some(client_request);
-            for route in via
+            for route in to_pull_through_cache
                 .into_iter()
                 .chain(direct)
                 .filter_map(|request| pull_route(self, request))
@@ -59,7 +66,8 @@ impl PullRoutes for Proxy {
     }
 }
 
-/// Identifies a GET from this node. Also returns the same request to a pull-through cache, if any.
+/// Parses a GET for `url` as if a client on this node had sent it. Returns the request as addressed
+/// to the registry, and as addressed to the registry's pull-through cache if one is configured.
 fn identify(
     proxy: &Proxy,
     user_agent: &str,
@@ -73,8 +81,9 @@ fn identify(
         ..Inbound::default()
     };
     let identifier = &proxy.pipeline.identifier;
+    let body = None;
     identifier
-        .identify(head, None, FileHints::default(), &inbound)
+        .identify(head, body, FileHints::default(), &inbound)
         .ok()
 }
 

@@ -1,5 +1,5 @@
-//! The serialized forms of HTTP types, for `#[serde(with)]`. An agent passes them to the one that
-//! replaces it in a hot restart. The two may be of different releases, so the forms must not
+//! The serialized formats of HTTP types, for `#[serde(with)]`. In a hot restart, an agent passes
+//! them to its successor. The two agents may be of different releases, so the formats must not
 //! change.
 
 /// A URL, as a string.
@@ -19,7 +19,7 @@ pub mod url {
     }
 }
 
-/// A header's value, as a list of bytes. It need not be UTF-8.
+/// A header's value, as a list of bytes, because the value need not be UTF-8.
 pub mod value {
     use http::HeaderValue;
     use serde::de::Error;
@@ -36,7 +36,7 @@ pub mod value {
     }
 }
 
-/// Headers, as a list of pairs of a name and a list of bytes.
+/// Headers, as a list of pairs. Each has a header's name, and its value as a list of bytes.
 pub mod headers {
     use http::HeaderMap;
     use serde::de::Error;

@@ -43,10 +43,10 @@ impl FallbackReason {
     ];
 }
 
-/// The reason a stream used QUIC instead of TCP.
+/// The reason that a stream to a member used QUIC instead of TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FallbackToQuicReason {
-    /// The member is not listening on the port.
+    /// The member is not listening on its TCP port.
     Closed,
     /// The member did not respond.
     Silent,
@@ -58,7 +58,7 @@ pub enum FallbackToQuicReason {
     Broken,
     /// TCP was not tried, because an attempt had recently failed for one of the reasons above.
     Remembered,
-    /// The connection was not ready in time. The next stream may use it.
+    /// The TCP connection was not ready in time. The next stream may use it.
     Slow,
 }
 
@@ -83,20 +83,22 @@ impl fmt::Display for TransportKind {
 /// The reason a gossip datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum DatagramDropReason {
-    /// Its size, protocol version or kind is invalid, or its body does not match its kind.
+    /// Its size, protocol version or kind is invalid, or its body does not match its kind of
+    /// message.
     Malformed,
     /// The ID of its encryption key, which it carries in clear text, is unknown. So its sender has
     /// another secret or cluster name.
     OtherCluster,
     /// It failed to decrypt with the key that it names.
     Forged,
-    /// It was seen before, or is too old to tell.
+    /// It was received before, or is so old that this can no longer be ruled out.
     Replayed,
     /// Too many datagrams were waiting for their sender to be verified, or the sender was new and
     /// the limit on members was reached.
     Full,
 }
 
+/// The label of `darter_pieces_total`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct SourceLabel {
     pub(super) source: PieceOrigin,
@@ -109,13 +111,14 @@ pub struct FallbackLabel {
     pub reason: FallbackReason,
 }
 
-/// The label of `darter_tcp_fallbacks_total`.
+/// The label of `darter_tcp_fallbacks_total`, which counts the fallbacks from TCP to QUIC.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct TcpFallbackLabel {
     /// The value of the label `reason`.
     pub reason: FallbackToQuicReason,
 }
 
+/// The label of `darter_check_failing`, which names a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct CheckLabel {
     pub(super) check: &'static str,

@@ -1,6 +1,6 @@
-//! Serves a download to peers from a file outside the cache, such as one in a held folder: the
-//! directory in which pods mount a model of the `hold` list. The cache reads from that file, and
-//! drops its own copy.
+//! Serves a downloaded blob or file (a *download*) to peers from a file outside the cache, such as
+//! one in a held folder. That is the directory with a model of the `hold` list, which pods mount.
+//! The cache reads from that file, and drops its own copy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use super::pulls::Pulls;
 pub struct HeldDownload<'a> {
     /// The download's task.
     pub task: TaskId,
-    /// Its length.
+    /// Its length in bytes.
     pub length: u64,
-    /// The file.
+    /// The file outside the cache.
     pub path: &'a Path,
 }
 
@@ -40,7 +40,7 @@ impl Pulls {
         Some(parts)
     }
 
-    /// Returns whether all of a download is served from a file.
+    /// Returns whether all of a download is served from a file outside the cache.
     #[must_use]
     pub fn is_served_from_file(&self, task: TaskId, length: u64) -> bool {
         let tasks = whole_or_part_tasks(task, length, self.sizes());
@@ -49,24 +49,28 @@ impl Pulls {
             .all(|(task, _)| self.context.store.is_in_held_file(task))
     }
 
-    /// Call this when the file has grown from `from` to `written` bytes. Drops the cache's copies
-    /// of the tasks that those bytes have completed, and serves them from the file.
+    /// Call this when the file has grown from `previously_written_bytes` to `written_bytes`. Drops
+    /// the cache's copies of the tasks that the new bytes have completed, and serves those tasks
+    /// from the file.
     ///
     /// # Errors
     /// Returns the error of the cache's disk.
     pub async fn replace_cached_copies_with_file(
         &self,
         file: HeldDownload<'_>,
-        from: u64,
-        written: u64,
+        previously_written_bytes: u64,
+        written_bytes: u64,
     ) -> Result<(), StoreError> {
         let part_bytes = self.sizes().part_bytes;
         // Most calls complete neither a part nor the file.
-        if written < file.length && from / part_bytes == written / part_bytes {
+        if written_bytes < file.length
+            && previously_written_bytes / part_bytes == written_bytes / part_bytes
+        {
             return Ok(());
         }
         for (task, length, location) in self.locations(file) {
-            if (from + 1..=written).contains(&(location.offset + length)) {
+            let task_end = location.offset + length;
+            if (previously_written_bytes + 1..=written_bytes).contains(&task_end) {
                 self.context
                     .store
                     .replace_with_held_file(task, location)
@@ -76,8 +80,8 @@ impl Pulls {
         Ok(())
     }
 
-    /// Serves the tasks that the cache lacks from a file that has been verified. This node signs
-    /// their pieces, as it would if it had fetched them from the upstream.
+    /// Uses a file that has been verified to serve those of its tasks that the cache lacks. This
+    /// node signs their pieces, as it would if it had fetched them from the upstream.
     ///
     /// # Errors
     /// Returns an error if the file's disk or the cache's disk fails, or if a task's length allows
@@ -105,7 +109,7 @@ impl Pulls {
     }
 
     /// Stops serving a download from its file, because the file is damaged or is about to be
-    /// renamed. Blocking.
+    /// renamed. It blocks on the disk.
     pub fn stop_serving_from_file(&self, task: TaskId, length: u64) {
         let store = &self.context.store;
         let tasks = whole_or_part_tasks(task, length, self.sizes());

@@ -9,33 +9,34 @@ use darter_tracker::{Bitmap, Geometry, PieceIndex, PieceRange};
 pub(super) type WantedPieces = Option<Arc<[PieceRange]>>;
 
 /// Returns the pieces that a range lies in.
-pub(super) fn pieces_of(geometry: &Geometry, bytes: &Range<u64>) -> PieceRange {
-    let PieceIndex(first) = geometry.piece_at(bytes.start);
-    let PieceIndex(last) = geometry.piece_at(bytes.end.saturating_sub(1));
+pub(super) fn pieces_of(geometry: &Geometry, byte_range: &Range<u64>) -> PieceRange {
+    let PieceIndex(first) = geometry.piece_at(byte_range.start);
+    let PieceIndex(last) = geometry.piece_at(byte_range.end.saturating_sub(1));
     PieceRange {
         first: PieceIndex(first),
         count: (last + 1).saturating_sub(first),
     }
 }
 
-/// Returns the bytes of consecutive pieces.
+/// Returns the byte range of consecutive pieces.
 pub(super) fn bytes_of(pieces: PieceRange, geometry: &Geometry) -> Range<u64> {
     let last = PieceIndex(pieces.end() - 1);
     geometry.offset(pieces.first)..geometry.offset(last) + u64::from(geometry.piece_length(last))
 }
 
-/// Returns whether a copy with the pieces `held` is `length` bytes long, and has all of a range.
+/// Returns whether a cached blob with this `geometry` has the expected length, and has stored all
+/// pieces of `byte_range`.
 pub(super) fn has_range(
     geometry: &Geometry,
-    held: &Bitmap,
-    length: u64,
-    bytes: &Range<u64>,
+    stored_pieces: &Bitmap,
+    expected_length: u64,
+    byte_range: &Range<u64>,
 ) -> bool {
-    let is_held = |piece| held.contains(piece);
-    geometry.length() == length && pieces_of(geometry, bytes).iter().all(is_held)
+    let is_stored = |piece| stored_pieces.contains(piece);
+    geometry.length() == expected_length && pieces_of(geometry, byte_range).iter().all(is_stored)
 }
 
-/// Returns the pieces that any of the readers wants, or `None` for the whole blob.
+/// Returns the pieces that any of the readers wants, or `None` if one of them wants the whole blob.
 pub(super) fn wanted_by_any_reader<'a>(
     piece_count: u32,
     readers: impl IntoIterator<Item = &'a WantedPieces>,

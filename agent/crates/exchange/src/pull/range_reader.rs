@@ -1,10 +1,10 @@
 //! [`RangeReader`], which tracks the position of a read and continues it after an interruption.
 //!
-//! The reader decides nothing: [`continuation`] names each place to try, and the reader opens the
-//! rest there. The *supplier* is whoever delivers the bytes at the moment: this agent's cache, the
-//! agent's successor after a hot restart, or the upstream. The upstream sends either the rest of
-//! one task or, in a *takeover*, the rest of the whole response. Takeovers are for signed requests,
-//! such as those to S3.
+//! The reader decides nothing: [`continuation`] names each step to try, such as reading the rest
+//! from another supplier, and the reader carries it out. The *supplier* is whoever delivers the
+//! bytes at the moment: this agent's cache, the agent's successor after a hot restart, or the
+//! upstream. The upstream sends either the rest of one task or, in a *takeover*, the rest of the
+//! whole response. Takeovers are for signed requests, such as those to S3.
 //!
 //! A large file is shared in *parts*, which are slices with tasks of their own. A range's *form*
 //! says which tasks it is read from: the whole blob, its parts, or its *excerpt*, a second task
@@ -44,9 +44,10 @@ use super::{remainder, segments, uncached};
 
 /// Who receives the bytes of a [`RangeReader`].
 pub(super) enum Consumer {
-    /// A client, whose range may change its form.
+    /// A client. The reader may switch to another form for the rest of its range.
     Client(Box<PlannedRange>),
-    /// The reader of a file, which needs one part and counts it towards the file's download.
+    /// The reader of a file in parts. It needs one part, which counts towards this record of the
+    /// whole file's download.
     FileInParts(Arc<Download>),
     /// A caller that needs exactly this task.
     ExactTaskReader,
@@ -55,11 +56,12 @@ pub(super) enum Consumer {
     Predecessor,
 }
 
-/// Reads one range, from as many places as it takes.
+/// Reads one range, from as many suppliers as it takes.
 pub(super) struct RangeReader {
     pulls: Arc<Pulls>,
     consumer: Consumer,
-    /// The task and the range that were opened last. A change of form replaces it with the rest.
+    /// The task and the range that were opened last. After a change of form, it is the read of the
+    /// remaining bytes in the new form.
     read: TaskRead,
     opened_at: Instant,
     /// The bytes of `read` that have been returned. This is the reader's position.
@@ -70,15 +72,15 @@ pub(super) struct RangeReader {
     supplier: Supplier,
     /// The supplier's bytes from the position on.
     bytes: BlobStream,
-    /// Set while `bytes` come from a copy that the cache may *truncate*: if the disk is too slow,
-    /// the stream ends early, and the rest is read in parts.
+    /// Set while `bytes` come from a cached blob that the cache may *truncate*: if the disk is too
+    /// slow, the stream ends early, and the rest is read in parts.
     truncation: Option<TruncationWatch>,
     /// Set if the client has sent `no-cache`, and so wants the cached bytes compared with the
     /// upstream's.
-    refresh: Option<UpstreamComparison>,
+    upstream_comparison: Option<UpstreamComparison>,
     /// The time at which the rest of the response is requested from the upstream, because the
     /// signature of the client's request is about to expire (see `UpstreamTakeover`).
-    deadline: Option<Instant>,
+    takeover_deadline: Option<Instant>,
 }
 
 /// The result of a successful [`RangeReader::recover`].
@@ -116,10 +118,10 @@ impl RangeReader {
             supplier: Supplier::Cache,
             bytes: stream::empty().boxed(),
             truncation: None,
-            refresh: None,
-            deadline: None,
+            upstream_comparison: None,
+            takeover_deadline: None,
         };
-        reader.deadline = reader.takeover().and_then(UpstreamTakeover::deadline);
+        reader.takeover_deadline = reader.takeover().and_then(UpstreamTakeover::deadline);
         Box::pin(async move {
             reader.open_read().await?;
             let chunks = stream::try_unfold(reader, async |mut reader| {
@@ -132,7 +134,7 @@ impl RangeReader {
     /// Returns the next chunk, or `None` at the end of the range.
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
-            if self.refresh.is_some() && self.rest().is_empty() {
+            if self.upstream_comparison.is_some() && self.rest().is_empty() {
                 // The client has the upstream's bytes, so it does not matter whether the cache's
                 // copy passes its own checks.
                 return Ok(None);
@@ -158,9 +160,10 @@ impl RangeReader {
         }
     }
 
-    /// Waits for the supplier. Returns `None`, once, if the deadline comes first.
+    /// Waits for the supplier's next chunk. If the deadline comes first, clears it and returns
+    /// `None`.
     async fn next_before_deadline(&mut self) -> Option<Result<Option<Bytes>, PullError>> {
-        let Some(deadline) = self.deadline else {
+        let Some(deadline) = self.takeover_deadline else {
             return Some(self.bytes.try_next().await);
         };
         // A supplier that always has a chunk ready must not hide the deadline.
@@ -170,16 +173,16 @@ impl RangeReader {
                 () = sleep_until(deadline) => {}
             }
         }
-        self.deadline = None;
+        self.takeover_deadline = None;
         None
     }
 
     /// Advances the position past a supplier's chunk, and returns the bytes to send for it.
     async fn deliver(&mut self, chunk: Bytes) -> Result<Bytes, PullError> {
         let rest = self.rest();
-        let fresh = match &mut self.refresh {
-            Some(refresh) => Some(
-                refresh
+        let upstream_chunk = match &mut self.upstream_comparison {
+            Some(comparison) => Some(
+                comparison
                     .compare_and_replace(rest, chunk.clone())
                     .boxed()
                     .await?,
@@ -192,23 +195,23 @@ impl RangeReader {
         }
         // The comparison may have found cached pieces that differ from the upstream's bytes. The
         // client's next request must not find those pieces, so the members are told to discard them
-        // before the last chunk leaves.
+        // before the client gets the last chunk.
         if self.rest().is_empty()
-            && let Some(refresh) = &mut self.refresh
-            && refresh.has_wrong_pieces()
+            && let Some(comparison) = &mut self.upstream_comparison
+            && comparison.has_wrong_pieces()
         {
             // The message to the members names each wrong piece by its digest. The last piece's
             // digest is known only once that piece is stored, which is when the stream ends.
             let _ = self.bytes.next().await;
-            refresh.report_wrong_pieces().boxed().await;
+            comparison.report_wrong_pieces().boxed().await;
         }
-        Ok(fresh.unwrap_or(chunk))
+        Ok(upstream_chunk.unwrap_or(chunk))
     }
 
     /// Opens `self.read` in the cache, or else wherever [`continuation`] says.
     async fn open_read(&mut self) -> Result<(), PullError> {
         loop {
-            let refresh = self
+            let no_cache_request = self
                 .request_if_responsible()
                 .and_then(|request| NoCacheRequest::prepare(&self.pulls, request));
             if let Err(error) = self.open_in_cache().await {
@@ -223,7 +226,8 @@ impl RangeReader {
             {
                 self.pulls.context.store.require_cached(&request.task);
             }
-            self.refresh = refresh.and_then(NoCacheRequest::start_upstream_comparison);
+            self.upstream_comparison =
+                no_cache_request.and_then(NoCacheRequest::start_upstream_comparison);
             if let Consumer::Client(range) = &mut self.consumer {
                 range.update_resume_offset_max();
             }
@@ -250,8 +254,8 @@ impl RangeReader {
             .request_if_responsible()
             .is_some_and(|request| request.intent.waits_for_slow_disk)
         {
-            // This client reads in order to fill the cache. A transient copy frees each piece once
-            // it has been read, so that copy has to end first.
+            // This client reads in order to fill the cache. A transient blob frees each piece once
+            // it has been read, so the pull of such a blob has to end first.
             pulls.wait_while_transient(&task).await;
         }
         self.bytes = match (self.read.clone(), &self.consumer) {
@@ -278,14 +282,14 @@ impl RangeReader {
     }
 
     /// Carries out the steps of [`continuation`] until one succeeds. `error` is the failure behind
-    /// `cause`, or `None` if that cause is no failure.
+    /// `cause`, or `None` if the cause is a truncation or the deadline.
     async fn recover(
         &mut self,
         cause: Cause,
         stage: Stage,
         mut error: Option<PullError>,
     ) -> Result<Recovery, PullError> {
-        let mut interruption = self.describe(cause, stage);
+        let mut interruption = self.describe_interruption(cause, stage);
         loop {
             // A step can take seconds, and the response's headers may go out meanwhile.
             interruption.allows_upstream_takeover = self.allows_takeover();
@@ -293,7 +297,7 @@ impl RangeReader {
             interruption.tried.push(step);
             let opened = match step {
                 Continuation::Parts => self.rest_in_parts(),
-                Continuation::BypassCache(limit) => {
+                Continuation::BypassCache(time_limit) => {
                     let task = self.read.task();
                     let error = error.as_ref().map(tracing::field::display);
                     tracing::warn!(%task, error, "the source sends the rest");
@@ -301,11 +305,13 @@ impl RangeReader {
                         .context
                         .metrics
                         .record_fallback(FallbackReason::NoCache);
-                    within(Some(limit), self.rest_from_upstream()).await
+                    open_within(Some(time_limit), self.rest_from_upstream()).await
                 }
-                Continuation::Upstream(limit) => within(limit, self.rest_from_upstream()).await,
-                Continuation::Successor(limit @ Some(_)) => {
-                    within(limit, self.rest_from_successor()).await
+                Continuation::Upstream(time_limit) => {
+                    open_within(time_limit, self.rest_from_upstream()).await
+                }
+                Continuation::Successor(time_limit @ Some(_)) => {
+                    open_within(time_limit, self.rest_from_successor()).await
                 }
                 Continuation::Successor(None) => match self.rest_from_successor().await {
                     Ok(bytes) => Some(bytes),
@@ -324,16 +330,16 @@ impl RangeReader {
                     {
                         self.read = range.request_for(rest).into();
                         self.delivered_bytes = 0;
-                        self.refresh = None;
+                        self.upstream_comparison = None;
                         return Ok(Recovery::OtherForm);
                     }
                     None
                 }
                 Continuation::ReportWrongBytes => {
                     if let Consumer::Client(range) = &self.consumer {
-                        // `resume_offset_max` is the furthest that the client can have got before
-                        // the digest was checked. The cluster refuses to resume the download up to
-                        // there.
+                        // `resume_offset_max` is the furthest offset that the client can have
+                        // reached before the digest was checked. The cluster refuses to resume the
+                        // download at any offset up to that one.
                         let evidence = Evidence::wrong_bytes_sent_up_to(range.resume_offset_max);
                         let task = range.blob.request.task;
                         wrong_bytes::report_wrong_bytes(&self.pulls, task, evidence).await;
@@ -341,7 +347,7 @@ impl RangeReader {
                     None
                 }
                 Continuation::UpstreamTakeover => {
-                    let rest = self.take_over(error.is_some()).await?;
+                    let rest = self.start_upstream_takeover(error.is_some()).await?;
                     if let (Some(_), Some(error)) = (&rest, &error) {
                         let task = self.read.task();
                         tracing::warn!(%task, %error, "the source sends the rest");
@@ -359,7 +365,7 @@ impl RangeReader {
         }
     }
 
-    fn describe(&self, cause: Cause, stage: Stage) -> Interruption {
+    fn describe_interruption(&self, cause: Cause, stage: Stage) -> Interruption {
         let progress = if self.delivered_bytes > 0 {
             Progress::Delivering
         } else if self.opened_at.elapsed() >= HEADERS_DELAY_MAX {
@@ -374,7 +380,8 @@ impl RangeReader {
         let rest = self.rest();
         let has_sent_nothing = match &self.consumer {
             Consumer::Client(range) => rest.start == range.read.range.start,
-            // Only a takeover depends on this, and only a client's range can have one.
+            // Only a takeover depends on `has_sent_nothing`, and only a client's range can have
+            // one.
             _ => false,
         };
         Interruption {
@@ -393,13 +400,14 @@ impl RangeReader {
     }
 
     /// Returns whether the upstream may send the rest of the response after a failure. That needs a
-    /// request with a [`UpstreamTakeover`], and a response that has begun.
+    /// request with an [`UpstreamTakeover`], and a response that has begun.
     fn allows_takeover(&self) -> bool {
         self.takeover()
             .is_some_and(UpstreamTakeover::is_allowed_after_failure)
     }
 
-    /// Returns the rest of a truncated blob. The stream reports a failure to open it.
+    /// Returns a stream that reads the rest of a truncated blob in parts. If the parts cannot be
+    /// opened, that error is the first item of the stream.
     fn rest_in_parts(&mut self) -> Option<BlobStream> {
         let TaskRead::Blob(request) = self.read.clone() else {
             return None;
@@ -436,16 +444,19 @@ impl RangeReader {
 
     /// Requests the rest of the response from the upstream. Returns `None` if that fails, and an
     /// error if the client may already have wrong bytes.
-    async fn take_over(&mut self, has_failed: bool) -> Result<Option<BlobStream>, PullError> {
+    async fn start_upstream_takeover(
+        &mut self,
+        is_after_failure: bool,
+    ) -> Result<Option<BlobStream>, PullError> {
         let rest = self.rest();
         let Consumer::Client(range) = &self.consumer else {
             return Ok(None);
         };
         let request = &range.blob.request;
-        self.deadline = None;
-        if has_failed {
-            // The failure may be due to wrong bytes that another member has found. The agent is
-            // then in the position of a client that resumes a download.
+        self.takeover_deadline = None;
+        if is_after_failure {
+            // The failure may be due to wrong bytes that another member has found. So the takeover
+            // gets the same check as a client that resumes a download.
             let intent = Intent {
                 is_open_ended: true,
                 may_resume: true,
@@ -461,7 +472,7 @@ impl RangeReader {
             takeover.record_start();
         }
         self.supplier = Supplier::UpstreamTakeover;
-        self.refresh = None;
+        self.upstream_comparison = None;
         Ok(Some(bytes))
     }
 
@@ -498,8 +509,8 @@ impl RangeReader {
     }
 
     /// Returns the request, if this reader is the one that acts on its [`Intent`], such as
-    /// `no-cache`. Otherwise the readers of the parts do that, or the agent that this one has
-    /// replaced.
+    /// `no-cache`. Otherwise the readers of the parts act on it, or the agent that this one has
+    /// replaced does.
     fn request_if_responsible(&self) -> Option<&BlobRequest> {
         match &self.read {
             TaskRead::Blob(request) if self.may_change_supplier() => Some(request),
@@ -522,14 +533,14 @@ impl RangeReader {
     }
 }
 
-/// Returns the stream if it opens within `limit`. An error of `opening` is dropped, because the
-/// client is told of the failure that has interrupted its read.
-async fn within(
-    limit: Option<Duration>,
+/// Returns the stream if it opens within `time_limit`. An error of `opening` is dropped, because
+/// the client gets the earlier error, which has interrupted its read.
+async fn open_within(
+    time_limit: Option<Duration>,
     opening: impl Future<Output = Result<BlobStream, PullError>>,
 ) -> Option<BlobStream> {
-    match limit {
-        Some(limit) => timeout(limit, opening).await.ok()?.ok(),
+    match time_limit {
+        Some(time_limit) => timeout(time_limit, opening).await.ok()?.ok(),
         None => opening.await.ok(),
     }
 }

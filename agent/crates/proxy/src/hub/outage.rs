@@ -2,8 +2,8 @@
 //!
 //! A branch is recorded with its newest known commit, and responses are stored by commit, so that a
 //! client gets no mix of versions. The exceptions are the list of branches and tags, and the
-//! responses that name no commit, such as a listing of files. The latter are stored under the
-//! requested *revision*, which is a branch, a tag or a commit.
+//! responses that name no commit, such as a listing of files. Responses without a commit are stored
+//! under the requested *revision*, which is a branch, a tag or a commit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,8 +37,8 @@ pub(super) struct HubFacts {
     pub(super) repository: Repository,
     pub(super) identity: OutageIdentity,
     pub(super) resource: HubResource,
-    /// When the request arrived. Facts get this time, so that a refusal which overtakes the
-    /// response still counts as newer.
+    /// When the request arrived. Facts get this time, so that the refusal of a later request counts
+    /// as newer, even if it arrives before the response to this one.
     pub(super) requested_at: WallTime,
 }
 
@@ -48,7 +48,7 @@ pub(super) fn has_masked_hashes(body: &[u8]) -> bool {
     str::from_utf8(body).is_ok_and(|text| text.contains(MASKED_HASH))
 }
 
-/// Returns whether a body lists files, unlike the sign-in page of a gateway.
+/// Returns whether a body is a listing of files, and not, for example, a gateway's sign-in page.
 pub(super) fn is_listing(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct ListedFile {
@@ -69,8 +69,9 @@ impl HubFacts {
             return None;
         }
         let resource = HubResource::parse(hub, client_request.url())?;
-        // A query with an unknown parameter may contain credentials, so it is part of the identity
-        // under which the client's grants are recorded.
+        // `resource.query` is `None` if the query has an unknown parameter. Such a query may
+        // contain credentials, so it is part of the identity under which the client's grants are
+        // recorded.
         let query = client_request
             .url()
             .query()
@@ -79,7 +80,8 @@ impl HubFacts {
             authorizer: services.authorizer.clone(),
             repository: Repository {
                 registry: hub.server.clone(),
-                // No repository of a registry on the same server has such a name.
+                // The prefix keeps the name apart from those of an image registry on the same
+                // server.
                 name: format!("hub:{}", resource.repository_url_path),
                 when_registry_down: client_request.outage_policy,
             },
@@ -104,9 +106,9 @@ impl HubFacts {
         Some(commit)
     }
 
-    /// Updates the facts from the head of a response, and returns whether the hub has refused the
-    /// client. `was_served` finds out whether the hub has served the same thing to the client
-    /// before.
+    /// Updates the facts from the status and headers of a response, and returns whether the hub has
+    /// refused the client. `was_served` finds out whether the hub has served the same thing to the
+    /// client before.
     pub(super) async fn learn_whether_refused(
         &self,
         status: StatusCode,
@@ -115,14 +117,14 @@ impl HubFacts {
     ) -> bool {
         let grants = &self.authorizer.outage_grants;
         let commit = self.learn_commit(headers);
-        let code = headers
+        let error_code = headers
             .get(ERROR_CODE_HEADER)
-            .and_then(|code| code.to_str().ok());
-        let is_refused = match (status.as_u16(), code) {
+            .and_then(|error_code| error_code.to_str().ok());
+        let is_refused = match (status.as_u16(), error_code) {
             (401 | 451, _) | (403, Some(_)) | (404, Some("RepoNotFound")) => true,
-            // A third-party copy of the hub may not implement the list of branches and tags, so its
-            // error is no refusal unless a list has been saved before. The list's subject ignores
-            // the revision, hence the empty string.
+            // A third-party copy of the hub may not implement the list of branches and tags, so an
+            // error for that list is no refusal unless the list has been saved before. The list's
+            // subject ignores the revision, hence the empty string.
             _ if self.resource.item == HubItem::Refs
                 && self.local_fact(&self.item_subject_at("")).value().is_none() =>
             {
@@ -134,14 +136,16 @@ impl HubFacts {
                 false
             }
             (404, Some(ENTRY_NOT_FOUND_CODE)) => {
-                let saved = documents::to_saved_response(status, headers, 0, None);
-                self.record_served(commit.unwrap_or(&self.resource.revision), saved, None);
+                let (length, digest, grant_class) = (0, None, None);
+                let saved = documents::to_saved_response(status, headers, length, digest);
+                let revision = commit.unwrap_or(&self.resource.revision);
+                self.record_served(revision, saved, grant_class);
                 false
             }
             // A hub without `X-Error-Code` sends the same 404 for a hidden repository as for a
-            // missing file or branch. The 404 counts as a refusal only for something that the
-            // client has had. A 404 that names a commit is no refusal, because it shows the
-            // repository to the client.
+            // missing file or branch. The 404 counts as a refusal only for something that the hub
+            // has served to the client before. A 404 that names a commit is no refusal, because it
+            // shows that the client may see the repository.
             (404, None) | (410, _) if commit.is_none() || status == StatusCode::GONE => {
                 let was_served = was_served.await;
                 if was_served && !file_url::is_commit(&self.resource.revision) {
@@ -167,18 +171,19 @@ impl HubFacts {
         };
         let mut saved =
             documents::to_saved_response(StatusCode::OK, &file.headers, file.length, file.digest);
-        // `stale` recognises a file's description by this header, and takes the file's URL from it.
+        // The module `stale` recognises a file's description by this header, and takes the file's
+        // URL from it.
         saved
             .headers
             .push((LOCATION.to_string(), file.url.path().to_owned()));
         let commit = commit.to_str().ok();
-        let class = self.class().filter(|_| file.redirects_to_storage);
+        let grant_class = self.grant_class().filter(|_| file.redirects_to_storage);
         // `is_at_commit` says that the commit is in `file.url`, in place of any branch or tag.
         let revision = match commit {
             Some(commit) if file.is_at_commit => commit,
             _ => &self.resource.revision,
         };
-        self.record_served(revision, saved, class);
+        self.record_served(revision, saved, grant_class);
     }
 
     /// Saves the body of a small file while it streams to the client.
@@ -202,8 +207,8 @@ impl HubFacts {
         })
     }
 
-    /// Records the task of a file without a SHA-256, once the whole file has streamed to the
-    /// client.
+    /// Records which task has the bytes of a file whose SHA-256 is unknown, once the whole file has
+    /// streamed to the client.
     pub(super) fn record_task_after_streaming(
         self,
         file: &HubFile,
@@ -211,16 +216,16 @@ impl HubFacts {
         response: Response<ResponseBody>,
     ) -> Response<ResponseBody> {
         let file = file.clone();
-        let streamed = AtomicU64::new(0);
-        let count = move |bytes| {
-            if streamed.fetch_add(bytes, Ordering::Relaxed) + bytes == file.length {
+        let streamed_bytes = AtomicU64::new(0);
+        let count_bytes = move |bytes| {
+            if streamed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes == file.length {
                 self.record_task(&file, task);
             }
         };
-        response.map(|body| body::counted(body, count))
+        response.map(|body| body::counted(body, count_bytes))
     }
 
-    /// Records the task that has a file's bytes, for every commit with that file.
+    /// Records which task has a file's bytes. The fact applies to every commit with the same file.
     pub(super) fn record_task(&self, file: &HubFile, task: TaskId) {
         self.record_fact(
             self.body_subject(file),
@@ -236,20 +241,20 @@ impl HubFacts {
     ) -> Response<ResponseBody> {
         let repository = self.repository.clone();
         documents::save_while_streaming(services, &repository, response, move |saved| {
-            // If the body could not be saved, the error has its first bytes. Those may still name
-            // the commit.
+            // If the body could not be saved, `Err` has the body's first bytes. Those may still
+            // name the commit.
             let (Ok((_, body)) | Err(body)) = saved;
             if let Some(revision) = self.learn_from_api_response(body)
                 && let Ok((saved, _)) = saved
                 && !has_masked_hashes(body)
             {
-                self.record_served(&revision, saved, self.class());
+                self.record_served(&revision, saved, self.grant_class());
             }
         })
     }
 
     /// Records the commits that an API response names. Returns the revision under which to save the
-    /// response, or `None` if the body is not a hub's.
+    /// response, or `None` if the body is not what a hub would send.
     fn learn_from_api_response(&self, body: &[u8]) -> Option<String> {
         let revision = &self.resource.revision;
         match self.resource.item {
@@ -278,37 +283,38 @@ impl HubFacts {
         }
     }
 
-    /// Records the response to this request at a revision, and the client's grant as in
-    /// `record_grant`.
-    fn record_served(&self, revision: &str, saved: SavedResponse, class: Option<String>) {
+    /// Records the response to this request at a revision, and the client's grant (see
+    /// `record_grant`).
+    fn record_served(&self, revision: &str, saved: SavedResponse, grant_class: Option<String>) {
         self.record_response(self.item_subject_at(revision), saved);
-        self.grant(class);
+        self.record_grant(grant_class);
     }
 
-    /// Returns the *class* to which a successful read of this kind proves access: all files, one
-    /// file, or the list of branches and tags (see [`HubResource::grant_classes`]). Returns `None`
-    /// if it proves access only to the repository's descriptions and listings.
-    fn class(&self) -> Option<String> {
+    /// Returns the *grant class*, which is the content to which a successful read of this kind
+    /// proves access: all files, one file, or the list of branches and tags (see
+    /// [`HubResource::grant_classes`]). Returns `None` if it proves access only to the repository's
+    /// descriptions and listings.
+    fn grant_class(&self) -> Option<String> {
         self.resource.grant_classes().into_iter().next()
     }
 
-    /// Records the grant of a client that has got bytes of a file, unless those are a gateway's
-    /// sign-in page.
+    /// Records the grant of a client that has got bytes of a file, unless the response names no
+    /// commit, and so may be a gateway's sign-in page.
     pub(super) fn record_read_grant(&self, file: &HubFile) {
         if file.headers.contains_key(COMMIT_HEADER) {
-            self.grant(self.class());
+            self.record_grant(self.grant_class());
         }
     }
 
-    /// Records the client's grant for the repository, and for any `class` of its files in addition.
-    fn grant(&self, class: Option<String>) {
+    /// Records the client's grant for the repository, and also for `grant_class` if there is one.
+    fn record_grant(&self, grant_class: Option<String>) {
         if self.may_save() {
             let grants = &self.authorizer.outage_grants;
             let image = None;
             grants.record_grant(
                 &self.repository,
                 self.identity,
-                class,
+                grant_class,
                 image,
                 self.requested_at,
             );
@@ -368,11 +374,11 @@ impl HubFacts {
     /// Returns the subject of a file's bytes. It has the ETag and no commit, so all commits with
     /// the same file share it.
     pub(super) fn body_subject(&self, file: &HubFile) -> Subject {
-        let tag = file.headers.get(ETAG).and_then(|tag| tag.to_str().ok());
+        let etag = file.headers.get(ETAG).and_then(|etag| etag.to_str().ok());
         let path = match &self.resource.item {
             HubItem::File(path) => path,
             _ => "",
         };
-        Subject::Document(format!("file {} {path}", tag.unwrap_or_default()))
+        Subject::Document(format!("file {} {path}", etag.unwrap_or_default()))
     }
 }

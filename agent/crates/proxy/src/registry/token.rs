@@ -1,10 +1,10 @@
 //! The adapter for the agent's realm, which is the token service that the agent's challenges name.
 //! It follows the distribution specification's token authentication.
 //!
-//! It passes a request on to the registry's token service, and records whose credentials each token
-//! stands for. While that service is down, a pull gets a *substitute token*, which the agent issues
-//! itself (see `crate::realm`). Such a token only carries the client's password, and grants nothing
-//! by itself.
+//! The adapter passes a request on to the registry's token service, and records whose credentials
+//! each token stands for. While that service is down, a pull gets a *substitute token*, which the
+//! agent issues itself (see `crate::realm`). Such a token only carries the client's password, and
+//! grants nothing by itself.
 
 use std::time::Duration;
 
@@ -33,21 +33,22 @@ use crate::outage::{RouteInfo, SHORT_SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::realm::{RealmTarget, SUBSTITUTE_TOKEN_TTL};
 
-/// The longest body of a request for a token. Refresh tokens have a few kilobytes.
+/// The longest body of a request for a token, which is a URL-encoded form. Refresh tokens have a
+/// few kilobytes.
 const FORM_BYTES_MAX: usize = 64 * 1024;
 
-/// The lifetime of a token whose response states none, by the specification.
+/// The lifetime of a token whose response states none, according to the specification.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A token with a longer lifetime counts as expired after this time.
 const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The most repositories for which a token identifies its client. A pull needs one, and further
-/// ones are ignored.
+/// The most repositories (scopes) for which the agent records who is behind a token. Any beyond
+/// this limit are ignored. A pull needs only one.
 const SCOPES_MAX: usize = 8;
 
-/// The parameters of the specification that say nothing about who asks.
-const NEUTRAL_PARAMETERS: [&str; 7] = [
+/// The parameters of the specification that contain no credentials.
+const NON_CREDENTIAL_PARAMETERS: [&str; 7] = [
     "access_type",
     "account",
     "client_id",
@@ -65,19 +66,18 @@ pub(crate) struct TokenRequest<'a> {
     pub(crate) target: &'a RealmTarget,
 }
 
-/// A request for a token, by GET or by POST.
+/// The parameters of a request for a token, from the query of a GET or the body of a POST.
 struct TokenForm {
     /// The client's request, with the form's password as a Basic `Authorization`. A refresh token
-    /// has an empty user name.
-    client: UpstreamRequest,
-    /// Whether `client` contains all credentials of the request. An unknown parameter could be a
-    /// further credential.
+    /// is stored as a password with an empty user name.
+    upstream_request: UpstreamRequest,
+    /// Whether `upstream_request` contains all credentials of the request. An unknown parameter
+    /// could be a further credential.
     has_only_known_credentials: bool,
     has_refresh_token: bool,
     /// The repositories for which the request asks for the right to pull.
-    names: Vec<String>,
-    /// Whether the request asks for no other right than to pull.
-    is_pull: bool,
+    repository_names: Vec<String>,
+    is_pull_only: bool,
 }
 
 impl Adapter for TokenRequest<'_> {
@@ -88,9 +88,9 @@ impl Adapter for TokenRequest<'_> {
         Box::pin(async move {
             if client_request.notes.token_form.get().is_none() {
                 let body = Limited::new(client_request.take_body(), FORM_BYTES_MAX).collect();
-                let broken =
+                let malformed =
                     Refusal::Malformed("the request for a token is too long, or broke off");
-                let body = body.await.map_err(|_| broken)?;
+                let body = body.await.map_err(|_| malformed)?;
                 client_request
                     .notes
                     .token_form
@@ -98,9 +98,9 @@ impl Adapter for TokenRequest<'_> {
             }
             let form = TokenForm::parse(client_request);
             let reply = match &self.target.realm {
-                Some(realm) => self.fetch(client_request, realm, &form).await?,
-                // The agent has generated the challenge itself in an outage, so the URL names no
-                // token service of the registry.
+                Some(realm) => self.fetch_token(client_request, realm, &form).await?,
+                // The agent has generated the challenge itself in an outage, so the realm's URL
+                // does not say where the registry's token service is.
                 None => self
                     .substitute_token(&form)
                     .ok_or(Refusal::NoSubstituteToken)?,
@@ -127,8 +127,8 @@ impl Adapter for TokenRequest<'_> {
         Box::pin(async move {
             let form = TokenForm::parse(self.client_request);
             let reply = self.substitute_token(&form)?;
-            // If the cluster would serve this client no image, a substitute token would only delay
-            // the client's 429.
+            // The token service is rate-limiting this client. If the cluster would serve the client
+            // no image, a substitute token would only delay its 429.
             if self.client_request.is_rate_limited() && !self.may_get_stale_image(&form).await {
                 return None;
             }
@@ -148,19 +148,23 @@ impl Adapter for TokenRequest<'_> {
             // <https://github.com/containerd/containerd/blob/v2.1.4/core/remotes/docker/authorizer.go#L324>
             let is_last_attempt =
                 self.client_request.method == Method::GET || form.has_refresh_token;
-            // A refusal of several repositories does not say which is meant, unless it is a 401 to
-            // a password.
-            let is_single = form.names.len() <= 1;
-            let has_password = form.client.headers.contains_key(AUTHORIZATION);
+            // The refusal of a request for several repositories does not say which of them is
+            // refused. The exception is a 401 to a password, which rejects the password for all of
+            // them.
+            let has_one_repository_at_most = form.repository_names.len() <= 1;
+            let has_password = form.upstream_request.headers.contains_key(AUTHORIZATION);
             let is_refused = match status {
                 // A token service refuses a refresh token with a 400 (RFC 6749, 5.2).
                 StatusCode::BAD_REQUEST => form.has_refresh_token,
-                StatusCode::UNAUTHORIZED => is_last_attempt && (is_single || has_password),
-                StatusCode::FORBIDDEN => is_single,
+                StatusCode::UNAUTHORIZED => {
+                    is_last_attempt && (has_one_repository_at_most || has_password)
+                }
+                StatusCode::FORBIDDEN => has_one_repository_at_most,
                 _ => false,
             };
-            // The refusal of a request for more than a pull may be about the further rights.
-            if is_refused && form.is_pull {
+            // The refusal of a request for more than a pull may concern only the other rights, such
+            // as pushing.
+            if is_refused && form.is_pull_only {
                 for name in self.repositories(&form) {
                     let authorizer = &self.services.authorizer;
                     authorizer.revoke(&self.repository(name), &[identity]).await;
@@ -174,8 +178,8 @@ impl Adapter for TokenRequest<'_> {
 }
 
 impl TokenRequest<'_> {
-    /// Passes the request on to `realm`.
-    async fn fetch(
+    /// Passes the request on to `realm`, the registry's token service.
+    async fn fetch_token(
         &self,
         client_request: &ClientRequest,
         realm: &Uri,
@@ -211,14 +215,15 @@ impl TokenRequest<'_> {
             .send_to_realm(client_request.url(), request)
             .await;
         if let (Ok(realm), Err(UpstreamError::Dial(_))) = (Server::from_url(realm), &response) {
-            // This replaces the entry that says whether clients get this realm's tokens through the
-            // agent. The new entry expires at once, so the next challenge probes whether the agent
-            // can reach the realm.
+            // The agent cannot connect to the registry's realm. The record that clients get their
+            // tokens through the agent is replaced with one that expires at once. Before the agent
+            // relays the next challenge, it therefore probes whether it can reach that realm.
             let challenges = &self.state.challenges;
+            let (is_through_agent, lifetime) = (false, Duration::ZERO);
             challenges.record_tokens_through_agent(
                 (self.target.registry.clone(), realm),
-                false,
-                Duration::ZERO,
+                is_through_agent,
+                lifetime,
             );
         }
         let (response, body) = forwarder
@@ -245,10 +250,10 @@ impl TokenRequest<'_> {
             self.services.monitor.record_served(&route_info);
         }
         let registry = &self.target.registry;
-        // The password is kept, sealed as a substitute token, so that the module `password` can
-        // test it or sign in with it later.
+        // The password is stored in sealed form, which is that of a substitute token, so that the
+        // module `password` can test it or sign in with it later.
         if !form.has_refresh_token
-            && let Some(password) = form.client.headers.get(AUTHORIZATION)
+            && let Some(password) = form.upstream_request.headers.get(AUTHORIZATION)
             && let Some(sealed) = self
                 .services
                 .realm_keys
@@ -274,8 +279,9 @@ impl TokenRequest<'_> {
             .filter_map(|field| response[field].as_str())
         {
             if let Ok(bearer) = HeaderValue::try_from(format!("Bearer {token}")) {
-                // The client's next requests have this token, and its other credentials.
-                let mut with_token = form.client.clone();
+                // The client's next requests will have this token, together with any other
+                // credentials of this request.
+                let mut with_token = form.upstream_request.clone();
                 with_token.headers.insert(AUTHORIZATION, bearer);
                 let tokens = &self.services.authorizer.issued_tokens;
                 tokens.insert(
@@ -288,7 +294,8 @@ impl TokenRequest<'_> {
         }
     }
 
-    /// Tests a refused password without any scope, and revokes its grants if it is wrong.
+    /// Tests a refused password by requesting a token without any scope, and revokes the password's
+    /// grants if it is wrong.
     async fn test_password(&self, form: &TokenForm, identity: OutageIdentity, status: StatusCode) {
         // If the test has no result, a `Rejected` password counts as wrong, and a `Restricted` one
         // does not.
@@ -299,24 +306,24 @@ impl TokenRequest<'_> {
         let probe_target = self.token_service().filter(|_| !form.has_refresh_token);
         let test = probe_target.map(|probe_target| PasswordTest {
             url: probe_target.url,
-            headers: form.client.headers.clone(),
+            headers: form.upstream_request.headers.clone(),
             may_ignore_password: false,
         });
-        let registry = self.repository(String::new());
-        password::revoke_if_wrong(self.services, &registry, identity, reason, test).await;
+        let whole_registry = self.repository(String::new());
+        password::revoke_if_wrong(self.services, &whole_registry, identity, reason, test).await;
     }
 
-    /// Returns the token service, with the parameters of the registry's challenge if those are
-    /// known.
+    /// Returns the registry's token service, with the parameters of the registry's challenge if
+    /// those are known.
     fn token_service(&self) -> Option<ProbeTarget> {
         let realm = self.target.realm.as_ref()?;
-        let known = self.state.challenges.token_service(&self.target.registry);
-        let known = known.filter(|known| {
-            known.url.path() == realm.path()
-                && self.services.upstream.is_same_server(&known.url, realm)
+        let known_service = self.state.challenges.token_service(&self.target.registry);
+        let known_service = known_service.filter(|service| {
+            service.url.path() == realm.path()
+                && self.services.upstream.is_same_server(&service.url, realm)
         });
         Some(
-            known.unwrap_or_else(|| {
+            known_service.unwrap_or_else(|| {
                 ProbeTarget::token_service(&self.target.registry, realm.clone())
             }),
         )
@@ -328,17 +335,20 @@ impl TokenRequest<'_> {
             registry: self.target.registry.clone(),
             name,
             // Under `when_registry_down: deny`, no challenge names the agent's realm, so no request
-            // gets here. `Seen` stands for both other policies.
+            // gets here. This adapter does not distinguish the two other policies, so `Seen` stands
+            // for both.
             when_registry_down: WhenRegistryDown::Seen,
         }
     }
 
-    /// Returns a substitute token, if the request is for a pull and the agent can sign in for it.
+    /// Returns a substitute token, if the request is for a pull and the agent could later sign in
+    /// with the request's credentials.
     fn substitute_token(&self, form: &TokenForm) -> Option<Reply> {
-        let password = form.client.headers.get(AUTHORIZATION);
+        let password = form.upstream_request.headers.get(AUTHORIZATION);
         let is_basic = password.is_none_or(|value| value.as_bytes().starts_with(b"Basic "));
-        let names_image = !form.names.is_empty() || !self.target.repository_name.is_empty();
-        if !(self.identity(form).is_some() && form.is_pull && is_basic && names_image) {
+        let names_image =
+            !form.repository_names.is_empty() || !self.target.repository_name.is_empty();
+        if !(self.identity(form).is_some() && form.is_pull_only && is_basic && names_image) {
             return None;
         }
         let token = self
@@ -378,36 +388,37 @@ impl TokenRequest<'_> {
 
     /// Returns who asks, if the agent can tell.
     fn identity(&self, form: &TokenForm) -> Option<OutageIdentity> {
-        // The realm's URL is bound to the credentials other than `Authorization`, such as a cookie,
-        // of the client that has got the challenge.
+        // A client may have credentials other than `Authorization`, such as a cookie. The realm's
+        // URL has a signature over those of the client that has got the challenge.
         let is_same_client = self
             .services
             .realm_keys
-            .matches_client_signature(self.target, &form.client);
+            .matches_client_signature(self.target, &form.upstream_request);
         (form.has_only_known_credentials && is_same_client)
-            .then(|| OutageIdentity::for_token_request(&form.client))
+            .then(|| OutageIdentity::for_token_request(&form.upstream_request))
     }
 
-    /// Returns the repositories that a token is requested for. The scope in the challenge of a
-    /// repository manager, a server that hosts several registries, may leave out the start of the
-    /// repository's name, so the name from the challenged request is added.
+    /// Returns the repositories that a token is requested for. A server that hosts several
+    /// registries may leave the start of a repository's name out of its challenge's scope. For such
+    /// a scope, or if there is none, the full name from the request that got the challenge is
+    /// added.
     fn repositories(&self, form: &TokenForm) -> Vec<String> {
         let RealmTarget {
             path_before_v2: prefix,
             base_path,
-            repository_name: name,
+            repository_name: challenged_name,
             ..
         } = self.target;
-        // `path_before_v2` is the path before the registry's `/v2/`. `base_path` is the registry's
-        // path to which the client's `/v2` is mapped, and is empty if the client uses the
-        // registry's URLs. Its suffix, `?ns=...`, keeps apart the repositories of two registries
-        // that one pull-through cache serves under the same URL. The suffix is usually empty.
+        // `base_path` is the registry's path to which the client's `/v2` is mapped, and is empty if
+        // the client uses the registry's URLs. Its suffix, `?ns=...`, keeps apart the repositories
+        // of two registries that one pull-through cache serves under the same URL. The suffix is
+        // usually empty.
         let (base_path, suffix) =
             base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
-        let is_abbreviation = |scoped: &String| name.ends_with(&format!("/{scoped}"));
-        let mut names: Vec<&String> = form.names.iter().take(SCOPES_MAX).collect();
-        if form.names.is_empty() || form.names.iter().any(is_abbreviation) {
-            names.push(name);
+        let is_abbreviation = |scoped: &String| challenged_name.ends_with(&format!("/{scoped}"));
+        let mut names: Vec<&String> = form.repository_names.iter().take(SCOPES_MAX).collect();
+        if form.repository_names.is_empty() || form.repository_names.iter().any(is_abbreviation) {
+            names.push(challenged_name);
         }
         let mut repositories = Vec::new();
         for name in names {
@@ -433,13 +444,13 @@ impl TokenForm {
             .unwrap_or_default()
             .as_bytes();
         let mut form = Self {
-            client: client_request.upstream_request.clone(),
+            upstream_request: client_request.upstream_request.clone(),
             // A body that has not been read (`None`) might contain any credentials.
             has_only_known_credentials: body.is_some()
                 && matches!(client_request.method, Method::GET | Method::POST),
             has_refresh_token: false,
-            names: Vec::new(),
-            is_pull: true,
+            repository_names: Vec::new(),
+            is_pull_only: true,
         };
         let mut user = None;
         let mut secret = None;
@@ -457,10 +468,12 @@ impl TokenForm {
                     form.has_refresh_token = name == "refresh_token";
                     secret = Some(value);
                 }
-                name => form.has_only_known_credentials &= NEUTRAL_PARAMETERS.contains(&name),
+                name => {
+                    form.has_only_known_credentials &= NON_CREDENTIAL_PARAMETERS.contains(&name)
+                }
             }
         }
-        let has_header = form.client.headers.contains_key(AUTHORIZATION);
+        let has_authorization_header = form.upstream_request.headers.contains_key(AUTHORIZATION);
         let password = match (user, secret, form.has_refresh_token) {
             (None, None, _) => return form,
             (None, Some(token), true) => Some(format!(":{token}")),
@@ -469,39 +482,39 @@ impl TokenForm {
             }
             _ => None,
         };
-        let password = password.and_then(|pair| {
-            HeaderValue::try_from(format!("Basic {}", STANDARD.encode(pair))).ok()
+        let password = password.and_then(|user_and_password| {
+            HeaderValue::try_from(format!("Basic {}", STANDARD.encode(user_and_password))).ok()
         });
-        form.has_only_known_credentials &= password.is_some() && !has_header;
+        form.has_only_known_credentials &= password.is_some() && !has_authorization_header;
         if let Some(password) = password {
-            form.client.headers.insert(AUTHORIZATION, password);
+            form.upstream_request.headers.insert(AUTHORIZATION, password);
         }
         form
     }
 
     /// Adds a scope such as `repository:team/app:pull,push`.
     fn add_scope(&mut self, scope: &str) {
-        // A single word, such as that of ECR Public, names neither a repository nor an action.
+        // A scope of a single word, as ECR Public uses, names neither a repository nor an action.
         if !scope.contains(':') {
             return;
         }
-        let named = scope
+        let name_and_actions = scope
             .strip_prefix("repository:")
             .and_then(|rest| rest.rsplit_once(':'));
-        let Some((name, actions)) = named else {
-            self.is_pull = false;
+        let Some((name, actions)) = name_and_actions else {
+            self.is_pull_only = false;
             return;
         };
-        self.is_pull &= actions == "pull";
+        self.is_pull_only &= actions == "pull";
         let includes_pull = actions.split(',').any(|action| action == "pull");
         // The comparison is bounded, because a client may send thousands of scopes.
         let is_known = self
-            .names
+            .repository_names
             .iter()
             .take(SCOPES_MAX)
             .any(|known| known == name);
         if includes_pull && !is_known {
-            self.names.push(name.to_owned());
+            self.repository_names.push(name.to_owned());
         }
     }
 }

@@ -27,18 +27,18 @@ pub(super) fn plan_registry_files(
     links::check_no_shared_settings(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
     rancher::check_no_embedded_mirror(&hosts)?;
-    // `shadowed` names the directory, such as `_default`, from which the settings are copied into a
-    // new one for this registry. An entry for the agent there may have been made for other
-    // registries, so this registry gets a new entry.
+    // If the registry inherits its settings from another directory, such as `_default`, they are
+    // copied into a new directory for this registry. An inherited entry for the agent may have been
+    // made for other registries, so it is removed, and this registry gets a new one.
     if hosts.inherited_from().is_some() {
         hosts.remove(&setup.agent_url());
     }
-    let shadowed = if hosts.document.is_empty() {
+    let inherited_from = if hosts.document.is_empty() {
         None
     } else {
         hosts.inherited_from()
     };
-    let shadowed = shadowed.map(|from| {
+    let copy_note = inherited_from.map(|from| {
         let own = hosts.folder.display();
         let from = from.display();
         format!(
@@ -47,14 +47,14 @@ pub(super) fn plan_registry_files(
         )
     });
     let folder = hosts.folder.clone();
-    with_agent(setup, lookup, hosts, host, plan)?;
-    plan.notes.extend(shadowed);
+    plan_hosts_file_with_agent(setup, lookup, hosts, host, plan)?;
+    plan.notes.extend(copy_note);
     link_below_unsplit_config_path(setup, lookup, &folder, Some(host), plan)
 }
 
 /// Adds a registry's `hosts.toml` to `plan`, with the agent as the first host. If the file lists
 /// the agent already, the order of its hosts stays.
-fn with_agent(
+fn plan_hosts_file_with_agent(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
     hosts: HostsConfig,
@@ -63,31 +63,30 @@ fn with_agent(
 ) -> anyhow::Result<()> {
     let path = hosts.folder.join(HOSTS_FILE);
     let mut document = hosts.document;
-    let url = setup.agent_url();
-    // Only a registry that the arguments or the agent's configuration name gets `server`. For any
-    // other, the agent's configuration does not say whether it uses TLS, so containerd's default
-    // stays.
+    let agent_url = setup.agent_url();
+    // Only a registry that the arguments or the agent's configuration name gets the key `server`,
+    // which is the registry's own URL. For any other, the agent's configuration does not say
+    // whether it uses TLS, so containerd's default stays.
     if document.is_empty() && setup.is_selected_registry(host) {
         document.insert("server", value(server_url(host, &setup.config)));
     }
     // This is the registry or mirror from which containerd would pull without the agent.
     let upstream = upstream::find(setup, &path, &document, host)?;
-    let agent = agent_entry(&upstream, setup.tls_cert());
-    let mut agent = insert_agent_entry_first(&path, &mut document, &url, agent)?;
-    if let Some(agent) = &mut agent {
+    let entry = agent_entry(&upstream, setup.tls_cert());
+    let mut entry = insert_agent_entry_first(&path, &mut document, &agent_url, entry)?;
+    if let Some(entry) = &mut entry {
         // If the file never lets containerd resolve a tag at the registry itself, a header in the
         // entry tells the agent that containerd has no such fallback.
-        fallback::set_no_fallback_directive(agent, upstream.forbids_registry_fallback);
+        fallback::set_no_fallback_directive(entry, upstream.forbids_registry_fallback);
     }
     let credential = lookup.credentials.sealed_authorization(host, &setup.config);
     let credential = credential.unwrap_or_else(|problem| {
         plan.add_problem(problem);
         None
     });
-    // `credentials::set_in_agent_entry` returns whether the entry now holds the credentials.
-    let is_secret =
-        agent.is_some_and(|agent| credentials::set_in_agent_entry(agent, credential.as_deref()));
-    if is_secret {
+    let has_credentials =
+        entry.is_some_and(|entry| credentials::set_in_agent_entry(entry, credential.as_deref()));
+    if has_credentials {
         plan.notes.push(format!(
             "{} holds this node's sealed login for images of {host}, so only its owner can read \
              it. Configure the node again when that login or the cluster's secret changes",
@@ -95,22 +94,23 @@ fn with_agent(
         ));
     }
     let text = document.to_string();
-    if let Some(first) = upstream::host_before_agent(&text, &url) {
+    if let Some(first) = upstream::host_before_agent(&text, &agent_url) {
         plan.add_host_before_agent(Some(host), &path, &first);
     }
     plan.notes.extend(upstream.notes);
     plan.files.push(DesiredFile {
-        is_secret,
+        is_secret: has_credentials,
         ..DesiredFile::merged(path, text, hosts.mode)
     });
     Ok(())
 }
 
-/// Plans the registry's entry below [`HostsLookup::unsplit_config_path`]. Some versions of
-/// containerd look there, because they take the list of directories in `config_path` for one path.
-/// The entry is a link to `target`, the registry's directory in `config_path`. If the operator has
-/// a directory in the entry's place, the agent is added to that one. Without `host`, the entry is
-/// `_default`, and an operator's directory stays unchanged.
+/// Plans a symlink for the registry below [`HostsLookup::unsplit_config_path`]. Some versions of
+/// containerd look there, because they mistake the list of directories in its setting `config_path`
+/// for one path. The link points to `target`, the registry's directory in `config_path`. If the
+/// operator has a directory in the link's place, the agent is added to that directory's
+/// `hosts.toml`. Without `host`, the link is `_default`, and an operator's directory stays
+/// unchanged.
 pub(super) fn link_below_unsplit_config_path(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
@@ -118,24 +118,24 @@ pub(super) fn link_below_unsplit_config_path(
     host: Option<&HostPort>,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let Some(list_path) = &lookup.unsplit_config_path else {
+    let Some(unsplit_path) = &lookup.unsplit_config_path else {
         return Ok(());
     };
     let root = &setup.root;
     let name = host.map_or_else(|| DEFAULT_FOLDER.to_owned(), registry_name);
-    let existing = HostsConfig::find(root, list_path, &[], &name)?;
+    let existing = HostsConfig::find(root, unsplit_path, &[], &name)?;
     let canonical = |path: &Path| fs::canonicalize(root.locate(path)).ok();
     // A link to a `_default` of `config_path` does not count as the operator's directory.
     let is_linked_default = |from: &Path| {
         let mut folders = lookup.folders.iter();
         folders.any(|folder| canonical(from) == canonical(&folder.join(DEFAULT_FOLDER)))
     };
-    // `existing.from` is the directory that containerd reads the registry's settings from, if any.
+    // `source_folder` is the directory that containerd reads the registry's settings from, if any.
     match (&existing.source_folder, host) {
         // The link exists already.
         (Some(from), _) if canonical(from) == canonical(target) => {}
         (Some(from), Some(host)) if !is_linked_default(from) => {
-            with_agent(setup, lookup, existing, host, plan)?;
+            plan_hosts_file_with_agent(setup, lookup, existing, host, plan)?;
         }
         (Some(from), None) => plan.notes.push(format!(
             "{} was left unchanged, and may apply to unnamed registries instead",
@@ -145,27 +145,28 @@ pub(super) fn link_below_unsplit_config_path(
             let note = format!(
                 "the odd path {} is intended: containerd 2.1 to 2.4 looks there, because it takes \
                  a list of directories for one path (containerd issue 12808)",
-                list_path.display()
+                unsplit_path.display()
             );
             if !plan.notes.contains(&note) {
                 plan.notes.push(note);
             }
-            let link = |name| DesiredFile::link(list_path.join(name), target);
+            let link = |name| DesiredFile::link(unsplit_path.join(name), target);
             plan.files.extend(target.file_name().map(link));
         }
     }
     Ok(())
 }
 
-/// Inserts the entry `agent` for `url` before all other hosts, unless `url` is already listed.
-/// Returns the entry in the document, or `None` if the existing one is not a standard TOML table.
+/// Inserts `entry` for `agent_url` before all other hosts, unless that URL is already listed.
+/// Returns the entry in the document, or `None` if the existing one is not a TOML table with its
+/// own `[header]`, but for example an inline table.
 pub(super) fn insert_agent_entry_first<'a>(
     path: &Path,
     document: &'a mut DocumentMut,
-    url: &str,
-    mut agent: Table,
+    agent_url: &str,
+    mut entry: Table,
 ) -> anyhow::Result<Option<&'a mut Table>> {
-    let first = document
+    let first_host_position = document
         .get("host")
         .and_then(Item::as_table)
         .and_then(first_position);
@@ -182,12 +183,12 @@ pub(super) fn insert_agent_entry_first<'a>(
             path.display()
         )
     })?;
-    if !hosts.contains_key(url) {
+    if !hosts.contains_key(agent_url) {
         // Hosts are tried in file order.
-        agent.set_position(first.map(|first| first - 1));
-        hosts.insert(url, Item::Table(agent));
+        entry.set_position(first_host_position.map(|position| position - 1));
+        hosts.insert(agent_url, Item::Table(entry));
     }
-    Ok(hosts.get_mut(url).and_then(Item::as_table_mut))
+    Ok(hosts.get_mut(agent_url).and_then(Item::as_table_mut))
 }
 
 /// Returns the file position of the first subtable.

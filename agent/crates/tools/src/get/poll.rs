@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 use super::progress::{AgentPullReport, TransferMeter};
 use crate::client::RegistryClient;
 
-/// The path prefix that a progress URL must have. The header `PROGRESS_URL_HEADER`, which has that
-/// URL, is not trusted, because it could come from an upstream whose response the agent has
-/// forwarded.
-const PATH: &str = "/api/v1/tasks/";
+/// The path prefix that a progress URL must have. The agent sends that URL in the header
+/// `PROGRESS_URL_HEADER`. The header is not trusted, because it could come from an upstream whose
+/// response the agent has forwarded.
+const PROGRESS_PATH_PREFIX: &str = "/api/v1/tasks/";
 
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,9 +31,9 @@ pub(super) struct ProgressPoller {
 }
 
 impl ProgressPoller {
-    /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing,
-    /// lacks the prefix [`PATH`], or has an address that is neither loopback nor the agent's.
-    pub(super) fn from_headers(agent: &str, headers: &HeaderMap) -> Option<Self> {
+    /// Reads the URL from a response of the agent. Returns `None` if it is missing, lacks the
+    /// prefix [`PROGRESS_PATH_PREFIX`], or has an address that is neither loopback nor the agent's.
+    pub(super) fn from_headers(agent_address: &str, headers: &HeaderMap) -> Option<Self> {
         let url: Uri = headers
             .get(PROGRESS_URL_HEADER)?
             .to_str()
@@ -41,18 +41,19 @@ impl ProgressPoller {
             .parse()
             .ok()?;
         let address: SocketAddr = url.authority()?.as_str().parse().ok()?;
-        let is_agents_ip = agent
+        let is_agents_ip = agent_address
             .parse::<SocketAddr>()
-            .is_ok_and(|agent| agent.ip() == address.ip());
-        let is_trusted =
-            url.path().starts_with(PATH) && (address.ip().is_loopback() || is_agents_ip);
+            .is_ok_and(|agent_address| agent_address.ip() == address.ip());
+        let is_trusted = url.path().starts_with(PROGRESS_PATH_PREFIX)
+            && (address.ip().is_loopback() || is_agents_ip);
         is_trusted.then(|| Self {
             client: RegistryClient::direct(address, None),
             path: url.path().to_owned(),
         })
     }
 
-    /// Polls until the future is dropped. Without a poller it only waits.
+    /// Polls until the future is dropped. Without a poller it never polls, but does not return
+    /// either.
     pub(super) async fn watch(poller: Option<&Self>, meter: &TransferMeter) -> Infallible {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -60,7 +61,7 @@ impl ProgressPoller {
         }
     }
 
-    /// Polls once.
+    /// Polls once, and records the result in `meter`. Without a poller it does nothing.
     pub(super) async fn poll_once(poller: Option<&Self>, meter: &TransferMeter) {
         let Some(Self { client, path }) = poller else {
             return;
@@ -74,10 +75,10 @@ impl ProgressPoller {
             .ok()
             .and_then(Result::ok)
             .filter(|response| response.status() == StatusCode::OK);
-        let received: Option<AgentPullReport> =
+        let report: Option<AgentPullReport> =
             response.and_then(|response| serde_json::from_slice(response.body()).ok());
-        if let Some(received) = received {
-            meter.record_report(received);
+        if let Some(report) = report {
+            meter.record_report(report);
         }
     }
 }
@@ -89,11 +90,11 @@ mod tests {
 
     #[test]
     fn only_an_agent_on_this_machine_or_at_its_address_is_asked() {
-        let is_polled = |agent: &str, url: &str| {
-            let response = [(PROGRESS_URL_HEADER, url.parse().unwrap())]
+        let is_polled = |agent_address: &str, url: &str| {
+            let headers = [(PROGRESS_URL_HEADER, url.parse().unwrap())]
                 .into_iter()
                 .collect();
-            ProgressPoller::from_headers(agent, &response).is_some()
+            ProgressPoller::from_headers(agent_address, &headers).is_some()
         };
         assert!(is_polled(
             "127.0.0.1:65001",
