@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub(crate) struct MissView {
     pub(crate) host: String,
-    /// Whether they were for images.
+    /// Whether the requests were for images, as opposed to files.
     #[serde(rename = "image")]
     pub(crate) is_for_images: bool,
     /// The name of the `MissReason` variant, such as `Failed`.
@@ -27,11 +27,11 @@ pub(crate) struct MissView {
     /// The time of the latest request (RFC 3339).
     #[serde(rename = "last")]
     pub(crate) last_request_at: String,
-    /// The most recent images or files, oldest first.
+    /// The names of the most recently requested images or files, oldest first.
     pub(crate) names: VecDeque<String>,
 }
 
-/// Converts missed requests to their JSON form.
+/// Converts the records of misses into the objects of the JSON response.
 pub(super) fn views(missed: Vec<MissRecord>) -> Vec<MissView> {
     let view = |record: MissRecord| MissView {
         bytes: record.bypassed_bytes(),

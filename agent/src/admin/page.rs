@@ -1,7 +1,7 @@
 //! The web page, which shows the agent's activity and problems. Its files are embedded in the
 //! binary, and it loads nothing external.
 //!
-//! `feed` supplies its live data.
+//! `feed` supplies the page's live data.
 
 mod feed;
 
@@ -19,55 +19,55 @@ use hyper::body::{Frame, Incoming};
 use super::response::{AdminResponse, TEXT, reply};
 use super::state::AdminState;
 
-/// The path of the event stream.
-const EVENTS: &str = "/api/v1/events";
+/// The path of the server-sent events from `feed`.
+const EVENTS_PATH: &str = "/api/v1/events";
 
 /// Allows only the page's own files, and forbids framing and inline code.
-const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-const HTML: &str = "text/html; charset=utf-8";
-const STYLE: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const HTML_TYPE: &str = "text/html; charset=utf-8";
+const CSS_TYPE: &str = "text/css; charset=utf-8";
+const JS_TYPE: &str = "text/javascript; charset=utf-8";
 
 /// The path, content type and contents of each file.
 const FILES: [(&str, &str, &str); 13] = [
-    ("/", HTML, include_str!("page/index.html")),
-    ("/page/page.css", STYLE, include_str!("page/page.css")),
+    ("/", HTML_TYPE, include_str!("page/index.html")),
+    ("/page/page.css", CSS_TYPE, include_str!("page/page.css")),
     (
         "/page/icon.svg",
         "image/svg+xml",
         include_str!("page/icon.svg"),
     ),
-    ("/page/page.js", SCRIPT, include_str!("page/page.js")),
-    ("/page/canvas.js", SCRIPT, include_str!("page/canvas.js")),
-    ("/page/chart.js", SCRIPT, include_str!("page/chart.js")),
-    ("/page/cluster.js", SCRIPT, include_str!("page/cluster.js")),
-    ("/page/hold.js", SCRIPT, include_str!("page/hold.js")),
-    ("/page/maps.js", SCRIPT, include_str!("page/maps.js")),
-    ("/page/members.js", SCRIPT, include_str!("page/members.js")),
+    ("/page/page.js", JS_TYPE, include_str!("page/page.js")),
+    ("/page/canvas.js", JS_TYPE, include_str!("page/canvas.js")),
+    ("/page/chart.js", JS_TYPE, include_str!("page/chart.js")),
+    ("/page/cluster.js", JS_TYPE, include_str!("page/cluster.js")),
+    ("/page/hold.js", JS_TYPE, include_str!("page/hold.js")),
+    ("/page/maps.js", JS_TYPE, include_str!("page/maps.js")),
+    ("/page/members.js", JS_TYPE, include_str!("page/members.js")),
     (
         "/page/problems.js",
-        SCRIPT,
+        JS_TYPE,
         include_str!("page/problems.js"),
     ),
-    ("/page/pulls.js", SCRIPT, include_str!("page/pulls.js")),
-    ("/page/words.js", SCRIPT, include_str!("page/words.js")),
+    ("/page/pulls.js", JS_TYPE, include_str!("page/pulls.js")),
+    ("/page/words.js", JS_TYPE, include_str!("page/words.js")),
 ];
 
 /// Returns whether this module handles a path.
 pub(super) fn handles(path: &str) -> bool {
-    path == EVENTS || FILES.iter().any(|(file, ..)| *file == path)
+    path == EVENTS_PATH || FILES.iter().any(|(file_path, ..)| *file_path == path)
 }
 
 /// Handles an authorized request.
 pub(super) fn handle(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
-    let mut response = content(request, admin);
+    let mut response = respond_with_file_or_events(request, admin);
     for (name, value) in [
-        (CONTENT_SECURITY_POLICY, CSP),
+        (CONTENT_SECURITY_POLICY, SECURITY_POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (REFERRER_POLICY, "no-referrer"),
-        // An upgraded agent serves a different page.
+        // A cached page would be out of date once the agent has been upgraded.
         (CACHE_CONTROL, "no-store"),
     ] {
         response
@@ -77,8 +77,7 @@ pub(super) fn handle(request: &Request<Incoming>, admin: &Arc<AdminState>) -> Ad
     response
 }
 
-/// Returns a file of the page, or the event stream.
-fn content(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
+fn respond_with_file_or_events(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         let mut response = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
         response
@@ -87,7 +86,7 @@ fn content(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminRespons
         return response;
     }
     let path = request.uri().path();
-    if let Some((_, content_type, text)) = FILES.iter().find(|(file, ..)| *file == path) {
+    if let Some((_, content_type, text)) = FILES.iter().find(|(file_path, ..)| *file_path == path) {
         return reply(StatusCode::OK, content_type, *text);
     }
     let Some(events) = feed::events(admin) else {

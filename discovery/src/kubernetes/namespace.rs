@@ -1,4 +1,4 @@
-//! Single requests for objects in the namespace of this process's own pod.
+//! One-off requests, as opposed to watches, for objects in the namespace of this process's own pod.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,11 @@ use tokio::time::timeout;
 use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, connect, read_json_body, send};
 use super::pod::{Pod, PodObject};
 
-/// Maximum size of a list of pods. That is about 20 KiB for each of the 5,000 nodes that Kubernetes
-/// supports.
+/// Maximum size of a list of pods. That allows about 20 KiB for one pod on each of the 5,000 nodes
+/// that Kubernetes supports.
 const LIST_BYTES_MAX: usize = 100 << 20;
 
-/// A failed request to the API server.
+/// A failed request to the Kubernetes API server.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct ApiError(RequestError);
@@ -55,9 +55,9 @@ struct DataObject<T> {
 ///
 /// # Errors
 /// Fails if the request does. It is not retried.
-pub async fn pods(labels: &str, fields: &str) -> Result<Vec<Pod>, ApiError> {
+pub async fn pods(label_selector: &str, field_selector: &str) -> Result<Vec<Pod>, ApiError> {
     // `match_any` lets the API server answer from its cache, without reading etcd.
-    let params = ListParams::default().labels(labels).fields(fields);
+    let params = ListParams::default().labels(label_selector).fields(field_selector);
     let params = params.match_any();
     let list: PodList = request::<v1::Pod, _>(LIST_BYTES_MAX, |pods| pods.list(&params)).await?;
     Ok(list.items.into_iter().map(Pod::from).collect())
@@ -85,7 +85,8 @@ pub async fn config_map_value(name: &str, key: &str) -> Result<Option<String>, A
 /// # Errors
 /// Fails if the request does. It is not retried.
 pub async fn warn(daemon_set: &str, reason: &str, message: &str) -> Result<(), ApiError> {
-    let client = connect(None).await.map_err(ApiError)?;
+    let no_kubeconfig = None;
+    let client = connect(no_kubeconfig).await.map_err(ApiError)?;
     let event = json!({
         "metadata": {"generateName": format!("{daemon_set}.")},
         "involvedObject": {
@@ -115,22 +116,24 @@ where
     Ok(object.data.and_then(|mut data| data.remove(key)))
 }
 
-/// Sends the request that `build` makes for the objects of one kind, and parses the response.
+/// Sends the request that `build` makes for the namespace's objects of one `Kind`, and parses the
+/// response.
 async fn request<Kind, T>(
-    bytes_max: usize,
+    response_bytes_max: usize,
     build: impl FnOnce(Request) -> Result<http::Request<Vec<u8>>, kube::core::request::Error>,
 ) -> Result<T, ApiError>
 where
     Kind: Resource<DynamicType = ()>,
     T: DeserializeOwned,
 {
-    let exchange = async {
-        let client = connect(None).await?;
+    let send_and_parse = async {
+        let no_kubeconfig = None;
+        let client = connect(no_kubeconfig).await?;
         let objects = Request::new(Kind::url_path(&(), Some(client.default_namespace())));
         let response = send(&client, build(objects)).await?;
-        read_json_body(response, bytes_max).await
+        read_json_body(response, response_bytes_max).await
     };
-    let outcome = timeout(RESPONSE_TIMEOUT, exchange).await;
+    let outcome = timeout(RESPONSE_TIMEOUT, send_and_parse).await;
     outcome
         .unwrap_or(Err(RequestError::Timeout))
         .map_err(ApiError)

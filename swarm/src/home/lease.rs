@@ -1,9 +1,9 @@
 //! The leases of one task. They assign runs to fetchers so that each piece is fetched from the
 //! registry once.
 //!
-//! A *run* is a range of consecutive pieces that is fetched with one request, and its *fetcher* is
-//! the member that has the lease. A piece of a lease is *outstanding* until a member has told the
-//! home that it has the piece. A fetcher is *silent* if it has shown no sign of life for too long.
+//! A piece of a lease is *outstanding* until a member has told the home that it has the piece. A
+//! fetcher counts as silent once it has shown no sign of life for the timeout that `silence`
+//! estimates for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,19 +22,21 @@ use crate::tuning::Tuning;
 /// a run with no more than this many outstanding pieces is about to end.
 pub const READ_AHEAD_PIECES: u32 = 2;
 
-/// Concurrent runs allowed for a member that is the only one to download a task. It opens that many
-/// only if they raise throughput.
+/// The limit on the concurrent runs of a member that is the only one to download a task. It starts
+/// that many only if they raise throughput.
 pub const SOLE_DOWNLOADER_RUNS_MAX: usize = 16;
 
-/// The number of runs for a large blob in a single-member cluster: few requests, but enough to read
-/// several concurrently.
+/// The number of runs for a large blob in a single-member cluster: few requests, but enough for
+/// several runs to be read concurrently.
 const RUNS_PER_BLOB_ALONE: u32 = 4;
 
-/// The usual limit on the size of a run. A fetcher may ask for more if its upstream is far away. 16
-/// MiB leaves work for a late joiner and keeps fetching close to the readers' position.
+/// The usual limit on the size of a run. A fetcher may ask for more if its upstream is far away.
+/// Runs of this size leave work for a member that joins late, and keep the fetchers close to the
+/// readers' position.
 pub const RUN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Registry requests allowed per blob, in addition to one per [`RUN_BYTES_MAX`].
+/// The number of registry requests that a blob may cost, in addition to one for each
+/// [`RUN_BYTES_MAX`] of its length.
 pub const REQUESTS_BASE: u64 = 8;
 
 /// The runs that are being fetched.
@@ -45,32 +47,33 @@ pub struct Leases {
     /// When the first lease was granted.
     first_granted_at: Option<Instant>,
     silence: SilenceEstimator,
+    /// Measures whether concurrent runs are faster together than a single one.
     speedup: Speedup,
-    /// Whether the upstream has asked a fetcher for a pause: a backoff, usually with `Retry-After`.
-    has_backed_off: bool,
+    /// Whether the upstream has asked any fetcher for a pause.
+    was_pause_requested: bool,
 }
 
 #[derive(Debug)]
 struct ActiveLease {
     fetcher: NodeId,
-    /// The outstanding pieces of the run.
-    open: Bitmap,
+    outstanding: Bitmap,
     granted_at: Instant,
     /// The number of pieces that the fetcher has reported.
-    delivered: u32,
+    delivered_piece_count: u32,
     /// When the fetcher last reported progress.
     renewed_at: Instant,
-    /// When the fetcher last completed a piece of the run, or started it.
+    /// When the fetcher last completed a piece of the run. Until its first piece, this is
+    /// `granted_at`.
     last_piece_at: Instant,
     /// The fetcher's last sign of life.
     last_seen: Instant,
     /// Whether the run had started before this lease, under another home's lease or without one.
-    adopted: bool,
+    run_predates_lease: bool,
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
     /// ranges.
-    whole: bool,
-    /// The fetcher's registry, while the fetcher waits for it to begin its response.
-    awaits: Option<UpstreamKey>,
+    reads_whole_blob: bool,
+    /// The fetcher's registry, while the fetcher waits for that registry to begin its response.
+    awaited_registry: Option<UpstreamKey>,
 }
 
 impl Leases {
@@ -83,27 +86,28 @@ impl Leases {
             first_granted_at: None,
             silence: SilenceEstimator::default(),
             speedup: Speedup::default(),
-            has_backed_off: false,
+            was_pause_requested: false,
         }
     }
 
     /// Expires leases whose fetcher is silent or has made no progress for [`times::TIMEOUT`].
-    /// Fetchers renew while bytes arrive, so a slow registry does not cost them the lease.
+    /// Fetchers renew their leases while bytes arrive, so a slow registry does not cost them the
+    /// lease.
     pub fn expire(&mut self, now: Instant) {
         self.silence.prune(now);
         self.active.retain(|_, lease| {
             let since = |at: Instant| now.saturating_duration_since(at);
-            let silent =
+            let is_silent =
                 since(lease.last_seen) >= self.silence.timeout(lease.fetcher, times::SILENCE);
-            let alive = since(lease.renewed_at) < times::TIMEOUT && !silent;
-            if silent {
+            let is_valid = since(lease.renewed_at) < times::TIMEOUT && !is_silent;
+            if is_silent {
                 self.silence
                     .record_timeout(lease.fetcher, lease.last_seen, now);
             }
-            if !alive {
-                tracing::debug!(to = %lease.fetcher, open = lease.open.count(), "lease expired");
+            if !is_valid {
+                tracing::debug!(to = %lease.fetcher, open = lease.outstanding.count(), "lease expired");
             }
-            alive
+            is_valid
         });
     }
 
@@ -112,12 +116,13 @@ impl Leases {
     pub fn is_leased_excluding(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
         self.active
             .values()
-            .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
+            .any(|lease| lease.outstanding.contains(piece) && !excluded.contains(&lease.fetcher))
     }
 
     /// Whether a member outside `excluded` is about to deliver `piece`, which a reader is waiting
-    /// for. A lease that has been renewed for [`times::FORGET_AFTER`] without a completed piece
-    /// does not count, or a fetcher could block the reader forever by renewing.
+    /// for. A lease does not count if its fetcher has completed no piece for
+    /// [`times::FORGET_AFTER`]. Otherwise a fetcher could block the reader forever by only renewing
+    /// its lease.
     #[must_use]
     pub fn will_deliver(
         &self,
@@ -125,35 +130,35 @@ impl Leases {
         excluded: &BTreeSet<NodeId>,
         now: Instant,
     ) -> bool {
-        let productive = |lease: &&ActiveLease| {
+        let is_productive = |lease: &&ActiveLease| {
             now.saturating_duration_since(lease.last_piece_at) < times::FORGET_AFTER
         };
         self.active
             .values()
-            .filter(productive)
-            .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
+            .filter(is_productive)
+            .any(|lease| lease.outstanding.contains(piece) && !excluded.contains(&lease.fetcher))
     }
 
     /// Records the `registry` for whose response the fetcher of a lease is waiting. `None` means
     /// that it is not waiting.
     pub fn set_awaited_registry(&mut self, id: LeaseId, registry: Option<UpstreamKey>) {
         if let Some(lease) = self.active.get_mut(&id) {
-            lease.awaits = registry;
+            lease.awaited_registry = registry;
         }
     }
 
-    /// Returns the fetcher of each lease that has waited [`times::GONE`] for a response from a
-    /// registry other than `registry`. Such a lease must not hold up members whose own registry may
-    /// work. If `registry` is `None`, which means unknown, no fetcher is returned. `GONE` is used
-    /// only for its length.
+    /// Returns the fetcher of each lease that is waiting for a response from a registry other than
+    /// `caller_registry`, and has completed no piece for [`times::GONE`]. Such a lease must not
+    /// hold up the calling member, whose own registry may work. If `caller_registry` is unknown, no
+    /// fetcher is returned.
     pub fn fetchers_stuck_on_other_registry(
         &self,
-        registry: Option<UpstreamKey>,
+        caller_registry: Option<UpstreamKey>,
         now: Instant,
     ) -> impl Iterator<Item = NodeId> + '_ {
         let is_stuck = move |lease: &&ActiveLease| {
-            let both = lease.awaits.zip(registry);
-            both.is_some_and(|(theirs, ours)| theirs != ours)
+            let registries = lease.awaited_registry.zip(caller_registry);
+            registries.is_some_and(|(awaited, of_caller)| awaited != of_caller)
                 && now >= lease.last_piece_at + times::GONE
         };
         let stuck = self.active.values().filter(is_stuck);
@@ -168,19 +173,19 @@ impl Leases {
 
     /// Records a sign of life from `node`.
     pub fn mark_alive(&mut self, node: NodeId, now: Instant) {
-        // `last` becomes the previous sign of life. The estimator has it if `node` has timed out,
-        // and its leases have it otherwise. The estimator adapts its timeouts to such gaps.
-        let mut last = self.silence.take_last_seen_if_timed_out(node);
+        // `silence` adapts its timeouts to the gaps between signs of life. It has the time of the
+        // previous sign if `node` has timed out, and the leases of `node` have that time otherwise.
+        let mut previously_seen = self.silence.take_last_seen_if_timed_out(node);
         for lease in self
             .active
             .values_mut()
             .filter(|lease| lease.fetcher == node)
         {
-            last = last.max(Some(std::mem::replace(&mut lease.last_seen, now)));
+            previously_seen = previously_seen.max(Some(std::mem::replace(&mut lease.last_seen, now)));
         }
-        if let Some(last) = last {
+        if let Some(previously_seen) = previously_seen {
             self.silence
-                .record_gap(node, now.saturating_duration_since(last), now);
+                .record_gap(node, now.saturating_duration_since(previously_seen), now);
         }
     }
 
@@ -196,7 +201,7 @@ impl Leases {
 
     /// The outstanding pieces of each lease.
     pub fn outstanding_pieces(&self) -> impl Iterator<Item = &Bitmap> {
-        self.active.values().map(|lease| &lease.open)
+        self.active.values().map(|lease| &lease.outstanding)
     }
 
     /// The number of runs being fetched.
@@ -206,17 +211,17 @@ impl Leases {
     }
 
     /// Whether several runs have been much faster together than any one of them (`speedup`), and
-    /// the upstream accepts them.
+    /// the upstream has not asked for a pause.
     #[must_use]
     pub fn gains_from_more_runs(&self) -> bool {
-        !self.has_backed_off && self.speedup.significant_factor().is_some()
+        !self.was_pause_requested && self.speedup.significant_factor().is_some()
     }
 
-    /// Records that the upstream has asked for a pause. The members of a task then get no extra
-    /// runs, even if more runs were faster. A task's only member reduces its runs by itself
-    /// (`concurrency`).
+    /// Records that the upstream has asked for a pause. The task's limit on concurrent runs is then
+    /// not raised, even if more runs have been faster. If the task has only one member, that member
+    /// reduces its runs by itself (`concurrency`).
     pub fn forbid_extra_runs(&mut self) {
-        self.has_backed_off = true;
+        self.was_pause_requested = true;
     }
 
     /// Returns the longest delay after which a member that got no lease should ask again, because
@@ -225,7 +230,7 @@ impl Leases {
     /// passes. The delay therefore grows with the age of the first lease.
     #[must_use]
     pub fn retry_delay_max(&self, now: Instant) -> Option<Duration> {
-        if self.has_backed_off || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
+        if self.was_pause_requested || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
             return None;
         }
         let age = now.saturating_duration_since(self.first_granted_at?);
@@ -233,15 +238,15 @@ impl Leases {
     }
 
     /// Whether the first fetcher should still fetch alone. The caller must also check that no
-    /// member holds a piece. Every client waits for the first piece, and other runs would share the
-    /// upstream's link with it. The period starts with the task's first lease, so a member cannot
-    /// block others by repeatedly taking and releasing one.
+    /// member has a piece yet. Every client waits for the first piece, and other runs would share
+    /// the upstream's link with that piece. The period starts with the task's first lease, so a
+    /// member cannot block others by repeatedly taking and releasing one.
     #[must_use]
     pub fn is_in_lone_fetcher_period(&self, now: Instant) -> bool {
-        let early = self.first_granted_at.is_some_and(|first| {
+        let is_early = self.first_granted_at.is_some_and(|first| {
             now.saturating_duration_since(first) < self.tuning.lone_fetcher_period
         });
-        early && !self.active.is_empty()
+        is_early && !self.active.is_empty()
     }
 
     /// Whether `node` has a lease.
@@ -256,37 +261,37 @@ impl Leases {
     pub fn count_runs_not_ending(&self, node: NodeId) -> usize {
         self.active
             .values()
-            .filter(|lease| lease.fetcher == node && lease.open.count() > READ_AHEAD_PIECES)
+            .filter(|lease| lease.fetcher == node && lease.outstanding.count() > READ_AHEAD_PIECES)
             .count()
     }
 
-    /// Leases `pieces` to `node`. `total` is the number of pieces in the blob.
+    /// Leases `pieces` to `node`.
     pub fn grant(
         &mut self,
         id: LeaseId,
         node: NodeId,
         pieces: PieceRange,
-        total: u32,
+        blob_piece_count: u32,
         now: Instant,
     ) -> Lease {
-        let mut open = Bitmap::new(total);
+        let mut outstanding = Bitmap::new(blob_piece_count);
         for piece in pieces.iter() {
-            open.insert(piece);
+            outstanding.insert(piece);
         }
         self.first_granted_at.get_or_insert(now);
         self.active.insert(
             id,
             ActiveLease {
                 fetcher: node,
-                open,
+                outstanding,
                 granted_at: now,
-                delivered: 0,
+                delivered_piece_count: 0,
                 renewed_at: now,
                 last_piece_at: now,
                 last_seen: now,
-                adopted: false,
-                whole: false,
-                awaits: None,
+                run_predates_lease: false,
+                reads_whole_blob: false,
+                awaited_registry: None,
             },
         );
         Lease {
@@ -300,9 +305,9 @@ impl Leases {
     /// between the ranges that it wants (`scatter`).
     pub fn narrow(&mut self, id: LeaseId, pieces: impl Iterator<Item = PieceIndex>) {
         if let Some(lease) = self.active.get_mut(&id) {
-            lease.open = Bitmap::new(lease.open.pieces());
+            lease.outstanding = Bitmap::new(lease.outstanding.pieces());
             for piece in pieces {
-                lease.open.insert(piece);
+                lease.outstanding.insert(piece);
             }
         }
     }
@@ -314,12 +319,12 @@ impl Leases {
         id: LeaseId,
         node: NodeId,
         pieces: PieceRange,
-        total: u32,
+        blob_piece_count: u32,
         now: Instant,
     ) -> Lease {
-        let lease = self.grant(id, node, pieces, total, now);
+        let lease = self.grant(id, node, pieces, blob_piece_count, now);
         if let Some(lease) = self.active.get_mut(&id) {
-            lease.adopted = true;
+            lease.run_predates_lease = true;
         }
         lease
     }
@@ -333,7 +338,7 @@ impl Leases {
         missing: Bitmap,
         now: Instant,
     ) -> Option<Lease> {
-        if self.active.values().any(|lease| lease.whole) {
+        if self.active.values().any(|lease| lease.reads_whole_blob) {
             return None;
         }
         let all = PieceRange {
@@ -342,8 +347,8 @@ impl Leases {
         };
         let lease = self.grant(id, node, all, missing.pieces(), now);
         if let Some(lease) = self.active.get_mut(&id) {
-            lease.open = missing;
-            lease.whole = true;
+            lease.outstanding = missing;
+            lease.reads_whole_blob = true;
         }
         Some(lease)
     }
@@ -363,47 +368,47 @@ impl Leases {
     /// some member.
     pub fn record_piece(&mut self, piece: PieceIndex, node: NodeId, now: Instant) {
         for lease in self.active.values_mut() {
-            if lease.open.remove(piece) && lease.fetcher == node {
+            if lease.outstanding.remove(piece) && lease.fetcher == node {
                 lease.last_piece_at = now;
-                lease.delivered += 1;
+                lease.delivered_piece_count += 1;
             }
         }
-        // An adopted run has begun before its lease, so its rate is unknown.
-        let measured = self.active.values().filter(|lease| !lease.adopted);
+        // The rate of a run that has begun before its lease is unknown.
+        let measured = self.active.values().filter(|lease| !lease.run_predates_lease);
         self.speedup.record(measured.map(|lease| {
             let elapsed = lease
                 .last_piece_at
                 .saturating_duration_since(lease.granted_at);
-            speedup::pieces_per_second(lease.delivered, elapsed)
+            speedup::pieces_per_second(lease.delivered_piece_count, elapsed)
         }));
         self.remove_finished();
     }
 
-    /// A task has several homes while members disagree about which is its home. This removes from
-    /// the leases the pieces that another such home newly `claims`, as held or leased by its
-    /// members, so that they are not fetched twice. A lease from
-    /// [`Self::grant_for_run_in_progress`] continues until that home's members `have` its pieces,
-    /// because the run probably started under that home, which relies on it.
-    pub fn cede_to_other_home(&mut self, claims: &Bitmap, have: &Bitmap) {
+    /// Removes from the leases the pieces that another home has newly `claimed`, which means that
+    /// its members have them or are fetching them, so that they are not fetched twice. Several
+    /// homes coordinate one task while members disagree about which is its home. A lease from
+    /// [`Self::grant_for_run_in_progress`] loses only the pieces that are already `stored` by the
+    /// other home's members, because the run probably started under that home, which relies on it.
+    pub fn cede_to_other_home(&mut self, claimed: &Bitmap, stored: &Bitmap) {
         for lease in self.active.values_mut() {
             lease
-                .open
-                .remove_all(if lease.adopted { have } else { claims });
+                .outstanding
+                .remove_all(if lease.run_predates_lease { stored } else { claimed });
         }
         self.remove_finished();
     }
 
-    /// Takes the `members` that another home lists, and releases those of their leases that have
-    /// not been renewed here for [`times::SILENCE`]. Such a fetcher has moved to the other home.
-    pub fn release_moved_fetchers(&mut self, members: &[NodeId], now: Instant) {
-        let renews =
+    /// Releases each lease whose fetcher has moved to another home: it is among
+    /// `other_home_members`, and has not renewed the lease here for [`times::SILENCE`].
+    pub fn release_moved_fetchers(&mut self, other_home_members: &[NodeId], now: Instant) {
+        let is_renewed =
             |lease: &ActiveLease| now.saturating_duration_since(lease.renewed_at) < times::SILENCE;
         self.active
-            .retain(|_, lease| renews(lease) || !members.contains(&lease.fetcher));
+            .retain(|_, lease| is_renewed(lease) || !other_home_members.contains(&lease.fetcher));
     }
 
     fn remove_finished(&mut self) {
-        self.active.retain(|_, lease| !lease.open.is_empty());
+        self.active.retain(|_, lease| !lease.outstanding.is_empty());
     }
 
     /// Releases a lease of `node`.
@@ -413,8 +418,8 @@ impl Leases {
             .get(&id)
             .is_some_and(|lease| lease.fetcher == node)
         {
-            let open = self.active.remove(&id).map(|lease| lease.open.count());
-            tracing::debug!(%node, open, "lease released");
+            let outstanding_count = self.active.remove(&id).map(|lease| lease.outstanding.count());
+            tracing::debug!(%node, open = outstanding_count, "lease released");
         }
     }
 
@@ -425,29 +430,30 @@ impl Leases {
     }
 }
 
-/// Returns the length of the next run when `free` pieces are neither held nor leased.
+/// Returns the number of pieces for the next run. `unassigned_count` is the number of pieces that
+/// no member has or is fetching.
 ///
-/// Runs get shorter towards the end, so that the fetchers finish together. They are never so short
-/// that the blob costs more than [`REQUESTS_BASE`] + size / 16 MiB registry requests. In a
-/// single-member cluster, runs are as long as possible while still allowing several to be read
-/// concurrently.
+/// Runs get shorter towards the end of the download, so that the fetchers finish together. They are
+/// never so short that the blob costs more than [`REQUESTS_BASE`] + size / 16 MiB registry
+/// requests. In a single-member cluster, a large blob is split into only `RUNS_PER_BLOB_ALONE`
+/// runs.
 #[must_use]
-pub fn run_length(tuning: &Tuning, geometry: &Geometry, free: u32, cluster_size: usize) -> u32 {
-    let length_max = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);
+pub fn run_length(tuning: &Tuning, geometry: &Geometry, unassigned_count: u32, cluster_size: usize) -> u32 {
+    let piece_count_max = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);
     if cluster_size <= 1 {
         return geometry
             .pieces()
             .div_ceil(RUNS_PER_BLOB_ALONE)
-            .max(length_max as u32);
+            .max(piece_count_max as u32);
     }
-    let requests = REQUESTS_BASE + geometry.length() / RUN_BYTES_MAX;
-    let length_min = u64::from(geometry.pieces()).div_ceil(requests);
+    let requests_max = REQUESTS_BASE + geometry.length() / RUN_BYTES_MAX;
+    let piece_count_min = u64::from(geometry.pieces()).div_ceil(requests_max);
     // Each fetcher takes half of an equal share, which leaves the other half for later and shorter
     // runs.
     let shares = 2 * tuning.fetchers_max as u64;
-    // Bounded by the piece count, which is a u32.
-    u64::from(free)
+    // The cast is safe, because the result is bounded by the blob's piece count, which is a `u32`.
+    u64::from(unassigned_count)
         .div_ceil(shares)
-        .min(length_max)
-        .max(length_min) as u32
+        .min(piece_count_max)
+        .max(piece_count_min) as u32
 }

@@ -1,12 +1,12 @@
 //! Shares a node's runs at each upstream between its pulls.
 //!
-//! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs
-//! (range requests). Credentials that the upstream rate-limits get a controller of their own, so
-//! that they do not slow down other users. They get none while other credentials are limited too,
-//! because the limit then seems to apply to all.
+//! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs.
+//! Credentials that the upstream rate-limits get a controller of their own, so that they do not
+//! slow down the pulls with other credentials. They get none while the upstream rate-limits other
+//! credentials too, because the rate limit then seems to apply to all.
 //!
-//! A *trial* is a short run that measures whether the upstream is far faster than the peers
-//! (`task::upstream_trial`). If it is, the upstream has *won*.
+//! This module also starts the upstream trials (`task::upstream_trial`). An upstream *wins* a trial
+//! if it is far faster than the peers, and *loses* otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -18,8 +18,8 @@ use super::pulls::ActivePull;
 use crate::concurrency::{Concurrency, UpstreamSample};
 use crate::times;
 
-/// Returns the key of a pull's controller: its credentials if they have their own, and otherwise
-/// its upstream.
+/// Returns the key of a pull's controller: that of its credentials if they have their own
+/// controller, and otherwise that of its upstream.
 pub(super) fn controller_key(
     controllers: &BTreeMap<UpstreamKey, Concurrency>,
     pull: &ActivePull,
@@ -32,68 +32,69 @@ pub(super) fn controller_key(
 }
 
 impl Node {
-    /// Passes a pull's measurements to its controller. Returns whether the limits have changed.
-    pub(super) fn record_upstream_sample(&mut self, at: usize, now: Instant) -> bool {
-        let active = &mut self.pulls[at];
+    /// Passes the measurements of the pull at `index` to its controller. Returns whether the limit
+    /// on concurrent runs may have changed.
+    pub(super) fn record_upstream_sample(&mut self, index: usize, now: Instant) -> bool {
+        let active = &mut self.pulls[index];
         let key = controller_key(&self.concurrency_controllers, active);
-        let credentials = active.upstream_and_credentials;
+        let credentials_key = active.upstream_and_credentials;
         let sample = active.pull.downloader.take_upstream_sample();
         if sample == UpstreamSample::default() {
             return false;
         }
         self.download_rate.window_bytes_from_upstreams += sample.bytes;
-        let pulls = self
+        let pulls_of_controller = self
             .pulls
             .iter()
             .filter(|active| controller_key(&self.concurrency_controllers, active) == key);
-        let rates = Vec::from_iter(pulls.flat_map(|active| active.pull.downloader.run_rates()));
-        let concurrency = self
+        let run_rates = Vec::from_iter(pulls_of_controller.flat_map(|active| active.pull.downloader.run_rates()));
+        let controller = self
             .concurrency_controllers
             .entry(key)
             .or_insert_with(|| Concurrency::new(now));
-        let before = concurrency.allowed_runs(now);
-        concurrency.record(sample, &rates, now);
-        let has_changed = concurrency.allowed_runs(now) != before;
-        // The upstream has asked for a pause, so the credentials may get their own controller,
-        // unless they have one.
+        let allowed_before = controller.allowed_runs(now);
+        controller.record(sample, &run_rates, now);
+        let has_changed = controller.allowed_runs(now) != allowed_before;
+        // A pause counts as a rate limit on the pull's credentials. They may then get their own
+        // controller, unless they have one.
         if sample.pause.is_some()
-            && key != credentials
-            && let Some(limited) = concurrency.split_off_limited(now)
+            && key != credentials_key
+            && let Some(credentials_controller) = controller.split_off_limited(now)
         {
-            self.concurrency_controllers.insert(credentials, limited);
+            self.concurrency_controllers.insert(credentials_key, credentials_controller);
         }
         has_changed || sample.pause.is_some()
     }
 
-    /// Tells each pull how many runs the others have at its upstream, and returns the indices of
-    /// the pulls that were waiting for a free run and now resume. If the limit allows one more run,
-    /// the oldest waiting pull gets it.
+    /// Tells each pull how many runs the other pulls of its controller have, and returns the
+    /// indices of the pulls that the limit on concurrent runs had stopped and that now resume. If
+    /// the limit allows one more run, the oldest waiting pull gets it.
     pub(super) fn sync_run_counts_and_resume(&mut self, now: Instant) -> Vec<usize> {
-        let mut totals: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
+        let mut run_counts_by_controller: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
-            *totals
+            *run_counts_by_controller
                 .entry(controller_key(&self.concurrency_controllers, active))
                 .or_default() += active.last_reported_run_count;
         }
         let mut resumed = Vec::new();
-        for (at, active) in self.pulls.iter_mut().enumerate() {
+        for (index, active) in self.pulls.iter_mut().enumerate() {
             let key = controller_key(&self.concurrency_controllers, active);
-            let concurrency = self.concurrency_controllers.get(&key);
-            let runs_max = concurrency.map_or(1, |controller| controller.allowed_runs(now));
+            let controller = self.concurrency_controllers.get(&key);
+            let runs_max = controller.map_or(1, |controller| controller.allowed_runs(now));
             // The advice is the run length that suits the upstream, and whether its rate limit
             // allows only one run.
-            let advice = concurrency
+            let advice = controller
                 .map(|controller| controller.advice(now))
                 .unwrap_or_default();
             active.pull.downloader.set_upstream_advice(advice);
-            let total = totals.entry(key).or_default();
+            let total_run_count = run_counts_by_controller.entry(key).or_default();
             let downloader = &mut active.pull.downloader;
-            let others = *total - active.last_reported_run_count;
-            if downloader.handle_runs_of_other_pulls(others, runs_max, now) {
-                // Count the resumed pull's run now, or every later pull would take the same free
-                // run.
-                *total = (*total).max(others + downloader.run_count_towards_limit());
-                resumed.push(at);
+            let others_run_count = *total_run_count - active.last_reported_run_count;
+            if downloader.handle_runs_of_other_pulls(others_run_count, runs_max, now) {
+                // Count the resumed pull's run now, or every later pull would see the same spare
+                // capacity and start a run too.
+                *total_run_count = (*total_run_count).max(others_run_count + downloader.run_count_towards_limit());
+                resumed.push(index);
             }
         }
         resumed
@@ -103,27 +104,29 @@ impl Node {
     /// this every `times::PULSE`.
     pub(super) fn pulse_upstreams(&mut self, now: Instant) {
         self.concurrency_controllers
-            .retain(|_, concurrency| !concurrency.is_stale(now));
+            .retain(|_, controller| !controller.is_stale(now));
         let on_trial = self.collect_trial_results(now);
         self.start_trials(on_trial, now);
     }
 
-    /// Records the results of the trials that have ended. Returns the upstreams that still have a
-    /// trial. A win counts for `times::STALE`. After a loss, the upstream gets no trial for
-    /// `times::BACKOFF_MAX`.
+    /// Records the results of the trials that have ended. Returns the upstreams whose trial is
+    /// still under way. A win remains valid for `times::STALE`. After a loss, the upstream gets no
+    /// trial for `times::BACKOFF_MAX`.
     fn collect_trial_results(&mut self, now: Instant) -> BTreeSet<UpstreamKey> {
+        // Each result says whether the upstream has won, and when that expires.
         self.trial_results.retain(|_, (_, until)| now < *until);
         let mut on_trial = BTreeSet::new();
         for active in &mut self.pulls {
-            let has_won = matches!(self.trial_results.get(&active.upstream), Some((true, _)));
+            let has_won_before = matches!(self.trial_results.get(&active.upstream), Some((true, _)));
             match active.pull.downloader.poll_upstream_won_trial(now) {
                 Some(true) => {
                     self.trial_results
                         .insert(active.upstream, (true, now + times::STALE));
                 }
                 // Once the upstream has proved faster than the peers, several pulls fetch at once
-                // and share the link. A slow trial then says nothing about the upstream.
-                Some(false) if !has_won => {
+                // and share the link. A slow trial then says nothing about the upstream, so a loss
+                // does not replace a win.
+                Some(false) if !has_won_before => {
                     self.trial_results
                         .insert(active.upstream, (false, now + times::BACKOFF_MAX));
                 }
@@ -136,15 +139,15 @@ impl Node {
         on_trial
     }
 
-    /// Lets pulls try their upstreams while the peers are slow. An upstream without a result gets
+    /// Lets pulls start trials while the peers are slow. An upstream without a valid result gets
     /// one trial at a time, because concurrent trials would slow each other down.
     fn start_trials(&mut self, mut on_trial: BTreeSet<UpstreamKey>, now: Instant) {
-        let is_waiting = self
+        let waits_for_peers = self
             .pulls
             .iter()
             .any(|active| active.pull.downloader.waits_for_peers(now));
-        let in_flight = is_waiting.then_some(self.download_slots.bytes_in_flight());
-        let Some(peers_rate) = self.download_rate.poll_slow_peers_rate(in_flight, now) else {
+        let bytes_in_flight = waits_for_peers.then_some(self.download_slots.bytes_in_flight());
+        let Some(peers_bytes_per_second) = self.download_rate.poll_slow_peers_rate(bytes_in_flight, now) else {
             // The peers are not slow.
             return;
         };
@@ -156,7 +159,7 @@ impl Node {
                 None => false,
             };
             let downloader = &mut active.pull.downloader;
-            downloader.handle_slow_peers(peers_rate, has_won);
+            downloader.handle_slow_peers(peers_bytes_per_second, has_won);
             if downloader.has_trial() {
                 on_trial.insert(active.upstream);
             }

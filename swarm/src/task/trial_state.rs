@@ -1,5 +1,4 @@
-//! The state of an *upstream trial*: a short run that measures whether the upstream is far faster
-//! than the peers. `upstream_trial` has its rules.
+//! The state of a pull's upstream trial. The module `upstream_trial` has the transitions.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +10,12 @@ pub(super) enum TrialState {
     /// No trial is planned. Slow peers may cause one at any time.
     Idle,
 
-    /// The next PullPiece will request this trial.
+    /// The next `PullPiece` call to the home will request a lease for this trial.
     Wanted(Trial),
     /// The home has been asked for a lease.
     Requested(Trial),
-    /// The leased pieces are being fetched. The instant is the arrival of the first one.
+    /// The leased pieces are being fetched. The instant is the time at which the first of them
+    /// arrived, and is `None` until then.
     Running(Trial, PieceRange, Option<Instant>),
     /// No trial is made before this time.
     BackingOff(Instant),
@@ -26,6 +26,6 @@ pub(super) enum TrialState {
 pub(super) struct Trial {
     /// The number of pieces to fetch.
     pub(super) piece_count: u32,
-    /// The time that the peers take for a piece.
+    /// The time in which all peers together deliver one piece to this node.
     pub(super) peers_time_per_piece: Duration,
 }

@@ -6,12 +6,16 @@
 //! - **`Range` is not signed.** The agent repeats the request for the first byte only. If that
 //!   succeeds, the object is pulled like any other file.
 //! - **`Range` is signed**, as by most clients. The agent adds `If-None-Match`, and takes a 304 as
-//!   the grant. Such a request can fetch no other range, so each range is a task of its own.
-//!   Clients share it if they split the object alike.
+//!   the grant. The signature is valid for no other range, so each such *signed range* is a task
+//!   of its own. Clients share these tasks if they split the object alike.
 //!
-//! A 304 does not describe the object, so the agent needs one earlier response with content for the
-//! same signer. A node that has had one leaves a *note* with the description at the object's home,
-//! so that the other nodes need no such response.
+//! A 304 lacks the object's *description*: its length and headers. So the agent needs one earlier
+//! response of the store that has described the object to the same signer. A node that has had one
+//! leaves a *note* with the description at the object's home, so that the other nodes need no such
+//! response.
+//!
+//! `object` has the descriptions, `signature` parses a request's signature, and `queue` limits the
+//! signed ranges that are pulled at a time for one signer.
 
 mod object;
 mod queue;
@@ -52,41 +56,42 @@ use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::range::{self, RangeRequest, RangeSpec};
 
 /// A range up to this length is forwarded once the store has begun to send it, since most of it
-/// would arrive anyway. The cache gets a copy.
+/// would arrive even if the agent dropped the response. The cache may get a copy.
 const FORWARDED_BYTES_MAX: u64 = 4 << 20;
 
-/// The longest signed range that is shared. A pull fetches all of it, however little its client
-/// reads.
+/// The longest signed range that the swarm serves. A pull fetches all of it, however little its
+/// client reads.
 const RANGE_BYTES_MAX: u64 = 256 << 20;
 
-/// The longest shared range that has no end. boto3 requests its last range in this way, but other
-/// clients do so for every seek, and then read little of it.
+/// Replaces `RANGE_BYTES_MAX` for a range without an end, such as `bytes=100-`. boto3 requests its
+/// last range in this way, but other clients do so for every seek, and then read little of the
+/// range.
 const OPEN_RANGE_BYTES_MAX: u64 = 16 << 20;
 
-/// boto3 reads an object up to this length with one request. After an abort it repeats the request,
-/// and appends the whole object to what it has already written to a stream. So such a response
-/// begins only when the cache has the object. See `ImmediatelyWriteIOGetObjectTask` in s3transfer
-/// 0.19.5:
-/// <https://github.com/boto/s3transfer/blob/develop/s3transfer/download.py>
+/// boto3 reads an object up to this length with one request. If the response is aborted, boto3
+/// repeats the request, and appends the whole object to what it has already written to a stream. So
+/// such a response begins only when the cache has the object. See `ImmediatelyWriteIOGetObjectTask`
+/// in s3transfer 0.19.5: <https://github.com/boto/s3transfer/blob/develop/s3transfer/download.py>
 const SINGLE_REQUEST_BYTES_MAX: u64 = 8 << 20;
 
-/// The limit on the signed ranges that the swarm serves at a time. Each is a pull, so this leaves
-/// half of a node's limit on concurrent pulls to images. The store serves further ranges.
-const RANGES_MAX: usize = 256;
+/// The limit on the signed ranges that the swarm serves at a time. Each is a pull, and this leaves
+/// half of a node's limit on concurrent pulls for images. The store serves the ranges beyond it.
+const CONCURRENT_RANGES_MAX: usize = 256;
 
 /// How long a signed range waits for the swarm's first bytes, before the store serves it. Most
-/// clients give up after 30 s or more. For the same reason, it limits the wait for a whole object
-/// in `pull_into_cache`.
+/// clients give up after 30 s or more. For the same reason, this timeout also limits the wait for a
+/// whole object in `pull_into_cache`.
 const RANGE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The same for the AWS SDK for C++, which gives up after 3 s.
+/// Replaces `RANGE_TIMEOUT` for a signed range of the AWS SDK for C++, which gives up after 3 s.
 const SHORT_RANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the store may take to refuse an unsigned request. A slower store does not count as
-/// strict (see `S3State::strict`).
+/// strict (see `S3State::is_strict_by_bucket`).
 const STRICTNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The parameter that selects one part of a multipart upload, whose range only the store knows.
+/// The query parameter that selects one part of a multipart upload. Only the store knows that
+/// part's range.
 const PART_NUMBER: &str = "partNumber";
 
 /// The agent stops using a signature this long before it expires.
@@ -94,26 +99,27 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 
 /// The state that all requests to S3 stores share.
 pub(crate) struct S3State {
+    /// The descriptions of objects, for each signer.
     objects: KnownObjects,
-    /// One permit for each of [`RANGES_MAX`].
+    /// Enforces [`CONCURRENT_RANGES_MAX`].
     range_slots: Arc<Semaphore>,
     queues: RangeQueues,
     /// The notes that are being sent to their homes.
     pending_notes: BackgroundTasks,
     /// Whether each bucket is *strict*: it checks permissions before conditions such as
     /// `If-None-Match`, so its 304 proves access. A public bucket refuses nobody, and so never
-    /// counts as strict. The result is kept as long as the description of an object.
-    strict: Expiring<blake3::Hash, Arc<OnceCell<bool>>>,
+    /// counts as strict. The result is cached for as long as the description of an object.
+    is_strict_by_bucket: Expiring<blake3::Hash, Arc<OnceCell<bool>>>,
 }
 
 impl S3State {
     pub(crate) fn new() -> Self {
         Self {
             objects: KnownObjects::new(),
-            range_slots: Arc::new(Semaphore::new(RANGES_MAX)),
+            range_slots: Arc::new(Semaphore::new(CONCURRENT_RANGES_MAX)),
             queues: RangeQueues::new(),
             pending_notes: BackgroundTasks::new(object::OBJECTS_MAX.get()),
-            strict: Expiring::new(object::OBJECTS_MAX, object::LIFETIME),
+            is_strict_by_bucket: Expiring::new(object::OBJECTS_MAX, object::LIFETIME),
         }
     }
 }
@@ -141,7 +147,8 @@ impl Adapter for S3Request<'_> {
                     self.state
                         .objects
                         .remove(&client_request.upstream_request, signature.signer);
-                    self.share_with_members(signature.signer, None);
+                    let no_description = None;
+                    self.write_note(signature.signer, no_description);
                 }
             });
             Ok(reply?.into())
@@ -152,23 +159,25 @@ impl Adapter for S3Request<'_> {
 impl S3Request<'_> {
     async fn reply(&self) -> Outcome {
         let client_request = self.client_request;
-        // Such a request is not for content. Without a `MissReason`, it does not count as a miss.
         if !client_request.is_read() || !may_be_object(client_request.url()) {
-            return self.services.forwarder.forward(client_request, None).await;
+            // This request is not for an object's content, so it has no `MissReason`.
+            let not_a_miss = None;
+            let forwarder = &self.services.forwarder;
+            return forwarder.forward(client_request, not_a_miss).await;
         }
         let signature = Signature::parse(client_request.url(), client_request.headers());
         if client_request.method == Method::HEAD {
-            return self.head(signature).await;
+            return self.forward_head(signature).await;
         }
         // The configuration may keep the object out of the swarm.
         if let Some(reason) = client_request.configured_bypass {
             return self.bypass(reason).await;
         }
-        let has_condition = CONDITIONAL_HEADERS
+        let has_condition_besides_if_match = CONDITIONAL_HEADERS
             .iter()
             .any(|name| *name != IF_MATCH && client_request.headers().contains_key(name));
-        let selects_part = parameters(client_request.url()).any(|name| name == PART_NUMBER);
-        if has_condition || selects_part || client_request.cache_control.no_cache {
+        let selects_part = query_parameter_names(client_request.url()).any(|name| name == PART_NUMBER);
+        if has_condition_besides_if_match || selects_part || client_request.cache_control.no_cache {
             return self.bypass(MissReason::Unusual).await;
         }
         match (signature, range::requested(client_request.headers())) {
@@ -197,16 +206,15 @@ impl S3Request<'_> {
         forwarder.require_success(response.await?)
     }
 
-    /// Forwards a HEAD, which most clients send before their ranges, and remembers the object.
-    async fn head(&self, signature: Option<Signature<'_>>) -> Outcome {
+    /// Forwards a HEAD, which most clients send before their ranges, and remembers the object's
+    /// description.
+    async fn forward_head(&self, signature: Option<Signature<'_>>) -> Outcome {
         let client_request = self.client_request;
-        let reply = self
-            .services
-            .forwarder
-            .forward(client_request, None)
-            .await?;
+        let not_a_miss = None;
+        let forwarder = &self.services.forwarder;
+        let reply = forwarder.forward(client_request, not_a_miss).await?;
         // A HEAD does not show that the signer may use the KMS key with which an object is
-        // encrypted. So such an object is not remembered.
+        // encrypted. So the description of such an object is not remembered.
         if let Some(object) = ObjectVersion::from_response(&reply.response)
             && !object.needs_kms()
             && let Some(signature) = signature
@@ -227,36 +235,37 @@ impl S3Request<'_> {
             RangeSpec::From(_, None) => OPEN_RANGE_BYTES_MAX,
             _ => RANGE_BYTES_MAX,
         };
-        let mut known = self.state.objects.get(upstream_request, signer);
-        // A short range is cheap to fetch from the store, so the members are not asked first.
+        let mut known_object = self.state.objects.get(upstream_request, signer);
+        // A short range is cheap to fetch from the store, so no note is read for it first.
         let is_long = !RangeRequest::One(spec).is_short();
-        let is_from_members = is_long && known.is_none();
-        if is_from_members {
-            known = self.ask_members(signer).await;
+        let is_described_by_note = is_long && known_object.is_none();
+        if is_described_by_note {
+            known_object = self.read_note(signer).await;
         }
         // The description is used only for a range whose length is worth sharing. Stores differ in
-        // whether a 304 implies that `If-Match` holds, so the agent checks that header too.
-        let known = known.filter(|object| {
+        // whether a 304 implies that `If-Match` holds, so the agent checks that header itself.
+        let known_object = known_object.filter(|object| {
             let range = spec.within(object.length);
             range.is_some_and(|range| {
                 (SWARM_FILE_BYTES_MIN..=bytes_max).contains(&length_of(&range))
             }) && if_match_holds(&upstream_request.headers, &object.headers)
         });
         let mut request = upstream_request.clone();
-        if let Some(object) = &known {
+        if let Some(object) = &known_object {
             request.headers.insert(IF_NONE_MATCH, object.etag.clone());
         }
         let mut response = self.get(&request).await?;
         if response.status() == StatusCode::NOT_MODIFIED {
             // `revalidate` returns `None` if the 304 is about another version of the object.
-            if let Some(object) = known.and_then(|object| object.revalidate(response.headers()))
+            if let Some(object) = known_object.and_then(|object| object.revalidate(response.headers()))
                 && let Some(range) = spec.within(object.length)
-                && (!is_from_members || self.is_strict(&object).await)
+                && (!is_described_by_note || self.is_bucket_strict(&object).await)
             {
                 self.check_resumption(signer, &object, &range).await?;
                 return self.open_range(signer, object, range).await;
             }
-            // This 304 is no grant, so the client's own request is sent.
+            // This 304 does not count as a grant, so the client's request is sent without the added
+            // `If-None-Match`.
             response = self.get(upstream_request).await?;
         }
         let sent_range = content_range(response.headers()).map(|(range, _)| range);
@@ -267,12 +276,12 @@ impl S3Request<'_> {
             .objects
             .insert(upstream_request, signer, object.clone());
         if is_long && object.may_be_shared_with_members() {
-            self.share_with_members(signer, Some(&object));
+            self.write_note(signer, Some(&object));
         }
         self.check_resumption(signer, &object, &range).await?;
         if length_of(&range) <= FORWARDED_BYTES_MAX {
-            // A range with a checksum is not cached, because only this client would notice a
-            // mismatch.
+            // A range with a checksum header is not cached, because only this client would notice
+            // if the bytes did not match the checksum.
             let has_checksum = response.headers().keys().any(object::is_checksum);
             if is_long && length_of(&range) >= SWARM_FILE_BYTES_MIN && !has_checksum {
                 let task = object.task(self.client_request.url(), Some(&range));
@@ -297,42 +306,45 @@ impl S3Request<'_> {
         self.open_range(signer, object, range).await
     }
 
-    /// Returns the object that the store has described to this signer on another node. Returns
-    /// `None` if the bucket is known not to be strict, because its 304 would prove no access.
-    async fn ask_members(&self, signer: &str) -> Option<ObjectVersion> {
-        let is_strict = self.state.strict.get(&bucket_hash(self.client_request));
+    /// Returns the description that the store has given to this signer on another node. Returns
+    /// `None` if there is no note, or if the bucket is known not to be strict, because its 304
+    /// would prove no access.
+    async fn read_note(&self, signer: &str) -> Option<ObjectVersion> {
+        let is_strict = self.state.is_strict_by_bucket.get(&bucket_hash(self.client_request));
         if is_strict.is_some_and(|is_strict| is_strict.get() == Some(&false)) {
             return None;
         }
         let name = versionless_id(&self.client_request.upstream_request, signer);
-        // Without a text, `note` only reads.
-        let (text, ..) = self.services.blobs.clone().note(name, None).await;
+        // Without a new text, `note` only reads.
+        let no_new_text = None;
+        let (text, ..) = self.services.blobs.clone().note(name, no_new_text).await;
         postcard::from_bytes(&text).ok()
     }
 
     /// Returns whether the store refuses an unsigned request that names the current version of
-    /// `object`. If it does not, a 304 could hide that it would refuse this node.
-    async fn is_strict(&self, object: &ObjectVersion) -> bool {
+    /// `object`. If it does not, it may send a 304 even to a request that it would otherwise
+    /// refuse.
+    async fn is_bucket_strict(&self, object: &ObjectVersion) -> bool {
         let condition = HeaderMap::from_iter([(IF_NONE_MATCH, object.etag.clone())]);
         let unsigned = UpstreamRequest::new(self.client_request.url().clone(), condition);
-        let ask = async || {
+        let refuses_unsigned = async || {
             let response = timeout(STRICTNESS_TIMEOUT, self.get(&unsigned)).await;
             matches!(response, Ok(Err(failure)) if failure.upstream_refusal_status() == Some(StatusCode::FORBIDDEN))
         };
-        let buckets = &self.state.strict;
+        let buckets = &self.state.is_strict_by_bucket;
         let bucket = bucket_hash(self.client_request);
         let is_strict = buckets.get(&bucket).unwrap_or_else(|| {
             let unknown = Arc::<OnceCell<_>>::default();
             buckets.insert(bucket, unknown.clone());
             unknown
         });
-        *is_strict.get_or_init(ask).await
+        *is_strict.get_or_init(refuses_unsigned).await
     }
 
-    /// Leaves a note with the object that the store has described to the signer. `None` erases the
+    /// Leaves a note with the description that the store has given to the signer. `None` erases the
     /// note.
-    fn share_with_members(&self, signer: &str, described: Option<&ObjectVersion>) {
-        let text = described.and_then(|object| postcard::to_stdvec(object).ok());
+    fn write_note(&self, signer: &str, description: Option<&ObjectVersion>) {
+        let text = description.and_then(|object| postcard::to_stdvec(object).ok());
         let blobs = self.services.blobs.clone();
         let name = versionless_id(&self.client_request.upstream_request, signer);
         let send = blobs.note(name, Some(text.unwrap_or_default()));
@@ -357,7 +369,8 @@ impl S3Request<'_> {
         checked.await.map_err(|_| Refusal::UnsafeResume)
     }
 
-    /// Opens a signed range that the store has granted.
+    /// Serves a signed range that the store has granted. It comes from the swarm if possible, and
+    /// otherwise from the store.
     async fn open_range(&self, signer: &str, object: ObjectVersion, range: Range<u64>) -> Outcome {
         let client_request = self.client_request;
         let task = object.task(client_request.url(), Some(&range));
@@ -389,15 +402,16 @@ impl S3Request<'_> {
         }
     }
 
-    /// Opens a signed range in the swarm, and waits for its first bytes. Until then the store can
-    /// still serve the request, or refuse it. The error says why the swarm does not serve it.
+    /// Opens a signed range in the swarm, and waits for its first bytes. Until they have arrived,
+    /// the client has been sent no response, so its request can still go to the store instead. The
+    /// error says why the swarm does not serve the range.
     async fn await_first_bytes(
         &self,
         signer: &str,
         request: BlobRequest,
     ) -> Result<ResponseBody, String> {
-        let slot = self.state.range_slots.clone().try_acquire_owned();
-        let slot = slot.map_err(|_| "too many ranges at a time")?;
+        let range_slot = self.state.range_slots.clone().try_acquire_owned();
+        let range_slot = range_slot.map_err(|_| "too many ranges at a time")?;
         // Only a client that gets heartbeats (interim responses, see `listener::heartbeat`) can
         // wait in a queue without timing out.
         let queue_slot = if self.client_request.has_heartbeats {
@@ -407,34 +421,34 @@ impl S3Request<'_> {
         };
         let task = request.task;
         let length = request.length;
-        let limit = if self.client_request.quirks.has(Quirk::ShortTimeout) {
+        let first_bytes_timeout = if self.client_request.quirks.has(Quirk::ShortTimeout) {
             SHORT_RANGE_TIMEOUT
         } else {
             RANGE_TIMEOUT
         };
-        let begun = timeout(limit, async {
+        let first_bytes = timeout(first_bytes_timeout, async {
             let mut rest = self.services.blobs.clone().open(request).await?;
             let first = rest.try_next().await?;
             Ok::<_, PullError>(stream::iter(first.map(Ok)).chain(rest))
         });
-        let bytes = begun.await.map_err(|_| "the range did not begin in time")?;
+        let bytes = first_bytes.await.map_err(|_| "the range did not begin in time")?;
         let bytes = bytes.map_err(|error| error_chain(&error))?;
         let bytes = bytes.inspect(move |_| {
-            let _kept_until_the_end = (&slot, &queue_slot);
+            let _held_until_the_body_ends = (&range_slot, &queue_slot);
         });
-        let sent = self.services.metrics.client_bytes.clone();
-        Ok(body::from_swarm(bytes, Some(length), task, sent))
+        let sent_bytes_metric = self.services.metrics.client_bytes.clone();
+        Ok(body::from_swarm(bytes, Some(length), task, sent_bytes_metric))
     }
 
     /// Serves a request whose signature does not cover `Range`, so that the agent may change the
     /// range.
     async fn read_object(&self, signature: Signature<'_>) -> Outcome {
         let client_request = self.client_request;
-        let known = self
+        let known_object = self
             .state
             .objects
             .get(&client_request.upstream_request, signature.signer);
-        if known.is_some_and(|object| object.length < SWARM_FILE_BYTES_MIN) {
+        if known_object.is_some_and(|object| object.length < SWARM_FILE_BYTES_MIN) {
             return self.bypass(MissReason::Small).await;
         }
         let mut access_check = client_request.upstream_request.clone();
@@ -449,7 +463,8 @@ impl S3Request<'_> {
             }
             response => response?,
         };
-        // A listing ignores the range, and is then the complete response to a request without one.
+        // The URL may name a listing, for which the store ignores `Range`. The response is then
+        // complete, and suits a client that has not asked for a range.
         if response.status() != StatusCode::PARTIAL_CONTENT {
             return if client_request.has_any_header(&[RANGE]) {
                 self.bypass(MissReason::Unsuited).await
@@ -458,7 +473,7 @@ impl S3Request<'_> {
             };
         }
         let object = ObjectVersion::from_response(&response);
-        let time_left = signature
+        let signature_time_left = signature
             .expiry
             .map(|expiry| time_until(expiry, response.headers()));
         // Reading the body to its end frees the connection for the next request.
@@ -466,30 +481,31 @@ impl S3Request<'_> {
         let Some(object) = object else {
             return self.bypass(MissReason::Unsuited).await;
         };
-        // The store's own 416 has an error code in its body, which clients read.
+        // An unsatisfiable range goes to the store, because the store's own 416 has an error code
+        // in its body, which clients read.
         if let RangeRequest::One(spec) = range::requested(client_request.headers())
             && spec.within(object.length).is_none()
         {
             return self.bypass(MissReason::Unusual).await;
         }
-        let mut deadline = None;
-        if let Some(time_left) = time_left {
-            let Some(usable) = time_left.checked_sub(EXPIRY_MARGIN) else {
+        let mut takeover_deadline = None;
+        if let Some(signature_time_left) = signature_time_left {
+            let Some(usable_time) = signature_time_left.checked_sub(EXPIRY_MARGIN) else {
                 return self.bypass(MissReason::Unusual).await;
             };
-            deadline = Instant::now().checked_add(usable);
+            takeover_deadline = Instant::now().checked_add(usable_time);
         }
-        self.open_object(signature.signer, object, deadline).await
+        self.open_object(signature.signer, object, takeover_deadline).await
     }
 
-    /// Opens an object that the store has granted. The store sends the rest of the response from
-    /// `deadline` on, or if the swarm fails. `deadline` is shortly before the signature expires, if
-    /// it does.
+    /// Opens an object that the store has granted. If the swarm fails, or has not finished by
+    /// `takeover_deadline`, the store sends the rest of the response. The deadline is shortly
+    /// before the signature expires, and is `None` if the signature has no expiry.
     async fn open_object(
         &self,
         signer: &str,
         object: ObjectVersion,
-        deadline: Option<Instant>,
+        takeover_deadline: Option<Instant>,
     ) -> Outcome {
         let client_request = self.client_request;
         let task = object.task(client_request.url(), None);
@@ -515,7 +531,7 @@ impl S3Request<'_> {
                 headers: object.headers,
             }),
             // If the response is aborted because the object has been replaced, the guard refuses a
-            // request that would resume it. `risks_version_change` selects that error.
+            // request that would resume it.
             version_guard: may_resume(client_request).then(|| VersionGuard {
                 any_version_name: versionless_id(&upstream_request, signer),
                 risks_version_change: |error| matches!(error, PullError::ContentReplaced { .. }),
@@ -525,7 +541,7 @@ impl S3Request<'_> {
         open::open_with_upstream_takeover(
             self.services,
             &content,
-            Some(UpstreamTakeover::new(deadline)),
+            Some(UpstreamTakeover::new(takeover_deadline)),
         )
         .await
     }
@@ -540,23 +556,23 @@ impl S3Request<'_> {
     }
 }
 
-/// Returns whether the client may resume an aborted download without checking its version. The
-/// known S3 clients (`Quirk::SpeaksS3`), such as AWS's own, count as never doing so, although the
-/// request for their last range looks like a resumption.
+/// Returns whether the client may resume an aborted download without checking the object's version.
+/// The known S3 clients (`Quirk::SpeaksS3`), such as AWS's own, count as never doing so, although
+/// the request for their last range looks like a resumption.
 fn may_resume(client_request: &ClientRequest) -> bool {
     !client_request.has_any_header(&[IF_MATCH]) && !client_request.quirks.has(Quirk::SpeaksS3)
 }
 
-/// Returns a key for the request's bucket. If the bucket's name is in the host, the key stands for
-/// a top-level folder of the bucket.
+/// Returns a key for the request's bucket. If the bucket's name is in the host, the path's first
+/// segment is a folder, so each top-level folder of that bucket gets a key of its own.
 fn bucket_hash(client_request: &ClientRequest) -> blake3::Hash {
     let path = client_request.url().path().trim_start_matches('/');
     let (folder, _) = path.split_once('/').unwrap_or_default();
     blake3::hash(format!("{}/{folder}", client_request.contacted_server).as_bytes())
 }
 
-/// Returns whether a URL can name the content of an object. Any other parameter selects another
-/// operation, such as a listing.
+/// Returns whether a URL can name the content of an object. A query parameter that is not listed
+/// here selects another operation, such as a listing.
 fn may_be_object(url: &Uri) -> bool {
     const NAMES: [&str; 6] = [
         "versionId",
@@ -567,19 +583,19 @@ fn may_be_object(url: &Uri) -> bool {
         "Signature",
     ];
     const PREFIXES: [&str; 3] = ["response-", "x-amz-", "x-goog-"];
-    parameters(url).all(|name| {
+    query_parameter_names(url).all(|name| {
         let lower = name.to_ascii_lowercase();
         NAMES.contains(&&*name) || PREFIXES.iter().any(|prefix| lower.starts_with(prefix))
     })
 }
 
-fn parameters(url: &Uri) -> impl Iterator<Item = Cow<'_, str>> {
+fn query_parameter_names(url: &Uri) -> impl Iterator<Item = Cow<'_, str>> {
     form_urlencoded::parse(url.query().unwrap_or_default().as_bytes()).map(|(name, _)| name)
 }
 
-/// Returns the time until `expiry` by the clock of the store that has sent `response`.
-fn time_until(expiry: SystemTime, response: &HeaderMap) -> Duration {
-    let date = response.get(DATE).and_then(|value| value.to_str().ok());
+/// Returns the time until `expiry` by the clock of the store that has sent `response_headers`.
+fn time_until(expiry: SystemTime, response_headers: &HeaderMap) -> Duration {
+    let date = response_headers.get(DATE).and_then(|value| value.to_str().ok());
     let now = date.and_then(|text| httpdate::parse_http_date(text).ok());
     let now = now.unwrap_or_else(SystemTime::now);
     expiry.duration_since(now).unwrap_or_default()

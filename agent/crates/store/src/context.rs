@@ -28,27 +28,28 @@ pub struct StoreSettings {
     /// The cache directory. It is created if missing, and rejected unless the agent's user has sole
     /// control of it.
     pub dir: PathBuf,
-    /// The blob directory of a container runtime, whose blobs are served from there without a copy
-    /// in the cache.
+    /// The directory with the runtime blobs, which are served from there without a copy in the
+    /// cache.
     pub runtime_blob_dir: Option<PathBuf>,
     /// The limit on the total space of all blobs. 0 disables the cache.
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.
     pub min_free: DiskSpace,
     /// The base size of the *relay allowance*: bytes that may be stored regardless of `min_free`,
-    /// so that the node can pass blobs on to its peers during a rollout. The free space may raise
-    /// or lower it (see `evict`). 0 disables it.
+    /// so that the node can pass blobs on to its peers during a rollout. `evict` may raise or lower
+    /// the allowance, depending on the free space. 0 disables it.
     pub relay_allowance_bytes: u64,
-    /// How long an unused blob is kept.
+    /// How long an unused blob stays in the cache.
     pub idle_timeout: Duration,
     /// Whether readers wait until the whole blob has matched its digest.
     pub verify_before_stream: bool,
-    /// Bytes of recently received pieces to keep in memory.
+    /// The size of the `PieceCache`, which has recently received pieces in memory.
     pub piece_cache_bytes: u64,
-    /// The most bytes of new blobs to hold in memory instead of on disk.
+    /// The size of the *write buffer*, in which the pieces of new blobs wait in memory before they
+    /// are written to disk.
     pub write_buffer_bytes: u64,
-    /// A blob below this size does not use the write buffer, and is never replaced by the runtime's
-    /// copy (offloaded) or dropped because other nodes keep it. See the module `writeback`.
+    /// A blob below this size does not use the write buffer, and is never offloaded, or dropped
+    /// because other nodes store it. See the module `writeback`.
     pub buffered_blob_bytes_min: u64,
     /// How long the store must have received no piece before it writes new blobs to disk. With
     /// zero, it writes them at once, even if the runtime stores them too.
@@ -56,7 +57,8 @@ pub struct StoreSettings {
 }
 
 impl StoreSettings {
-    /// Resolves the limits for a file system of `total_bytes`.
+    /// Converts the limits, which may be percentages, into bytes for a file system of
+    /// `total_bytes`.
     pub(crate) fn limits(&self, total_bytes: u64) -> CacheLimits {
         let max_bytes = self.max_size.bytes(total_bytes);
         let min_free_bytes = self.min_free.bytes(total_bytes);
@@ -76,10 +78,11 @@ pub struct Store {
     pub(crate) context: Arc<StoreContext>,
     /// The *index*: all blobs, complete or partial.
     pub(crate) index: Mutex<BTreeMap<TaskId, Arc<Blob>>>,
-    /// The blobs that were opened for writing and may still be in use. Lock it after the index.
+    /// The blobs that were opened for writing and may still be in use. Lock this set after the
+    /// index.
     pub(crate) opened_for_write: Mutex<BTreeSet<TaskId>>,
-    /// The last blob for which a sweep ([`Store::sweep`], the periodic clean-up) has checked that
-    /// its files exist. The next sweep continues after it.
+    /// The last blob whose files were checked for existence by [`Store::sweep`], the periodic
+    /// clean-up. The next sweep continues after that blob.
     pub(crate) files_checked_up_to: Mutex<Option<TaskId>>,
     /// Tells the subscribers of [`Store::subscribe_to_removals`] about the blobs that have left the
     /// store.
@@ -90,18 +93,19 @@ pub struct Store {
     /// The runtime's files that do not match their digests, with the times of their last change.
     /// Such a file is not imported on request until it changes.
     pub(crate) corrupt_runtime_files: Mutex<BTreeMap<TaskId, SystemTime>>,
-    /// The reason the cache is unwritable.
+    /// Why the cache is unwritable, or `None` while it is writable.
     pub(crate) unwritable_reason: Mutex<Option<String>>,
-    /// Whether the warning that other data has filled the disk was logged.
+    /// Whether the agent has logged a warning that other data fills the disk, and that condition
+    /// still lasts.
     pub(crate) disk_pressure_logged: AtomicBool,
     /// The free bytes on the file system after the last sweep, or `u64::MAX` before the first.
     pub(crate) free_after_sweep: AtomicU64,
     /// An upper bound on the bytes of all blobs in the cache, or `u64::MAX` if none is known. While
-    /// it is within the limits, a new blob needs no scan of the index. It changes only under
-    /// `StoreContext::disk_lock`.
+    /// the bound is within the cache's limits, space for a new blob is reserved without a scan of
+    /// the index. The bound changes only under `StoreContext::disk_lock`.
     pub(crate) used_bytes_upper_bound: AtomicU64,
-    /// The pinned blobs by owner, such as an entry of the `hold` list (see `pins`). Lock it before
-    /// `pinned`.
+    /// The pinned blobs, by the name of whatever has pinned them, such as an entry of the `hold`
+    /// list (see `pins`). Lock this map before `pinned`.
     pub(crate) pins_by_owner: Mutex<BTreeMap<String, BTreeSet<TaskId>>>,
     /// The union of all sets in `pins_by_owner`.
     pub(crate) pinned: Mutex<BTreeSet<TaskId>>,
@@ -115,8 +119,9 @@ pub(crate) struct StoreContext {
     pub(crate) metrics: Arc<Metrics>,
     /// Recently received pieces.
     pub(crate) piece_cache: PieceCache,
+    /// The memory into which pieces are received.
     pub(crate) buffers: Arc<BufferPool>,
-    /// Limits the concurrent blocking reads.
+    /// Limits the concurrent disk reads on blocking threads.
     pub(crate) blocking_read_permits: tokio::sync::Semaphore,
     /// The bytes in the write buffer.
     pub(crate) buffer_usage: BufferUsage,
@@ -129,26 +134,26 @@ pub(crate) struct StoreContext {
     pub(crate) last_piece_received_at: Mutex<Instant>,
     /// The number of running `writeback` jobs. Each manages one blob.
     pub(crate) writeback_job_count: AtomicUsize,
-    /// The number of those jobs that have replaced their blob's bytes with the runtime's copy, and
-    /// hold the runtime's file open.
+    /// The number of `writeback` jobs that have offloaded their blob, and hold the runtime's file
+    /// open.
     pub(crate) open_runtime_file_count: AtomicUsize,
     /// Reserved disk space that blobs have given back to the file system while their pieces are in
-    /// the write buffer. They will need it again when they are written. The store does not count it
-    /// as free.
+    /// the write buffer. The blobs will need that space again when they are written, so the store
+    /// does not count it as free.
     pub(crate) released_reservation_bytes: AtomicU64,
     /// The disk space of deleted files that are still open.
     pub(crate) deleted_open_file_space: DeletedOpenFileSpace,
-    /// The number of blobs that were not kept because the disk was too slow.
+    /// The number of blobs that were not stored because the disk was too slow.
     pub(crate) slow_disk_drop_count: AtomicU64,
-    /// Says which new blobs may be dropped instead of written. While it is unset, no blob counts as
-    /// redundant.
+    /// Says which new blobs may be dropped instead of written. Until this rule is set, no blob
+    /// counts as redundant.
     pub(crate) redundancy_rule: OnceLock<RedundancyRule>,
     /// Held while a `writeback` job writes and syncs its blob, so that only one does so at a time.
     pub(crate) publish_lock: tokio::sync::Mutex<()>,
     /// The work that [`Store::close`] waits for: jobs on blocking threads, and the `writeback`
     /// jobs.
     pub(crate) jobs: TaskTracker,
-    /// Makes long jobs end after their current piece.
+    /// Whether the store is being closed. Long jobs then end after their current piece.
     pub(crate) stopping: AtomicBool,
     /// When [`Store::close`] was first called. A few seconds later, `writeback` starts no more
     /// syncs.
@@ -159,7 +164,7 @@ pub(crate) struct StoreContext {
 }
 
 impl StoreContext {
-    /// Runs `work` on a blocking thread. Closing the store waits for it.
+    /// Runs `work` on a blocking thread. `Store::close` waits for the work.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -180,12 +185,12 @@ impl StoreContext {
             .disk_latency
             .begin_operation()
             .ok_or_else(|| self.hang_error())?;
-        let result = self.blocking(move || {
-            let _until_done = operation;
+        let work_result = self.blocking(move || {
+            let _operation_until_done = operation;
             work()
         });
         self.disk_latency
-            .unless_hanging(result)
+            .unless_hanging(work_result)
             .await
             .ok_or_else(|| self.hang_error())??
     }
@@ -200,5 +205,5 @@ impl StoreContext {
     }
 }
 
-/// Returns whether a blob is redundant, which means that enough other nodes keep it.
+/// Returns whether a blob is redundant, which means that enough other nodes store it.
 pub(crate) type RedundancyRule = Box<dyn Fn(&TaskId) -> bool + Send + Sync>;

@@ -1,5 +1,6 @@
 //! An in-memory cache of recent pieces that went straight to the disk, and not to the write buffer
-//! (see `write_buffer`). Most are hashed and sent to a client and to peers within seconds.
+//! (see `write_buffer`). Most of them are needed again within seconds, to compute the blob's digest
+//! and to be sent to a client and to peers.
 //!
 //! This is one bounded LRU cache for all incomplete blobs. Its pieces were verified on arrival and
 //! have not been read from disk, so they are served without another check. The caller must check
@@ -19,12 +20,12 @@ use super::verify::VerifiedPiece;
 /// A piece that is not read for this long is dropped from memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A piece larger than the capacity divided by this is not cached, because it would displace many
-/// others.
+/// A piece larger than `PieceCache::bytes_max` divided by this is not cached, because it would
+/// displace many others.
 const PIECE_SIZE_DIVISOR: u64 = 2;
 
-/// Limit on cached pieces. It keeps small pieces from filling the whole capacity, because they are
-/// cheap to read and check again.
+/// Limit on cached pieces. It keeps small pieces from using all of `PieceCache::bytes_max`, because
+/// they are cheap to read from disk and check again.
 const PIECES_MAX: usize = 64;
 
 /// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a
@@ -32,16 +33,16 @@ const PIECES_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct BlobId(u64);
 
-/// The pieces of all blobs.
+/// The cached pieces of all blobs.
 pub(super) struct PieceCache {
     bytes_max: u64,
-    /// The number of ids issued.
-    ids_issued: AtomicU64,
+    next_blob_id: AtomicU64,
     cache: Mutex<PieceLru>,
 }
 
 struct PieceLru {
     pieces: LruCache<(BlobId, PieceIndex), CachedPiece>,
+    /// The total size of `pieces`.
     bytes: u64,
 }
 
@@ -51,11 +52,10 @@ struct CachedPiece {
 }
 
 impl PieceCache {
-    /// Creates a cache that holds up to `bytes_max`.
     pub(super) fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
-            ids_issued: AtomicU64::new(0),
+            next_blob_id: AtomicU64::new(0),
             cache: Mutex::new(PieceLru {
                 pieces: LruCache::unbounded(),
                 bytes: 0,
@@ -65,7 +65,7 @@ impl PieceCache {
 
     /// Returns the id for a new blob.
     pub(super) fn allocate_blob_id(&self) -> BlobId {
-        BlobId(self.ids_issued.fetch_add(1, Ordering::Relaxed))
+        BlobId(self.next_blob_id.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Caches a piece, evicting others if necessary.
@@ -86,7 +86,7 @@ impl PieceCache {
         cache.bytes += bytes;
         cache.bytes -= replaced.map_or(0, |entry| entry.bytes());
         while (cache.bytes > self.bytes_max || cache.pieces.len() > PIECES_MAX)
-            && cache.remove_oldest()
+            && cache.remove_least_recently_used()
         {}
     }
 
@@ -117,7 +117,7 @@ impl PieceCache {
         }
     }
 
-    /// Drops the pieces that have expired.
+    /// Drops the pieces that have not been used for `IDLE_TIMEOUT`.
     pub(super) fn sweep(&self, now: Instant) {
         let mut cache = lock(&self.cache);
         let is_expired =
@@ -126,7 +126,7 @@ impl PieceCache {
             .pieces
             .peek_lru()
             .is_some_and(|(_, entry)| is_expired(entry))
-            && cache.remove_oldest()
+            && cache.remove_least_recently_used()
         {}
     }
 }
@@ -136,8 +136,8 @@ impl PieceLru {
         self.bytes -= self.pieces.pop(key).map_or(0, |entry| entry.bytes());
     }
 
-    /// Drops the least recently used piece. Returns `false` if the cache is empty.
-    fn remove_oldest(&mut self) -> bool {
+    /// Returns `false` if the cache is empty.
+    fn remove_least_recently_used(&mut self) -> bool {
         let oldest = self.pieces.pop_lru();
         self.bytes -= oldest.as_ref().map_or(0, |(_, entry)| entry.bytes());
         oldest.is_some()

@@ -17,14 +17,15 @@ pub(super) mod close {
     pub(crate) const STOPPING: VarInt = VarInt::from_u32(1);
     /// The connection has been unused for a while.
     pub(crate) const UNUSED: VarInt = VarInt::from_u32(2);
-    /// There are too many connections.
+    /// This agent has too many connections.
     pub(crate) const FULL: VarInt = VarInt::from_u32(3);
-    /// The peer's certificate failed the check after the handshake.
+    /// After the handshake, the peer's certificate turned out not to prove that it is a member.
     pub(crate) const NOT_A_MEMBER: VarInt = VarInt::from_u32(4);
 }
 
-/// The limit on an encoded frame: sixteen times the largest bitmap of pieces, which has 8 KiB. It
-/// is far above any real message, and still small enough to allocate for any peer.
+/// The limit on an encoded frame: sixteen times the largest bitmap of pieces, which has 8 KiB. The
+/// limit is far above any real message, and still so low that the agent can allocate that much
+/// whenever a peer declares it.
 pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 
 /// Range of the QUIC error codes that carry a TLS alert (RFC 9001, section 4.8).
@@ -47,12 +48,12 @@ pub enum NetError {
     /// sent.
     #[error("the agent cannot prove its identity")]
     Certify(#[from] CertifyError),
-    /// The handshake timed out, or the address is unreachable. Try another peer, because an early
-    /// retry takes just as long.
+    /// The handshake timed out, or the address is unreachable. Try another peer, because retrying
+    /// this one at once would take just as long to fail.
     #[error("the peer does not answer")]
     Unreachable,
-    /// The peer did not prove the expected identity. It is at fault, or the address is stale. A
-    /// retry cannot help.
+    /// The peer did not prove the expected identity. The peer is at fault, or its address is out of
+    /// date. A retry cannot help.
     #[error("the peer was refused")]
     PeerCertificateRefused(#[from] CertificateRefusal),
     /// The peer rejected this agent, for example because it does not have this agent's cluster
@@ -149,8 +150,8 @@ impl From<ReadError> for NetError {
     }
 }
 
-/// Returns whether a connection ended because one side rejected the other's certificate, or its
-/// absence.
+/// Returns whether a connection ended because one side rejected the other's certificate, or because
+/// the other presented none.
 pub(super) fn is_certificate_refusal(error: &ConnectionError) -> bool {
     let code = match error {
         ConnectionError::TransportError(error) => error.code,

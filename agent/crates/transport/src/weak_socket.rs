@@ -1,8 +1,8 @@
 //! Gives quinn a weak reference to the UDP socket, so that the transport can free the port at once
-//! for the new agent that replaces this one in a hot restart.
+//! for the agent's successor in a hot restart.
 //!
-//! Each connection of quinn 0.11 holds the endpoint's socket, and lives for as long as any of its
-//! streams has a handle:
+//! Each connection of quinn 0.11 holds a reference to the socket of its `quinn::Endpoint`, and
+//! lives for as long as a handle to any of its streams exists:
 //! <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/connection.rs>
 
 use std::io::{self, IoSliceMut};
@@ -23,7 +23,7 @@ impl AsyncUdpSocket for WeakSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Box::pin(WeakPoller {
             socket: self.0.clone(),
-            waiting: None,
+            current_wait: None,
         })
     }
 
@@ -71,7 +71,8 @@ impl AsyncUdpSocket for WeakSocket {
 #[derive(Debug)]
 struct WeakPoller {
     socket: Weak<dyn AsyncUdpSocket>,
-    waiting: Option<Pin<Box<dyn UdpPoller>>>,
+    /// The socket's own poller, which is that strong reference.
+    current_wait: Option<Pin<Box<dyn UdpPoller>>>,
 }
 
 impl UdpPoller for WeakPoller {
@@ -80,10 +81,10 @@ impl UdpPoller for WeakPoller {
             return Poll::Ready(Ok(()));
         };
         let poller = self
-            .waiting
+            .current_wait
             .get_or_insert_with(|| socket.create_io_poller());
         let result = ready!(poller.as_mut().poll_writable(cx));
-        self.waiting = None;
+        self.current_wait = None;
         Poll::Ready(result)
     }
 }

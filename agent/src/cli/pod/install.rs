@@ -1,5 +1,6 @@
-//! A minimal `install`. The init container in the DaemonSets of earlier releases creates the cache
-//! directory with it, and the image has no other program.
+//! A minimal version of `install` from coreutils. The DaemonSets of earlier releases have an init
+//! container that runs this command to create the cache directory. The agent's image has no program
+//! but darter, so darter acts as `install` when it is invoked under that name.
 
 use std::ffi::OsString;
 use std::fs::{self, Permissions};
@@ -10,7 +11,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Parser;
 
-/// The program name that selects this mode.
+/// The program name under which darter acts as `install`.
 const NAME: &str = "install";
 
 /// Create directories or change their owner, like `install -d` from coreutils.
@@ -34,7 +35,7 @@ pub struct InstallArgs {
     folders: Vec<PathBuf>,
 }
 
-/// Returns whether the program was invoked as `install`.
+/// Returns whether `program`, the process's first argument, names `install`.
 #[must_use]
 pub fn is_invoked(program: Option<&OsString>) -> bool {
     program
@@ -46,14 +47,14 @@ pub fn is_invoked(program: Option<&OsString>) -> bool {
 ///
 /// # Errors
 /// Fails if a directory cannot be created or changed.
-pub fn run(install: &InstallArgs) -> anyhow::Result<()> {
-    for folder in &install.folders {
-        let make = || {
-            fs::create_dir_all(folder)?;
-            chown(folder, install.owner, install.group)?;
-            fs::set_permissions(folder, Permissions::from_mode(install.mode))
+pub fn run(args: &InstallArgs) -> anyhow::Result<()> {
+    for directory in &args.folders {
+        let create = || {
+            fs::create_dir_all(directory)?;
+            chown(directory, args.owner, args.group)?;
+            fs::set_permissions(directory, Permissions::from_mode(args.mode))
         };
-        make().with_context(|| format!("{}", folder.display()))?;
+        create().with_context(|| format!("{}", directory.display()))?;
     }
     Ok(())
 }

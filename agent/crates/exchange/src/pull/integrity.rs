@@ -1,10 +1,10 @@
-//! What this node knows about wrong bytes. The fields of [`Integrity`] are private to this module
-//! and its submodules.
+//! What this node knows about *wrong bytes*: bytes that have turned out not to be their task's
+//! content, as when a blob fails its digest check.
 //!
-//! - `wrong_bytes` is the one reaction to wrong bytes, and refuses to resume downloads that may
-//!   contain some. `damage_log` is its saved record.
-//! - `distrust` makes the next pull of a blob that has failed its digest avoid the peers, and finds
-//!   the member to blame from what members have signed about the blob's pieces.
+//! - `wrong_bytes` handles every report of wrong bytes. It also refuses to let clients resume
+//!   downloads that may contain some. `damage_log` saves the tasks of those downloads.
+//! - If a blob has failed its digest check, `distrust` makes its next pull avoid the peers. It then
+//!   finds the member to blame from what members have signed about the blob's pieces.
 
 mod damage_log;
 pub(super) mod distrust;
@@ -21,15 +21,16 @@ use darter_tracker::TaskId;
 
 use self::damage_log::DamageLog;
 
-/// The limit on distrusted tasks, whose pulls avoid the peers. Beyond it one is forgotten, and its
-/// next pull uses peers again.
+/// The limit on distrusted tasks, whose pulls avoid the peers. Beyond it, the task with the
+/// smallest ID is forgotten, and its next pull uses peers again.
 const DISTRUSTED_MAX: usize = 1024;
 
 /// The tasks in which wrong bytes have been found.
 pub(super) struct Integrity {
     /// The tasks of which clients may have received wrong bytes.
     damage: Arc<DamageLog>,
-    /// The tasks that have failed their digest, with what members had signed about their pieces.
+    /// The tasks that have failed their digest check, with what members had signed about their
+    /// pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<SignedPieceStatement>>>,
     /// Held while all members are told of wrong pieces.
     broadcast_lock: tokio::sync::Mutex<()>,
@@ -45,14 +46,15 @@ impl Integrity {
         }
     }
 
-    /// Makes this node refuse to resume a task at any offset up to `resume_offset_max`. Unlike
-    /// `wrong_bytes::report_wrong_bytes`, this tells no other member and writes no file.
+    /// Makes this node refuse a client that resumes its download of a task at any byte offset up to
+    /// `resume_offset_max`. Unlike `wrong_bytes::report_wrong_bytes`, this tells no other member
+    /// and writes no file.
     pub(super) fn refuse_resume_up_to(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         self.damage.record(task, resume_offset_max, now);
     }
 
     /// Makes the pulls of a task use only the upstream, until one of them succeeds. `statements`
-    /// returns what members have signed about the wrong copy.
+    /// returns what members have signed about the pieces that have failed the digest check.
     pub(super) fn avoid_peers(
         &self,
         task: TaskId,
@@ -70,7 +72,8 @@ impl Integrity {
         lock(&self.distrusted).contains_key(task)
     }
 
-    /// Lets a task use peers again. Returns the statements about its wrong copy, if it had one.
+    /// Lets a task use peers again. Returns the statements that `avoid_peers` has saved, or `None`
+    /// if the task was not distrusted.
     fn trust_peers(&self, task: &TaskId) -> Option<Vec<SignedPieceStatement>> {
         lock(&self.distrusted).remove(task)
     }

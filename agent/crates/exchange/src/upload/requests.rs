@@ -1,4 +1,4 @@
-//! The requests that peers' streams make of the node.
+//! The requests that the handlers of peers' streams send to the node's loop.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,30 +12,32 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::messages::unreachable_home_error;
 
-/// An input to the node's loop, with the channel for its response.
+/// An input to the node's loop, with the channel for its response if it has one. A `NodeId` names
+/// the peer, and a `TurnTicket` identifies one turn.
 pub(crate) enum PeerRequest {
     /// A call to this node in its role as a home.
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
-    /// A peer opens a session. If this node is not pulling the task, the response returns the
-    /// stream, with this node's own [`Offer`], which lists its stored pieces. The response is
-    /// `None` if a pull has taken the stream, or if the session is declined.
+    /// A peer opens a session. Its [`Offer`] names the task and lists its pieces. If this node is
+    /// not pulling the task, the response hands the stream back, with this node's own `Offer`. The
+    /// response is `None` if a pull has taken the stream, or if the session is declined.
     Session(
         NodeId,
         Box<(Offer, PeerStream)>,
         oneshot::Sender<Option<(Offer, PeerStream)>>,
     ),
-    /// A request for a turn from a peer that holds this many pieces.
+    /// The peer requests a turn. The `u32` is the number of the task's pieces that it claims to
+    /// have.
     RequestTurn(
         NodeId,
         TaskId,
         u32,
         oneshot::Sender<Result<QueuedTurn, PeerRefusal>>,
     ),
-    /// The upload rate limit is delaying the offer of this turn.
+    /// The upload rate limit is delaying the message that gives the peer this turn.
     TurnDelayed(TurnTicket),
     /// The peer declines a turn, or has closed its stream.
     DeclineTurn(TurnTicket),
-    /// The peer uses a turn for these pieces.
+    /// The peer uses its turn to request these pieces.
     UseTurn(
         NodeId,
         TaskId,
@@ -43,23 +45,23 @@ pub(crate) enum PeerRequest {
         PieceRange,
         oneshot::Sender<Result<UploadPermit, PeerRefusal>>,
     ),
-    /// The pieces were delivered in this time.
+    /// The turn's pieces have been delivered, which took this long.
     Uploaded(TurnTicket, Duration),
-    /// The pieces were not delivered.
+    /// The turn's pieces were not delivered.
     UploadFailed(TurnTicket),
 }
 
 /// A place in the queue for turns.
 pub(crate) struct QueuedTurn {
     pub(crate) ticket: TurnTicket,
-    /// Fires when it is the peer's turn, with the piece to suggest, if any. Suggestions lead peers
-    /// to take different pieces.
+    /// Fires when it is the peer's turn, with the piece to suggest to the peer, if any. Suggestions
+    /// lead peers to take different pieces.
     pub(crate) offered: oneshot::Receiver<Option<PieceIndex>>,
 }
 
 /// The permission to send pieces.
 pub(crate) struct UploadPermit {
-    /// Fires when the limit on parallel uploads allows this one, with the pieces to send.
+    /// Receives the pieces to send, once the limit on parallel uploads allows this upload.
     pub(crate) may_start: oneshot::Receiver<PieceRange>,
     /// Closes when the upload must stop.
     pub(crate) must_stop: oneshot::Receiver<Infallible>,
@@ -81,10 +83,10 @@ impl PeerRequests {
     /// Sends a request and returns the response, or `None` if the loop has ended.
     pub(super) async fn ask<T>(
         &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> PeerRequest,
+        build_request: impl FnOnce(oneshot::Sender<T>) -> PeerRequest,
     ) -> Option<T> {
-        let (reply, response) = oneshot::channel();
-        self.tell(request(reply)).await;
+        let (response_sender, response) = oneshot::channel();
+        self.tell(build_request(response_sender)).await;
         response.await.ok()
     }
 

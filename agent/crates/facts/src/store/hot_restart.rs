@@ -1,5 +1,5 @@
-//! Forwards *late* facts: those that the old agent still learns after a hot restart. They go to its
-//! successor, which has already read the file of saved facts and would otherwise miss them.
+//! Forwards *late* facts: those that the retired agent still learns after a hot restart. They go to
+//! its successor, which has already read the file of saved facts and would otherwise miss them.
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -7,10 +7,10 @@ use tokio::sync::mpsc;
 use super::FactStore;
 use crate::fact::{Fact, Scope, Subject};
 
-/// The number of facts that may be queued for the successor. Further ones are lost, as in a crash.
+/// The number of facts that may be queued for the successor. Further ones do not reach it.
 const QUEUE_MAX: usize = 1 << 16;
 
-/// A forwarded fact. The two agents may be of different releases, so its fields never change.
+/// A forwarded fact. The two agents may be of different releases, so these fields must not change.
 /// `is_published` says whether the fact is also sent to its homes in the cluster.
 #[derive(Serialize, Deserialize)]
 struct LateFact {
@@ -21,15 +21,16 @@ struct LateFact {
 }
 
 impl FactStore {
-    /// Returns a channel with every fact that this agent learns first-hand from now on, encoded for
-    /// [`Self::add_from_retired`]. Only the channel of the first call gets any.
+    /// Returns a channel with every fact that this agent learns first-hand (not from another
+    /// member) from now on, encoded for [`Self::add_from_retired`]. If this is called again, the
+    /// later channel gets no facts.
     pub fn start_forwarding_to_successor(&self) -> mpsc::Receiver<Vec<u8>> {
-        let (sender, facts) = mpsc::channel(QUEUE_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         self.successor.get_or_init(|| sender);
-        facts
+        receiver
     }
 
-    /// Records a fact that the previous agent has forwarded.
+    /// Records a fact that the retired agent has forwarded.
     pub fn add_from_retired(&self, encoded: &[u8]) {
         if let Ok(LateFact {
             scope,
@@ -49,7 +50,7 @@ impl FactStore {
         fact: &Fact,
         is_published: bool,
     ) {
-        let Some(successor) = self.successor.get() else {
+        let Some(queue) = self.successor.get() else {
             return;
         };
         let late = LateFact {
@@ -59,7 +60,7 @@ impl FactStore {
             is_published,
         };
         if let Ok(encoded) = postcard::to_stdvec(&late) {
-            let _ = successor.try_send(encoded);
+            let _ = queue.try_send(encoded);
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Parses the URL of a hub's file, and puts the commit in place of its branch or tag, so that a
-//! download which resumes cannot mix two versions.
+//! Parses the URL of a file on a model hub, `/REPOSITORY/resolve/REVISION/FILE`, and puts the
+//! commit in place of its branch or tag, so that a download which resumes cannot mix two versions.
 //!
 //! Without the agent, a client such as huggingface_hub or wget follows the hub's redirect, and
 //! resumes at the redirect's target, a URL on the hub's storage server that names one version. The
-//! client sends no validator. The agent hides that redirect, so it must offer another URL whose
-//! content cannot change.
+//! client sends no validator, such as `If-Range`. The agent hides that redirect, so it must
+//! redirect to another URL whose content cannot change.
 
 use darter_common::quirks::{Quirk, Quirks};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, RANGE};
@@ -13,22 +13,22 @@ use http::{Method, Uri};
 use crate::client_request::ClientRequest;
 use crate::endpoint::query_suffix;
 
-/// The commit that a revision resolves to.
+/// The hub's header with the commit that the requested branch or tag resolves to.
 pub(super) const COMMIT_HEADER: HeaderName = HeaderName::from_static("x-repo-commit");
 
 /// A header that huggingface_hub adds to every request.
-const TRACE_ID: HeaderName = HeaderName::from_static("x-amzn-trace-id");
+const TRACE_ID_HEADER: HeaderName = HeaderName::from_static("x-amzn-trace-id");
 
 /// Splits a file's path into its repository and what follows `/resolve/`. An organisation or a
 /// repository may be called `resolve` too, and then the second `/resolve/` is the separator.
 pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
-    let split = |(at, _)| Some((&path[..at], path[at..].strip_prefix("/resolve/")?));
-    let mut splits = path.match_indices('/').filter_map(split);
-    // A `/resolve/` belongs to the repository's name if another follows at once, or if no name
-    // precedes it, but only the root or a kind of repository.
+    let split_at_resolve = |(slash_index, _)| Some((&path[..slash_index], path[slash_index..].strip_prefix("/resolve/")?));
+    let mut splits = path.match_indices('/').filter_map(split_at_resolve);
+    // A `/resolve/` belongs to the repository's name if another follows at once, or if what
+    // precedes it is no name: an empty path, or a kind of repository such as `datasets`.
     let is_part_of_name = |(repository, rest): &(&str, &str)| {
-        let last = repository.rsplit('/').next().unwrap_or_default();
-        rest.starts_with("resolve/") || ["", "datasets", "spaces", "kernels"].contains(&last)
+        let last_segment = repository.rsplit('/').next().unwrap_or_default();
+        rest.starts_with("resolve/") || ["", "datasets", "spaces", "kernels"].contains(&last_segment)
     };
     let first = splits.next()?;
     match splits.next() {
@@ -41,10 +41,10 @@ pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
 /// path within the repository.
 pub(super) fn split(path: &str) -> Option<(&str, &str, &str)> {
     let (repository, rest) = split_repository(path)?;
-    // The slashes of `refs/pr/1` need not be escaped.
-    let slashes = if rest.starts_with("refs/") { 2 } else { 0 };
-    let (end, _) = rest.match_indices('/').nth(slashes)?;
-    Some((repository, &rest[..end], &rest[end + 1..]))
+    // A revision such as `refs/pr/1` may appear in the URL with its two slashes unescaped.
+    let slashes_in_revision = if rest.starts_with("refs/") { 2 } else { 0 };
+    let (revision_end, _) = rest.match_indices('/').nth(slashes_in_revision)?;
+    Some((repository, &rest[..revision_end], &rest[revision_end + 1..]))
 }
 
 /// Returns whether a file's URL names a commit, and not a branch or tag that can move.
@@ -53,14 +53,14 @@ pub(super) fn is_at_commit(url: &Uri) -> bool {
 }
 
 /// Returns the commit that the hub's response names.
-pub(super) fn named_commit(response: &HeaderMap) -> Option<&str> {
-    let commit = response.get(COMMIT_HEADER)?.to_str().ok()?;
+pub(super) fn named_commit(response_headers: &HeaderMap) -> Option<&str> {
+    let commit = response_headers.get(COMMIT_HEADER)?.to_str().ok()?;
     is_commit(commit).then_some(commit)
 }
 
 /// Returns the file's URL at the commit that the hub's response names.
-pub(super) fn url_at_named_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
-    let commit = named_commit(response)?;
+pub(super) fn url_at_named_commit(url: &Uri, response_headers: &HeaderMap) -> Option<Uri> {
+    let commit = named_commit(response_headers)?;
     let (repository, _, file) = split(url.path())?;
     let path = format!("{repository}/resolve/{commit}/{file}{}", query_suffix(url));
     let mut parts = url.clone().into_parts();
@@ -69,15 +69,15 @@ pub(super) fn url_at_named_commit(url: &Uri, response: &HeaderMap) -> Option<Uri
 }
 
 /// Returns the path on the agent to which the client should be redirected. It leads to the file at
-/// the commit that the hub's `response` names. Returns `None` if there is no such path, if the
-/// client has requested it already, or if the client would not resume there.
+/// the commit that the hub's response names. Returns `None` if there is no such path, if the client
+/// has requested it already, or if the client would not resume there.
 pub(super) fn commit_location(
     client_request: &ClientRequest,
-    response: &HeaderMap,
+    response_headers: &HeaderMap,
 ) -> Option<String> {
-    let commit_url = url_at_named_commit(client_request.url(), response)?;
+    let commit_url = url_at_named_commit(client_request.url(), response_headers)?;
     if commit_url == *client_request.url()
-        || !follows_redirect(
+        || !resumes_at_redirect_target(
             &client_request.method,
             client_request.quirks,
             client_request.headers(),
@@ -85,12 +85,14 @@ pub(super) fn commit_location(
     {
         return None;
     }
-    let mapped = client_request
+    // `link_map` translates the hub's URLs into the agent's paths, such as those below `/hf`.
+    let path_at_endpoint = client_request
         .link_map
         .as_ref()
         .and_then(|links| links.to_agent_path(&commit_url));
-    // A client of the HTTP proxy has no `link_map`, because it uses the hub's own paths.
-    let path = mapped.unwrap_or_else(|| {
+    // A client that uses the agent as an HTTP proxy has no `link_map`, because it uses the hub's
+    // own paths.
+    let path = path_at_endpoint.unwrap_or_else(|| {
         format!(
             "{}{}",
             commit_url.path(),
@@ -101,9 +103,9 @@ pub(super) fn commit_location(
     (!path.starts_with("//")).then_some(path)
 }
 
-/// Returns whether the client might join this response to another download from the same branch.
-/// Such a client must get no stale response, which could be from an older commit than that
-/// download.
+/// Returns whether the client might append this response to an earlier, partial download from the
+/// same branch. Such a client must get no stale response, which could be from an older commit than
+/// that download.
 pub(super) fn may_mix_commits(client_request: &ClientRequest) -> bool {
     let resumes = client_request.has_any_header(&[RANGE])
         || client_request.quirks.has(Quirk::ResumesInLaterProcess);
@@ -116,7 +118,7 @@ pub(super) fn repository(path: &str) -> &str {
 }
 
 /// Returns whether this client follows a redirect, and would resume at its target.
-fn follows_redirect(method: &Method, quirks: Quirks, client: &HeaderMap) -> bool {
+fn resumes_at_redirect_target(method: &Method, quirks: Quirks, request_headers: &HeaderMap) -> bool {
     if method == Method::GET {
         return quirks.has(Quirk::ResumesAtRedirectTarget);
     }
@@ -126,13 +128,14 @@ fn follows_redirect(method: &Method, quirks: Quirks, client: &HeaderMap) -> bool
         // huggingface_hub 0.20.3 follows a relative redirect, but then downloads the file without
         // its token. The quirk covers all versions before 0.21.
         // <https://github.com/huggingface/huggingface_hub/blob/v0.20.3/src/huggingface_hub/file_download.py>
-        return !(quirks.has(Quirk::DropsTokenOnRedirect) && client.contains_key(AUTHORIZATION));
+        return !(quirks.has(Quirk::DropsTokenOnRedirect) && request_headers.contains_key(AUTHORIZATION));
     }
-    // A caller of huggingface_hub can replace its `User-Agent`, but version 2.8.0 still sends these
-    // two headers with the HEAD for a file.
+    // A program that uses huggingface_hub can replace the library's `User-Agent`, so that the quirk
+    // above is not detected. These two headers still reveal the library, because version 2.8.0
+    // sends them with the HEAD for a file.
     // <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/file_download.py>
-    client.contains_key(TRACE_ID)
-        && client
+    request_headers.contains_key(TRACE_ID_HEADER)
+        && request_headers
             .get(ACCEPT_ENCODING)
             .is_some_and(|coding| coding == "identity")
 }
@@ -164,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_resume_at_a_location_get_the_commit() {
+    fn clients_that_resume_at_a_redirect_target_are_redirected_to_the_commit() {
         let commit = "c".repeat(40);
-        let response = HeaderMap::from_iter([(COMMIT_HEADER, commit.parse().unwrap())]);
+        let response_headers = HeaderMap::from_iter([(COMMIT_HEADER, commit.parse().unwrap())]);
         let url = |revision: &str| format!("https://hub.example/o/m/resolve/{revision}/d/w?a=1");
         for (method, program, revision, is_redirected) in [
             ("HEAD", "unknown/None; hf_hub/1.9.2", "main", true),
@@ -183,8 +186,8 @@ mod tests {
             let request = request.header(AUTHORIZATION, "Bearer t").body(()).unwrap();
             let (request, ()) = request.into_parts();
             assert_eq!(
-                url_at_named_commit(&request.uri, &response).filter(|it| *it != request.uri
-                    && follows_redirect(
+                url_at_named_commit(&request.uri, &response_headers).filter(|commit_url| *commit_url != request.uri
+                    && resumes_at_redirect_target(
                         &request.method,
                         Quirks::from_headers(&request.headers),
                         &request.headers

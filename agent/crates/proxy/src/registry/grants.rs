@@ -2,9 +2,10 @@
 //! whose clients send equal credentials. The registry's load then depends on the number of
 //! credentials, and not on the number of nodes.
 //!
-//! A grant is stored like a resolved tag (`tags`): its home lets one member ask the registry, and
-//! the others wait for the result. The entry's key is a hash of the credentials under the cluster's
-//! secret. A client thus reaches only the entry of the credentials that it has sent.
+//! A grant is shared like a resolved tag (`tags`): a home lets one member ask the registry, and
+//! stores the result for the others in an *entry*. The entry is named by a hash of the credentials,
+//! which is keyed with the cluster's secret. A client thus reaches only the entry of the
+//! credentials that it has sent.
 //!
 //! Refusals are not shared, so each refused client gets the registry's own response.
 
@@ -33,29 +34,30 @@ impl GrantSharing {
         (!ttl.is_zero()).then_some(Self { ttl, key })
     }
 
-    /// Returns the query for the grant that belongs to a client's lookup and credentials. With
-    /// `needs_get`, only a grant from a GET counts. Those grants have an entry of their own,
-    /// because the grant in the ordinary entry may come from a HEAD, and a registry may allow a
-    /// HEAD but refuse the GET.
+    /// Turns a client's `query` for a manifest into the query for the grant of that client's
+    /// credentials. With `needs_get`, only a grant from a GET counts. Those grants have an entry of
+    /// their own, because the grant in the ordinary entry may come from a HEAD, and a registry may
+    /// allow a HEAD but refuse the GET.
     pub(super) fn grant_query(
         &self,
         query: &TagQuery,
-        client: &UpstreamRequest,
+        upstream_request: &UpstreamRequest,
         needs_get: bool,
     ) -> TagQuery {
-        let mut credential = *client.credential_hash().as_bytes();
+        let mut credential_hash = *upstream_request.credential_hash().as_bytes();
         if needs_get {
-            credential = blake3::derive_key("darter grant from a GET v1", &credential);
+            credential_hash = blake3::derive_key("darter grant from a GET v1", &credential_hash);
         }
-        // A home keeps one result for each pair of `tag` and `accept_hash`, which is the hash of
-        // the `Accept` headers. So here `tag` is an ID for all grants of the tag or digest, and
-        // `accept_hash` also includes the credentials.
+        // A home has one entry for each pair of `tag` and `accept_hash`, which is normally the hash
+        // of the `Accept` headers. To give each set of credentials its own entry, `accept_hash`
+        // here also covers the credentials. `tag` is an ID for all grants of the requested tag or
+        // digest.
         TagQuery {
             tag: query.tag.id_for_grants(),
             accept_hash: query.accept_hash.with_credential(
                 self.key.expose(),
                 &query.tag,
-                &credential,
+                &credential_hash,
             ),
             age_max: self.ttl,
         }

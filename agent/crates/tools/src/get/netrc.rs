@@ -9,7 +9,7 @@ use std::mem;
 
 use crate::client::BasicCredentials;
 
-/// The file has an unterminated quote.
+/// The line with this number, counted from 1, has an unterminated quote.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {0} has an unterminated quote")]
 pub(super) struct UnclosedQuote(usize);
@@ -31,11 +31,12 @@ enum ExpectedToken {
     Machine,
     Login,
     Password,
-    /// The value of an ignored key.
+    /// The value of `account`, which is ignored.
     Ignored,
 }
 
-/// Finds the credentials for a host and an optional user.
+/// Finds the credentials for `host` in the `text` of a `.netrc` file. If there is a `user`, the
+/// entries for other logins are skipped.
 pub(super) fn find(
     text: &str,
     host: &str,
@@ -43,7 +44,7 @@ pub(super) fn find(
 ) -> Result<Option<BasicCredentials>, UnclosedQuote> {
     // A URL has an IPv6 address in brackets, and the file has it without.
     let host = host.trim_matches(['[', ']']);
-    for entry in entries(text)? {
+    for entry in parse_entries(text)? {
         let is_for_host = entry
             .machine
             .is_none_or(|machine| machine.eq_ignore_ascii_case(host));
@@ -62,9 +63,9 @@ pub(super) fn find(
     Ok(None)
 }
 
-fn entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
+fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
     let mut entries = Vec::<NetrcEntry>::new();
-    let mut next = ExpectedToken::Key;
+    let mut expected = ExpectedToken::Key;
     let mut in_macro = false;
     for (index, line) in text.lines().enumerate() {
         if in_macro {
@@ -77,19 +78,19 @@ fn entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             // A value may begin with `#`. If it were dropped as a comment, the next entry's
             // `machine` would become the value, and that entry's password would count for this
             // host.
-            if matches!(next, ExpectedToken::Key) && rest.starts_with('#') {
+            if matches!(expected, ExpectedToken::Key) && rest.starts_with('#') {
                 break;
             }
             let (word, after) = first_word(rest).ok_or(UnclosedQuote(index + 1))?;
             rest = after.trim_start();
-            // Taking the state resets it, so a key follows each value.
-            match (mem::take(&mut next), entries.last_mut()) {
+            // `mem::take` resets `expected` to `Key`, so a key is expected after each value.
+            match (mem::take(&mut expected), entries.last_mut()) {
                 (ExpectedToken::Key, _) => match word.to_ascii_lowercase().as_str() {
-                    "machine" => next = ExpectedToken::Machine,
+                    "machine" => expected = ExpectedToken::Machine,
                     "default" => entries.push(NetrcEntry::default()),
-                    "login" => next = ExpectedToken::Login,
-                    "password" => next = ExpectedToken::Password,
-                    "account" => next = ExpectedToken::Ignored,
+                    "login" => expected = ExpectedToken::Login,
+                    "password" => expected = ExpectedToken::Password,
+                    "account" => expected = ExpectedToken::Ignored,
                     "macdef" => {
                         in_macro = true;
                         break;
@@ -142,7 +143,7 @@ fn quoted_word(text: &str) -> Option<(String, &str)> {
 mod tests {
     use super::*;
 
-    fn found(text: &str, host: &str, user: Option<&str>) -> Option<(String, String)> {
+    fn find_pair(text: &str, host: &str, user: Option<&str>) -> Option<(String, String)> {
         find(text, host, user)
             .unwrap()
             .map(|found| (found.user, found.password))
@@ -152,31 +153,31 @@ mod tests {
         Some((user.to_owned(), password.to_owned()))
     }
 
-    /// The results match curl 7.88, except that curl gives a user without an entry another user's
-    /// password.
+    /// The results match curl 7.88, except for a user who has no entry: curl then uses the password
+    /// of another user.
     #[test]
     fn hosts_are_looked_up_as_curl_does() {
         let file = "machine other login o password o\nmachine H.example login me password \"p w\\\"x\"\n\
              machine h.example\n  login you\n  password yours # a comment\ndefault login d \
              password d\n";
-        assert_eq!(found(file, "h.example", None), pair("me", "p w\"x"));
-        assert_eq!(found(file, "h.example", Some("you")), pair("you", "yours"));
-        assert_eq!(found(file, "elsewhere.h.example", None), pair("d", "d"));
+        assert_eq!(find_pair(file, "h.example", None), pair("me", "p w\"x"));
+        assert_eq!(find_pair(file, "h.example", Some("you")), pair("you", "yours"));
+        assert_eq!(find_pair(file, "elsewhere.h.example", None), pair("d", "d"));
         assert_eq!(
-            found("machine h password only", "h", None),
+            find_pair("machine h password only", "h", None),
             pair("", "only")
         );
-        assert_eq!(found("machine h login only", "h", None), pair("only", ""));
+        assert_eq!(find_pair("machine h login only", "h", None), pair("only", ""));
         assert_eq!(
-            found("machine ::1 login a password b", "[::1]", None),
+            find_pair("machine ::1 login a password b", "[::1]", None),
             pair("a", "b")
         );
         let file =
             "macdef m\n machine h login mac password mac\n\nmachine h login a account x password b";
-        assert_eq!(found(file, "h", None), pair("a", "b"));
-        assert_eq!(found("machine h login a password b", "i", None), None);
-        assert_eq!(found("machine h login a password b", "h", Some("c")), None);
-        assert_eq!(found("", "h", None), None);
+        assert_eq!(find_pair(file, "h", None), pair("a", "b"));
+        assert_eq!(find_pair("machine h login a password b", "i", None), None);
+        assert_eq!(find_pair("machine h login a password b", "h", Some("c")), None);
+        assert_eq!(find_pair("", "h", None), None);
         assert_eq!(
             find("machine h\nlogin \"a password b", "h", None),
             Err(UnclosedQuote(2))
@@ -186,7 +187,7 @@ mod tests {
     #[test]
     fn a_password_that_looks_like_a_comment_stays_with_its_host() {
         let file = "machine a login u password #abc\nmachine b login v password w # a comment";
-        assert_eq!(found(file, "a", None), pair("u", "#abc"));
-        assert_eq!(found(file, "b", None), pair("v", "w"));
+        assert_eq!(find_pair(file, "a", None), pair("u", "#abc"));
+        assert_eq!(find_pair(file, "b", None), pair("v", "w"));
     }
 }

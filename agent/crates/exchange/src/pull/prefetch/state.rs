@@ -1,4 +1,4 @@
-//! The layers that are fetched ahead, and the clients that they are for.
+//! The state of prefetching, which the loop in `prefetch` shares with the node's pulls.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -15,20 +15,21 @@ use crate::pull::request::ClientIdentity;
 /// The prefetched layers and their clients.
 #[derive(Default)]
 pub(crate) struct Prefetcher {
-    /// Decides which layers to prefetch. It keeps a client's request for one layer as the template
-    /// for the URLs and headers of its other layers.
+    /// Decides which layers to prefetch. It saves a client's request for one layer as the template
+    /// for the URLs and headers of the image's other layers.
     pub(super) planner: Mutex<PrefetchPlanner<ClientIdentity, UpstreamRequest>>,
     /// Wakes the loop in `prefetch` after a change of the planner.
     pub(super) changed: Notify,
-    /// Whether the loop has been started.
+    /// Whether the loop in `prefetch` has been started.
     pub(super) is_running: AtomicBool,
-    /// Complete blobs that their clients have not requested yet. These references keep them from
-    /// being evicted.
+    /// Completely prefetched blobs that their clients have not requested yet. These references keep
+    /// them from being evicted.
     pub(super) unread_blobs: Mutex<BTreeMap<PrefetchId, Arc<Blob>>>,
 }
 
 impl Prefetcher {
-    /// Releases the blobs that no client has requested yet. Returns whether there were any.
+    /// Allows the eviction of the prefetched blobs that no client has requested yet. Returns
+    /// whether there were any.
     pub(crate) fn release_unread(&self) -> bool {
         let unread_blobs = std::mem::take(&mut *lock(&self.unread_blobs));
         !unread_blobs.is_empty()

@@ -1,4 +1,5 @@
-//! Assigns loopback addresses to a registry and its agents, so that each can use the default ports.
+//! Assigns loopback addresses to the registry and the agents of a demo cluster, so that each can
+//! use the default ports.
 //!
 //! On Linux, all of 127.0.0.0/8 is local. On hosts with only 127.0.0.1, the registry and the agents
 //! share that address and use free ports.
@@ -8,27 +9,30 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// The ports of an agent with its own address.
+// The default ports. An agent gets them if they are free at its address.
 const PROXY_PORT: u16 = 65_001;
 const PEER_PORT: u16 = 15_001;
 const GOSSIP_PORT: u16 = 8002;
 const ADMIN_PORT: u16 = 15_003;
 
-/// The /24 networks in 127.77.0.0/16, one for each concurrent cluster.
-const NETWORKS: std::ops::RangeInclusive<u8> = 0..=255;
+/// The third octets of the /24 subnets in 127.77.0.0/16. Each concurrent cluster gets one subnet.
+const THIRD_OCTETS: std::ops::RangeInclusive<u8> = 0..=255;
 
-/// A cluster claims a network by listening on this port at the registry's address.
+/// A cluster claims a subnet by listening on this port at the registry's address.
 const CLAIM_PORT: u16 = PROXY_PORT;
 
-/// The attempts to find a port that is free for both TCP and UDP.
+/// The last octet of the registry's address. Those of the agents follow it.
+const REGISTRY_LAST_OCTET: u8 = 1;
+
+/// The number of attempts to find a port that is free for both TCP and UDP.
 const PORT_TRIES: usize = 100;
 
-/// An address range reserved for one cluster on this machine.
+/// A subnet that is reserved for one cluster on this machine.
 #[derive(Debug)]
 pub struct Subnet {
-    /// The third octet, or `None` if no range could be claimed and the cluster uses 127.0.0.1.
-    network: Option<u8>,
-    /// The listener on [`CLAIM_PORT`] that reserves the range until it is dropped.
+    /// `None` if no subnet could be claimed and the cluster uses 127.0.0.1.
+    third_octet: Option<u8>,
+    /// The listener on [`CLAIM_PORT`] that reserves the subnet until it is dropped.
     _claim: Option<TcpListener>,
 }
 
@@ -46,35 +50,36 @@ pub struct Addresses {
 }
 
 impl Subnet {
-    /// Claims a free range.
+    /// Claims a free subnet.
     ///
-    /// # Errors
-    /// Fails on an unexpected socket error. If all ranges are taken, it falls back to 127.0.0.1.
+    /// # Errors Fails on an unexpected socket error. It is no error if all subnets are taken: the
+    /// cluster then uses 127.0.0.1.
     pub fn claim() -> io::Result<Self> {
-        // The ranges are used in turn, so that late packets of one cluster do not reach the next.
+        // The subnets are used in rotation, so that late packets of one cluster do not reach the
+        // next.
         static NEXT: AtomicU8 = AtomicU8::new(0);
-        for network in NETWORKS.map(|_| NEXT.fetch_add(1, Ordering::Relaxed)) {
-            match TcpListener::bind((loopback_address(Some(network), 1), CLAIM_PORT)) {
+        for third_octet in THIRD_OCTETS.map(|_| NEXT.fetch_add(1, Ordering::Relaxed)) {
+            match TcpListener::bind((loopback_address(Some(third_octet), REGISTRY_LAST_OCTET), CLAIM_PORT)) {
                 Ok(claim) => {
                     return Ok(Self {
-                        network: Some(network),
+                        third_octet: Some(third_octet),
                         _claim: Some(claim),
                     });
                 }
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
                     return Ok(Self {
-                        network: None,
+                        third_octet: None,
                         _claim: None,
                     });
                 }
                 Err(error) => return Err(error),
             }
         }
-        // No range was free, perhaps because another process listens on `CLAIM_PORT` on all
+        // No subnet was free, perhaps because another process listens on `CLAIM_PORT` on all
         // addresses.
         Ok(Self {
-            network: None,
+            third_octet: None,
             _claim: None,
         })
     }
@@ -82,25 +87,24 @@ impl Subnet {
     /// Returns the address for the registry.
     #[must_use]
     pub fn registry_ip(&self) -> IpAddr {
-        loopback_address(self.network, 1)
+        loopback_address(self.third_octet, REGISTRY_LAST_OCTET)
     }
 
-    /// Returns addresses for up to 253 agents, preferring the default ports. The registry's port is
-    /// excluded, because an agent refuses to connect to a local address with one of its own port
-    /// numbers.
+    /// Returns addresses for `count` agents, but at most for 253, and prefers the default ports. No
+    /// agent gets the registry's port number, because an agent refuses to connect to a local
+    /// address on a port number that it listens on itself.
     pub(super) fn agent_addresses(
         &self,
         count: usize,
         registry_port: u16,
     ) -> io::Result<Vec<Addresses>> {
         let mut taken = BTreeSet::new();
-        // The last octet 1 is the registry's.
-        let last_octets = 2..=u8::MAX - 1;
+        let last_octets = REGISTRY_LAST_OCTET + 1..=u8::MAX - 1;
         last_octets
             .take(count)
-            .map(|last| {
+            .map(|last_octet| {
                 Addresses::choose(
-                    loopback_address(self.network, last),
+                    loopback_address(self.third_octet, last_octet),
                     registry_port,
                     &mut taken,
                 )
@@ -109,10 +113,10 @@ impl Subnet {
     }
 }
 
-/// Returns the address with the `last` octet in a cluster's network, or 127.0.0.1 without one.
-fn loopback_address(network: Option<u8>, last: u8) -> IpAddr {
-    match network {
-        Some(network) => Ipv4Addr::new(127, 77, network, last).into(),
+/// Returns an address in a cluster's subnet, or 127.0.0.1 if the cluster has no subnet.
+fn loopback_address(third_octet: Option<u8>, last_octet: u8) -> IpAddr {
+    match third_octet {
+        Some(third_octet) => Ipv4Addr::new(127, 77, third_octet, last_octet).into(),
         None => Ipv4Addr::LOCALHOST.into(),
     }
 }
@@ -133,7 +137,8 @@ impl Addresses {
 }
 
 /// Finds a port on `ip` that is free for TCP and UDP, is not `registry_port` and is not in `taken`,
-/// and adds it to `taken`. The port is not reserved, so the agent may still report a conflict.
+/// and adds it to `taken`. The port is not reserved, so another process may still take it before
+/// the agent binds it.
 fn find_free_port(
     ip: IpAddr,
     preferred: u16,
@@ -164,25 +169,28 @@ fn find_free_port(
 mod tests {
     use super::*;
 
+    /// No socket gets the port 0, so as the registry's port it excludes none.
+    const NO_REGISTRY_PORT: u16 = 0;
+
     #[test]
-    fn two_clusters_have_nothing_in_common() {
+    fn two_clusters_share_no_socket_address() {
         let one = Subnet::claim().unwrap();
         let other = Subnet::claim().unwrap();
-        let all: Vec<Addresses> = [
-            one.agent_addresses(5, 0).unwrap(),
-            other.agent_addresses(5, 0).unwrap(),
+        let agents: Vec<Addresses> = [
+            one.agent_addresses(5, NO_REGISTRY_PORT).unwrap(),
+            other.agent_addresses(5, NO_REGISTRY_PORT).unwrap(),
         ]
         .concat();
-        let sockets = all
+        let sockets = agents
             .iter()
-            .flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin]);
+            .flat_map(|agent| [agent.proxy, agent.peer, agent.gossip, agent.admin]);
         assert_eq!(sockets.clone().collect::<BTreeSet<_>>().len(), 40);
         assert!(
             sockets
                 .clone()
                 .all(|socket| socket.ip().is_loopback() && socket.port() != 0)
         );
-        if one.network.is_some() && other.network.is_some() {
+        if one.third_octet.is_some() && other.third_octet.is_some() {
             assert_ne!(one.registry_ip(), other.registry_ip());
         }
     }
@@ -190,13 +198,13 @@ mod tests {
     #[test]
     fn all_agents_fit_on_one_address() {
         let subnet = Subnet {
-            network: None,
+            third_octet: None,
             _claim: None,
         };
-        let all = subnet.agent_addresses(10, 0).unwrap();
-        let sockets: BTreeSet<_> = all
+        let agents = subnet.agent_addresses(10, NO_REGISTRY_PORT).unwrap();
+        let sockets: BTreeSet<_> = agents
             .iter()
-            .flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin])
+            .flat_map(|agent| [agent.proxy, agent.peer, agent.gossip, agent.admin])
             .collect();
         assert_eq!(sockets.len(), 40);
         assert!(
@@ -212,7 +220,7 @@ mod tests {
         let udp = UdpSocket::bind((ip, 0)).unwrap();
         let address = udp.local_addr().unwrap();
         assert_ne!(
-            find_free_port(ip, address.port(), 0, &mut BTreeSet::new()).unwrap(),
+            find_free_port(ip, address.port(), NO_REGISTRY_PORT, &mut BTreeSet::new()).unwrap(),
             address
         );
     }
