@@ -1,4 +1,5 @@
-//! `/api/v1/members`: this node's view of the cluster, including addresses that do not respond.
+//! `/api/v1/members`: this node's view of the cluster, including the bootstrap addresses at which
+//! no member is known.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,7 +9,7 @@ use darter_swarm::wire::MemberName;
 use darter_tracker::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 
-/// The state of a member.
+/// What an entry of the list stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum MemberStatus {
@@ -21,21 +22,21 @@ pub(crate) enum MemberStatus {
     AddressWithoutMember,
 }
 
-/// One list entry. A silent entry has only an address.
+/// One entry of the list.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberView {
     pub(crate) state: MemberStatus,
-    /// The gossip address.
     #[serde(rename = "gossip")]
     pub(crate) gossip_address: SocketAddr,
-    /// `None` for a silent entry.
+    /// `None` for an address without a member.
     #[serde(flatten)]
     pub(crate) details: Option<MemberDetails>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberDetails {
-    /// The member's `node.name`. Omitted if it has not sent one, as with an earlier release.
+    /// The member's `node.name`. Omitted if the member has not sent its name, as members of earlier
+    /// releases do not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     /// The address at which the member serves pieces. It identifies the member in the admin port's
@@ -46,26 +47,27 @@ pub(crate) struct MemberDetails {
     pub(crate) role: Role,
     /// A number shared by members with the same `node.zone`, or 0 for no zone.
     pub(crate) zone: u16,
-    /// The name of the zone.
+    /// The member's `node.zone`. Omitted if it has none, or has not sent it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) zone_name: Option<String>,
-    /// The member's epoch: the time of its start in milliseconds since 1970, or more if its clock
-    /// went back.
+    /// The member's epoch: the time of its start in milliseconds since 1970, or a greater number if
+    /// its clock has been set back since an earlier start.
     epoch: u64,
 }
 
-/// Lists this node, then the other members by address, then the silent addresses.
+/// Lists this node, then the other members by address, then the bootstrap addresses without a
+/// member.
 pub(super) fn views(
     roster: &Roster,
     bootstrap_addresses: &BTreeSet<SocketAddr>,
-    name: impl Fn(&NodeId) -> Option<MemberName>,
+    name_of: impl Fn(&NodeId) -> Option<MemberName>,
 ) -> Vec<MemberView> {
     let mut others: Vec<&Member> = roster.other_members.values().collect();
     others.sort_by_key(|member| member.gossip_address);
     let others = others
         .into_iter()
-        .map(|member| member_view(MemberStatus::Alive, member, name(&member.id)));
-    let silent =
+        .map(|member| member_view(MemberStatus::Alive, member, name_of(&member.id)));
+    let without_member =
         addresses_without_member(roster, bootstrap_addresses).map(|gossip_address| MemberView {
             state: MemberStatus::AddressWithoutMember,
             gossip_address,
@@ -74,20 +76,19 @@ pub(super) fn views(
     std::iter::once(member_view(
         MemberStatus::Me,
         &roster.me,
-        name(&roster.me.id),
+        name_of(&roster.me.id),
     ))
     .chain(others)
-    .chain(silent)
+    .chain(without_member)
     .collect()
 }
 
-/// Returns the `bootstrap_addresses` at which no member is known. Those addresses come from
-/// discovery, and an agent contacts them to join the cluster.
+/// Returns the `bootstrap_addresses` at which no member is known.
 pub(super) fn addresses_without_member<'a>(
     roster: &Roster,
     bootstrap_addresses: &'a BTreeSet<SocketAddr>,
 ) -> impl Iterator<Item = SocketAddr> + use<'a> {
-    let members: BTreeSet<SocketAddr> = roster
+    let member_addresses: BTreeSet<SocketAddr> = roster
         .other_members
         .values()
         .chain([&roster.me])
@@ -96,7 +97,7 @@ pub(super) fn addresses_without_member<'a>(
     bootstrap_addresses
         .iter()
         .copied()
-        .filter(move |address| !members.contains(address))
+        .filter(move |address| !member_addresses.contains(address))
 }
 
 /// Returns the entry of a member, with the names of its node and its zone if it has sent them.
@@ -140,12 +141,12 @@ mod tests {
 
     /// Returns the member whose IP address ends in the octet `last`.
     fn member(last: u8) -> Member {
-        let at = |port| SocketAddr::from(([10, 0, 0, last], port));
+        let address = |port| SocketAddr::from(([10, 0, 0, last], port));
         let id = NodeId::from_bytes([last; 16]);
         Member {
             id,
-            gossip_address: at(8002),
-            peer_address: at(15001),
+            gossip_address: address(8002),
+            peer_address: address(15001),
             epoch: 5,
             role: Role::Seed,
             zone: 0,
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_addresses_are_listed_too() {
+    fn addresses_without_a_member_are_listed_too() {
         let other_members = [3, 2].map(|last| (member(last).id, member(last))).into();
         let roster = Roster {
             me: member(1),
@@ -167,17 +168,18 @@ mod tests {
             })
         };
         let views = serde_json::to_value(views(&roster, &bootstrap_addresses, name)).unwrap();
-        let of = |last: u8, state: &str| {
+        let entry_json = |last: u8, state: &str| {
             json!({
                 "state": state, "gossip": format!("10.0.0.{last}:8002"),
                 "peer": format!("10.0.0.{last}:15001"),
                 "node": format!("{last:02x}").repeat(4), "role": "seed", "zone": 0, "epoch": 5,
             })
         };
-        let mut two = of(2, "alive");
+        let mut two = entry_json(2, "alive");
         (two["name"], two["zone_name"]) = ("two".into(), "room-1".into());
         let expected = json!([
-            of(1, "me"), two, of(3, "alive"), {"state": "silent", "gossip": "10.0.0.9:8002"}
+            entry_json(1, "me"), two, entry_json(3, "alive"),
+            {"state": "silent", "gossip": "10.0.0.9:8002"}
         ]);
         assert_eq!(views, expected);
     }

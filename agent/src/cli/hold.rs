@@ -1,7 +1,9 @@
-//! `darter hold`: shows on how many nodes each entry of `hold` is ready, or waits until all are.
+//! `darter hold`: shows on how many nodes each entry of `hold` is ready, or waits until every entry
+//! is ready on all of its nodes.
 //!
 //! `hold` is a section of the configuration. Each of its *entries* is an image, a model or a file
-//! that chosen nodes must always have.
+//! that chosen nodes must always have. On Kubernetes, the configuration is in a ConfigMap of the
+//! Helm chart, which the agent's pod mounts.
 
 use std::process::ExitCode;
 use std::sync::Once;
@@ -22,14 +24,14 @@ use crate::hold::EntryView;
 /// The interval between two polls, each of which makes the agent ask all members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval at which a wait shows its progress.
+/// The interval at which `--wait` shows its progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The key of the configuration file in the chart's ConfigMap.
-const CONFIG_KEY: &str = "agent.yaml";
+/// The key under which the ConfigMap has the configuration file.
+const CONFIG_MAP_KEY: &str = "agent.yaml";
 
 /// The error for entries that the pod's ConfigMap has, but that the agent has not applied yet.
-const AWAITS_CONFIG_MAP: &str = "this agent does not follow the newest ConfigMap yet";
+const CONFIG_MAP_NOT_APPLIED: &str = "this agent does not follow the newest ConfigMap yet";
 
 /// Arguments of `darter hold`.
 #[derive(Clone, Debug, clap::Args)]
@@ -55,43 +57,48 @@ pub struct HoldArgs {
 /// The conditions under which `--wait` accepts an entry as ready.
 pub(super) struct Freshness {
     /// The longest allowed time since a node last asked the entry's upstream for its current
-    /// version.
+    /// revision.
     age_max: Duration,
     /// The hash of the configuration file whose entries the agent must have applied. It is `None`
     /// if there is no ConfigMap to read that file from.
-    config: Option<blake3::Hash>,
-    /// Whether that file has no entries, so that the wait is for their removal.
-    is_empty: bool,
+    config_hash: Option<blake3::Hash>,
+    /// Whether that file has no entries, so that `--wait` waits until the agent has removed its
+    /// earlier ones.
+    has_no_entries: bool,
 }
 
 /// Prints the entries, after waiting for them if so asked.
 ///
 /// # Errors
-/// Fails if the agent does not answer or lacks an entry, or if the wait times out. A missing answer
-/// or entry may be due to an upgrade, so `--wait` then tries again, unless the pod's ConfigMap
-/// lacks the entry too. `--wait` also fails if the ConfigMap's file is not YAML.
+/// Fails if the agent does not answer or lacks an entry, or if the wait times out. The agent may
+/// fail to answer or lack an entry only because it is being upgraded, so `--wait` tries again in
+/// those cases, unless the pod's ConfigMap lacks the entry too. `--wait` also fails if the
+/// ConfigMap's file is not YAML.
 pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
-    let began = Instant::now();
-    let mut next_report = began + POLL_INTERVAL;
+    let started_at = Instant::now();
+    let mut next_report_at = started_at + POLL_INTERVAL;
     loop {
-        let newest = match args.wait {
-            Some(_) => newest_config(&args.pod).await,
+        let config_map_text = match args.wait {
+            Some(_) => read_config_from_config_map(&args.pod).await,
             None => None,
         };
-        let count = newest
+        let entry_count = config_map_text
             .as_ref()
             .map(|config| count_entries(config, &args.names));
-        let is_empty = count.transpose()? == Some(0);
+        let has_no_entries = entry_count.transpose()? == Some(0);
         let freshness = args.wait.map(|_| Freshness {
-            config: newest.as_ref().map(|text| blake3::hash(text.as_bytes())),
-            // Every node must check its upstream after this command has begun.
-            age_max: began.elapsed(),
-            is_empty,
+            config_hash: config_map_text
+                .as_ref()
+                .map(|text| blake3::hash(text.as_bytes())),
+            // This age means that every node must have checked the entry's upstream since this
+            // command started.
+            age_max: started_at.elapsed(),
+            has_no_entries,
         });
         let views = entries(&args.agent, &args.names, freshness).await;
-        let is_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
-        let is_last_poll = args.wait.is_none_or(|wait| began.elapsed() >= wait);
-        if is_last_poll || views.as_ref().is_ok_and(is_ready) {
+        let are_all_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
+        let is_last_poll = args.wait.is_none_or(|wait| started_at.elapsed() >= wait);
+        if is_last_poll || views.as_ref().is_ok_and(are_all_ready) {
             // The error may be that no entries are left. The files of removed entries may still
             // take space, so that space is shown with the error.
             if views.is_err()
@@ -100,7 +107,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
                 print_error(&space);
             }
             let views = views?;
-            let printed = if args.json {
+            let exit_code = if args.json {
                 print(&sanitized_json(&serde_json::to_value(&views)?))
             } else {
                 let mut lines = Vec::from_iter(views.iter().flat_map(EntryView::lines));
@@ -110,11 +117,14 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
                 lines.extend(folder_space_summary(&args.agent).await);
                 print(&lines.join("\n"))
             };
-            ensure!(args.wait.is_none() || is_ready(&views), "not ready in time");
-            return Ok(printed);
+            ensure!(
+                args.wait.is_none() || are_all_ready(&views),
+                "not ready in time"
+            );
+            return Ok(exit_code);
         }
-        if Instant::now() >= next_report {
-            next_report = Instant::now() + REPORT_INTERVAL;
+        if Instant::now() >= next_report_at {
+            next_report_at = Instant::now() + REPORT_INTERVAL;
             let report = match views {
                 Ok(views) => text(&views),
                 Err(error) => error.to_string(),
@@ -125,12 +135,13 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Reads the configuration in the pod's ConfigMap from the API server. The kubelet takes a minute
-/// or more to update the mounted file, and a deployment script must not mistake the old entries for
-/// the new ones. Returns `None` if the pod names no ConfigMap, or the file cannot be read from it.
-async fn newest_config(pod: &PodEnvironment) -> Option<String> {
+/// Reads the configuration in the pod's ConfigMap from the Kubernetes API server, and not from the
+/// mounted file. The kubelet takes a minute or more to update that file, and a deployment script
+/// must not mistake the old entries for the new ones. Returns `None` if the pod names no ConfigMap,
+/// or the file cannot be read from it.
+async fn read_config_from_config_map(pod: &PodEnvironment) -> Option<String> {
     static WARNING: Once = Once::new();
-    match kubernetes::config_map_value(pod.pod_config_map.as_ref()?, CONFIG_KEY).await {
+    match kubernetes::config_map_value(pod.pod_config_map.as_ref()?, CONFIG_MAP_KEY).await {
         Ok(text) => text,
         Err(error) => {
             WARNING.call_once(|| print_error(&format!("the entries may be out of date: {error}")));
@@ -151,7 +162,8 @@ fn count_entries(config: &str, names: &[String]) -> anyhow::Result<usize> {
 }
 
 /// Returns the entries with these names, or all if `names` is empty. `freshness` is `None` unless
-/// the command waits. Having no entries is an error, unless the wait is for their removal.
+/// the command waits. It is an error if the agent has no entries, unless `freshness` says that the
+/// ConfigMap has none either.
 pub(super) async fn entries(
     agent: &AdminArgs,
     names: &[String],
@@ -160,11 +172,11 @@ pub(super) async fn entries(
     let age_max = freshness.as_ref().map(|freshness| freshness.age_max);
     let may_be_empty = freshness
         .as_ref()
-        .is_some_and(|freshness| freshness.is_empty);
-    let config = freshness.and_then(|freshness| freshness.config);
+        .is_some_and(|freshness| freshness.has_no_entries);
+    let config_hash = freshness.and_then(|freshness| freshness.config_hash);
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(age_max.map(|age| ("age_max_ms", age.as_millis().to_string())))
-        .extend_pairs(config.map(|hash| ("config", hash.to_string())))
+        .extend_pairs(config_hash.map(|hash| ("config", hash.to_string())))
         .extend_pairs(names.iter().map(|name| ("name", name)))
         .finish();
     let path = format!("/api/v1/hold?{query}");
@@ -174,8 +186,8 @@ pub(super) async fn entries(
     }
     let is_missing = |name: &&String| views.iter().all(|view| view.name != **name);
     let missing = names.iter().find(is_missing);
-    if config.is_some() && (missing.is_some() || views.is_empty()) {
-        bail!(AWAITS_CONFIG_MAP);
+    if config_hash.is_some() && (missing.is_some() || views.is_empty()) {
+        bail!(CONFIG_MAP_NOT_APPLIED);
     }
     if let Some(name) = missing {
         bail!("this agent's configuration has no entry {name} in hold");
@@ -188,8 +200,8 @@ pub(super) async fn entries(
     Ok(views)
 }
 
-/// Says how much space the entries that are stored as folders of plain files take on the agent's
-/// node. Returns `None` if they take none, or if the agent is of a release that does not say.
+/// Says how much space the held folders take on the agent's node. Returns `None` if they take none,
+/// or if the agent does not report it, as an earlier release does not.
 pub(super) async fn folder_space_summary(agent: &AdminArgs) -> Option<String> {
     let space = agent.get("/api/v1/folders").await.ok()?;
     Some(sanitized(space["summary"].as_str()?).into_owned())
@@ -206,17 +218,19 @@ mod tests {
 
     #[test]
     fn a_wait_fails_at_once_for_entries_that_the_config_map_lacks() {
-        let listed = "hold: {a: {source: alpine}}";
-        for (config, name, count) in [
-            (listed, None, Some(1)),
-            (listed, Some("a"), Some(1)),
-            (listed, Some("b"), None),
+        let with_entry_a = "hold: {a: {source: alpine}}";
+        // `name` is the entry that the command names, if any. A count of `None` means a failure.
+        for (config, name, expected_count) in [
+            (with_entry_a, None, Some(1)),
+            (with_entry_a, Some("a"), Some(1)),
+            (with_entry_a, Some("b"), None),
             ("hold: {}", None, Some(0)),
             ("drain: 5s", None, Some(0)),
             ("drain: 5s", Some("a"), None),
         ] {
             let names = Vec::from_iter(name.map(str::to_owned));
-            assert_eq!(count_entries(config, &names).ok(), count, "{config}");
+            let count = count_entries(config, &names).ok();
+            assert_eq!(count, expected_count, "{config}");
         }
     }
 }

@@ -3,10 +3,10 @@
 //! Two members are *neighbours* if the home has introduced them to each other, so that they
 //! exchange the task's pieces. A member's *degree* is the number of its neighbours.
 //!
-//! The few nodes with too few neighbours finish last and determine when the whole swarm is done,
-//! while more than [`DEGREE`] neighbours bring no speedup. Traffic between zones is billed, so no
-//! edge leaves a zone. The home decides separately which pieces cross between zones
-//! (`home::swarm::imports`).
+//! The degrees are balanced because a node with too few neighbours finishes last, and so determines
+//! when the whole swarm is done, while more than [`DEGREE`] neighbours bring no speedup. Traffic
+//! between zones is billed, so no edge leaves a zone. The home decides separately which pieces
+//! cross between zones (`home::swarm::imports`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use darter_tracker::NodeId;
 use rand::{Rng, RngExt as _};
 
-/// Target number of neighbours. More bring no speedup. With 16, some of a thousand nodes have
-/// mostly slow neighbours and finish later than the rest.
+/// The number of neighbours that a member should have. With only 16, some nodes in a swarm of a
+/// thousand have mostly slow neighbours and finish later than the rest.
 pub const DEGREE: usize = 20;
 
-/// Neighbours that a newcomer to a large swarm gets immediately. It gains the rest as later members
-/// are introduced to it. If it got all at once, only the most recent members would have free
-/// capacity. The graph would become a chain, and a piece would need many hops to cross it.
+/// The number of neighbours that a newcomer to a large swarm gets immediately. It gains the rest as
+/// later members are introduced to it. If it got all at once, only the most recent members would
+/// still be below [`DEGREE_MAX`], and so could be introduced to the next newcomer. The graph would
+/// become a chain, and a piece would need many hops to cross it.
 pub const NEWCOMER_DEGREE: usize = DEGREE / 2;
 
 /// A member with this many neighbours is not introduced further. Otherwise the first member would
@@ -34,8 +35,9 @@ pub type Zone = u16;
 #[derive(Debug, Default)]
 pub struct Introductions {
     members: BTreeMap<NodeId, GraphMember>,
-    /// Members that can take more neighbours, by zone and in random order.
-    open: BTreeMap<Zone, BTreeSet<(u64, NodeId)>>,
+    /// The *open* members of each zone, which are those with fewer than [`DEGREE_MAX`] neighbours.
+    /// Each comes with its `sort_key`, so that they are in random order.
+    open_by_zone: BTreeMap<Zone, BTreeSet<(u64, NodeId)>>,
 }
 
 #[derive(Debug)]
@@ -47,7 +49,7 @@ struct GraphMember {
 }
 
 impl Introductions {
-    /// Adds a member, unless it is already present.
+    /// Adds a member, unless it is already present. `sort_key` must be random.
     pub fn insert(&mut self, node: NodeId, zone: Zone, sort_key: u64) {
         if let Entry::Vacant(entry) = self.members.entry(node) {
             entry.insert(GraphMember {
@@ -55,11 +57,14 @@ impl Introductions {
                 sort_key,
                 neighbours: BTreeSet::new(),
             });
-            self.open.entry(zone).or_default().insert((sort_key, node));
+            self.open_by_zone
+                .entry(zone)
+                .or_default()
+                .insert((sort_key, node));
         }
     }
 
-    /// Removes a member.
+    /// Removes a member, which leaves each of its neighbours open.
     pub fn remove(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else {
             return;
@@ -67,26 +72,26 @@ impl Introductions {
         for other in member.neighbours.clone() {
             if let Some(member) = self.members.get_mut(&other) {
                 member.neighbours.remove(&node);
-                self.open
+                self.open_by_zone
                     .entry(member.zone)
                     .or_default()
                     .insert((member.sort_key, other));
             }
         }
         if let Some(member) = self.members.remove(&node) {
-            self.close(member.zone, (member.sort_key, node));
+            self.remove_from_open(member.zone, (member.sort_key, node));
         }
     }
 
     /// Returns the neighbours of `node`, except those in `excluded`.
     #[must_use]
     pub fn neighbours_of(&self, node: NodeId, excluded: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let known = self
+        let neighbours = self
             .members
             .get(&node)
             .into_iter()
             .flat_map(|member| &member.neighbours);
-        known
+        neighbours
             .filter(|other| !excluded.contains(*other))
             .copied()
             .collect()
@@ -104,13 +109,14 @@ impl Introductions {
         let Some(member) = self.members.get(&node) else {
             return Vec::new();
         };
-        let known = &member.neighbours;
-        let eligible =
-            |other: &NodeId| *other != node && !known.contains(other) && !excluded.contains(other);
-        let wanted = degree.saturating_sub(known.len());
+        let neighbours = &member.neighbours;
+        let is_eligible = |other: &NodeId| {
+            *other != node && !neighbours.contains(other) && !excluded.contains(other)
+        };
+        let wanted_count = degree.saturating_sub(neighbours.len());
         let mut chosen = BTreeSet::new();
-        if let Some(open) = self.open.get(&member.zone) {
-            sample(open, wanted, eligible, &mut chosen, rng);
+        if let Some(open) = self.open_by_zone.get(&member.zone) {
+            choose_randomly(open, wanted_count, is_eligible, &mut chosen, rng);
         }
         for other in &chosen {
             self.add_edge(node, *other);
@@ -128,37 +134,38 @@ impl Introductions {
         if member.neighbours.len() >= DEGREE_MAX {
             let zone = member.zone;
             let entry = (member.sort_key, node);
-            self.close(zone, entry);
+            self.remove_from_open(zone, entry);
         }
     }
 
-    /// Excludes a member from further introductions.
-    fn close(&mut self, zone: Zone, entry: (u64, NodeId)) {
-        if let Some(open) = self.open.get_mut(&zone) {
+    /// Keeps a member from being chosen as a new neighbour. `entry` is its sort key and its ID.
+    fn remove_from_open(&mut self, zone: Zone, entry: (u64, NodeId)) {
+        if let Some(open) = self.open_by_zone.get_mut(&zone) {
             open.remove(&entry);
             if open.is_empty() {
-                self.open.remove(&zone);
+                self.open_by_zone.remove(&zone);
             }
         }
     }
 }
 
-/// Adds random members of `open` to `chosen` until it has `wanted` entries.
-fn sample(
+/// Adds random members of `open` to `chosen` until it has `wanted_count` entries.
+fn choose_randomly(
     open: &BTreeSet<(u64, NodeId)>,
-    wanted: usize,
-    eligible: impl Fn(&NodeId) -> bool,
+    wanted_count: usize,
+    is_eligible: impl Fn(&NodeId) -> bool,
     chosen: &mut BTreeSet<NodeId>,
     rng: &mut impl Rng,
 ) {
-    while chosen.len() < wanted {
+    while chosen.len() < wanted_count {
         // Take the first eligible member at or after a random sort key, wrapping around.
-        let first = (rng.random(), NodeId::from_bytes([0; NodeId::BYTES]));
-        let mut ring = open
-            .range(first..)
-            .chain(open.range(..first))
+        let start = (rng.random(), NodeId::from_bytes([0; NodeId::BYTES]));
+        let mut candidates = open
+            .range(start..)
+            .chain(open.range(..start))
             .map(|(_, node)| node);
-        let Some(next) = ring.find(|node| eligible(node) && !chosen.contains(*node)) else {
+        let Some(next) = candidates.find(|node| is_eligible(node) && !chosen.contains(*node))
+        else {
             return;
         };
         chosen.insert(*next);
@@ -171,7 +178,7 @@ mod tests {
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
 
-    fn nodes(count: u16, zone_of: impl Fn(u16) -> Zone) -> (Introductions, Vec<NodeId>) {
+    fn graph_of(count: u16, zone_of: impl Fn(u16) -> Zone) -> (Introductions, Vec<NodeId>) {
         let mut graph = Introductions::default();
         let mut rng = StdRng::seed_from_u64(5);
         let nodes: Vec<NodeId> = (0..count)
@@ -184,73 +191,82 @@ mod tests {
         (graph, nodes)
     }
 
-    fn count(graph: &Introductions, node: NodeId, is: impl Fn(Zone) -> bool) -> usize {
+    fn count_neighbours(
+        graph: &Introductions,
+        node: NodeId,
+        is_in_counted_zone: impl Fn(Zone) -> bool,
+    ) -> usize {
         graph.members[&node]
             .neighbours
             .iter()
-            .filter(|other| is(graph.members[*other].zone))
+            .filter(|other| is_in_counted_zone(graph.members[*other].zone))
             .count()
     }
 
     #[test]
     fn degrees_are_balanced_and_edges_are_mutual() {
-        let (mut graph, nodes) = nodes(500, |_| 0);
+        let (mut graph, nodes) = graph_of(500, |_| 0);
         let mut rng = StdRng::seed_from_u64(6);
         for node in &nodes {
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
-            let known = graph.neighbours_of(*node, &BTreeSet::new());
-            // A member has fewer neighbours only if it already knows every member that can take
-            // more.
-            let knows_all = graph.open[&0]
+            let neighbours = graph.neighbours_of(*node, &BTreeSet::new());
+            // A member has fewer than `DEGREE` neighbours only if every open member is its
+            // neighbour already.
+            let knows_all = graph.open_by_zone[&0]
                 .iter()
-                .all(|(_, other)| other == node || known.contains(other));
-            let min = if knows_all { DEGREE * 4 / 5 } else { DEGREE };
-            assert!((min..=DEGREE_MAX).contains(&known.len()), "{}", known.len());
+                .all(|(_, other)| other == node || neighbours.contains(other));
+            let degree_min = if knows_all { DEGREE * 4 / 5 } else { DEGREE };
             assert!(
-                known
+                (degree_min..=DEGREE_MAX).contains(&neighbours.len()),
+                "{}",
+                neighbours.len()
+            );
+            assert!(
+                neighbours
                     .iter()
                     .all(|other| graph.members[other].neighbours.contains(node))
             );
         }
-        let gone = nodes[7];
-        graph.remove(gone);
+        let removed = nodes[7];
+        graph.remove(removed);
         assert!(
             graph
                 .members
                 .values()
-                .all(|member| !member.neighbours.contains(&gone))
+                .all(|member| !member.neighbours.contains(&removed))
         );
-        let open = graph
+        let open_count = graph
             .members
             .values()
             .filter(|member| member.neighbours.len() < DEGREE_MAX)
             .count();
         assert_eq!(
-            (graph.open[&0].len(), graph.members.len()),
-            (open, 499),
+            (graph.open_by_zone[&0].len(), graph.members.len()),
+            (open_count, 499),
             "members below the limit are open"
         );
     }
 
     #[test]
     fn neighbours_share_a_zone() {
-        let (graph, nodes) = nodes(90, |number| 1 + number % 3);
+        let (graph, nodes) = graph_of(90, |number| 1 + number % 3);
         for node in &nodes {
             let zone = graph.members[node].zone;
-            assert!(count(&graph, *node, |of| of == zone) >= DEGREE);
-            assert_eq!(count(&graph, *node, |of| of != zone), 0);
+            assert!(count_neighbours(&graph, *node, |other| other == zone) >= DEGREE);
+            assert_eq!(count_neighbours(&graph, *node, |other| other != zone), 0);
         }
     }
 
     #[test]
     fn excluded_members_are_not_introduced() {
-        let (mut graph, nodes) = nodes(3, |_| 0);
+        let (mut graph, nodes) = graph_of(3, |_| 0);
         let newcomer = NodeId::from_bytes([1; 16]);
         let mut rng = StdRng::seed_from_u64(6);
-        graph.insert(newcomer, 0, 1);
-        let unwanted = BTreeSet::from([nodes[0], nodes[1]]);
+        let (zone, sort_key) = (0, 1);
+        graph.insert(newcomer, zone, sort_key);
+        let first_two = BTreeSet::from([nodes[0], nodes[1]]);
         assert_eq!(
-            graph.introduce(newcomer, DEGREE, &unwanted, &mut rng),
+            graph.introduce(newcomer, DEGREE, &first_two, &mut rng),
             [nodes[2]]
         );
         let excluded = BTreeSet::from([newcomer]);

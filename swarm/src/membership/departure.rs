@@ -1,50 +1,50 @@
-//! Schedules the messages in which a member announces that it leaves the cluster. They are repeated
-//! because datagrams get lost.
+//! Schedules the messages in which this member announces that it is leaving the cluster. They are
+//! repeated because datagrams get lost.
 
 use std::time::{Duration, Instant};
 
-/// The number of announcements. Each goes to five members.
-const ANNOUNCEMENTS: u32 = 3;
-/// The interval between announcements.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// The number of announcements. Each is one round of gossip, which goes to up to five members.
+const ANNOUNCEMENT_COUNT: u32 = 3;
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The remaining announcements.
+/// The schedule of the announcements that remain to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Departure {
-    due: Option<Instant>,
+    next_due_at: Option<Instant>,
     /// `None` until the member starts leaving.
-    remaining: Option<u32>,
+    remaining_count: Option<u32>,
 }
 
 impl Departure {
-    /// Records the first announcement.
+    /// Starts the schedule. The caller sends the first announcement itself, at `now`.
     pub(super) fn begin(&mut self, now: Instant) {
-        self.due = Some(now + INTERVAL);
-        self.remaining = Some(ANNOUNCEMENTS - 1);
+        self.next_due_at = Some(now + ANNOUNCEMENT_INTERVAL);
+        self.remaining_count = Some(ANNOUNCEMENT_COUNT - 1);
     }
 
     /// Whether this member is leaving, or has left.
     pub(super) fn is_leaving(&self) -> bool {
-        self.remaining.is_some()
+        self.remaining_count.is_some()
     }
 
     pub(super) fn next_announcement_at(&self) -> Option<Instant> {
-        self.due
+        self.next_due_at
     }
 
-    /// Returns whether an announcement is due, and schedules the next one if so.
+    /// Returns whether an announcement is due, which the caller must then send, and schedules the
+    /// next one.
     pub(super) fn take_due_announcement(&mut self, now: Instant) -> bool {
-        if self.due.is_none_or(|due| now < due) {
+        if self.next_due_at.is_none_or(|due_at| now < due_at) {
             return false;
         }
-        let remaining = self.remaining.unwrap_or(0);
-        if remaining == 0 {
-            self.due = None;
-            self.remaining = Some(0);
+        let remaining_count = self.remaining_count.unwrap_or(0);
+        if remaining_count == 0 {
+            self.next_due_at = None;
+            self.remaining_count = Some(0);
             return false;
         }
-        self.due = Some(now + INTERVAL);
-        self.remaining = Some(remaining - 1);
+        self.next_due_at = Some(now + ANNOUNCEMENT_INTERVAL);
+        self.remaining_count = Some(remaining_count - 1);
         true
     }
 }

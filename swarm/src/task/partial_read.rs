@@ -1,6 +1,7 @@
-//! Decides which pieces are fetched: all, the ranges that readers request, or a window ahead of the
-//! readers. A *reader* is a response that is being streamed to a client. A pull has a window if the
-//! disk is too slow to keep its pieces (`node::transient`).
+//! Decides which pieces are fetched: all, the ranges that readers request, or a *window*, which
+//! ends a number of pieces ahead of the readers. A pull has a window if the disk is too slow to
+//! store its pieces (`node::transient`). A pull that does not want all pieces is a *partial read*,
+//! which has nothing to do with the parts of a file.
 
 use std::time::Instant;
 
@@ -8,26 +9,31 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange};
 
 use super::Downloader;
 
-/// The length of a window, divided by this, is the step by which it moves. Moving it piece by piece
-/// would make runs and batches short.
-const WINDOW_STEPS: u32 = 8;
+/// A window moves in steps, of which this many make up its length. Moving it piece by piece would
+/// make runs and batches short.
+const STEPS_PER_WINDOW: u32 = 8;
 
 impl Downloader {
-    /// Sets the pieces that readers want. `None`, the default, means all. Transfers in flight run
-    /// to completion. A pull with a window ignores this.
+    /// Sets the pieces that readers want. `None`, the default, means all. Transfers of pieces that
+    /// are no longer wanted are not cancelled. A pull with a window ignores this call.
     pub fn set_wanted_pieces(&mut self, wanted: Option<Bitmap>, now: Instant) {
         if self.readers.window_piece_count.is_none() {
             self.apply_wanted_pieces(wanted, now);
         }
     }
 
-    /// Makes `home` the pull's only home, and fetches only about `window` pieces ahead of the
-    /// readers from now on. The caller passes this node's own id, because a pull that keeps no
-    /// pieces has nothing to share, and gets a private home on its own node.
-    pub(crate) fn set_private_home_and_window(&mut self, home: NodeId, window: u32, now: Instant) {
+    /// Makes `home` the pull's only home, and fetches only about `window_piece_count` pieces ahead
+    /// of the readers from now on. The caller passes this node's own id, because a pull that stores
+    /// no pieces has nothing to share, and gets a private home on its own node.
+    pub(crate) fn set_private_home_and_window(
+        &mut self,
+        home: NodeId,
+        window_piece_count: u32,
+        now: Instant,
+    ) {
         self.link.set_ranked_homes(vec![home], now);
         self.link.register_again();
-        self.readers.window_piece_count = Some(window);
+        self.readers.window_piece_count = Some(window_piece_count);
         self.move_window(now);
         self.advance(now);
     }
@@ -40,23 +46,25 @@ impl Downloader {
     }
 
     /// Moves the window along with the furthest reader. All pieces are wanted instead if the rest
-    /// of the blob must come in one response. That is so if no neighbour offers the last piece, and
-    /// the upstream ignores ranges or may refuse a later request.
+    /// of the blob must come in one response. That is so if the upstream ignores ranges or may
+    /// refuse a later request, unless a neighbour offers the last piece.
     pub(super) fn move_window(&mut self, now: Instant) {
-        let furthest = self
+        let furthest_piece = self
             .readers
             .waiting
             .values()
             .map(|reader| reader.piece.0)
             .max();
-        let Some((window, furthest)) = self.readers.window_piece_count.zip(furthest) else {
+        let Some((window_piece_count, furthest_piece)) =
+            self.readers.window_piece_count.zip(furthest_piece)
+        else {
             return;
         };
-        let step = (window / WINDOW_STEPS).max(1);
+        let step_piece_count = (window_piece_count / STEPS_PER_WINDOW).max(1);
         let end = self
             .geometry
             .pieces()
-            .min((furthest / step + WINDOW_STEPS) * step);
+            .min((furthest_piece / step_piece_count + STEPS_PER_WINDOW) * step_piece_count);
         let needs_one_response = (self.upstream.ignores_ranges()
             || self.readers.next_request_may_be_last)
             && !self.is_offered(self.geometry.last());
@@ -65,18 +73,19 @@ impl Downloader {
             return;
         }
         self.readers.window_end = end;
-        let before = |end: u32| {
+        let pieces_before = |end: u32| {
             let mut wanted = Bitmap::new(self.geometry.pieces());
             for piece in 0..end {
                 wanted.insert(PieceIndex(piece));
             }
             wanted
         };
-        self.apply_wanted_pieces(end.map(before), now);
+        self.apply_wanted_pieces(end.map(pieces_before), now);
     }
 
-    /// Sets the wanted pieces, where `None` means all. If they have changed, a PullPiece call tells
-    /// the home. In a partial read, that call ignores any delay that the home has asked for.
+    /// Sets the wanted pieces, where `None` means all. If they have changed, this node tells the
+    /// home with a PullPiece call. In a partial read, that call is sent at once, even if the home
+    /// has asked this node to wait.
     fn apply_wanted_pieces(&mut self, wanted: Option<Bitmap>, now: Instant) {
         let unwanted = wanted.map(|wanted| {
             let mut unwanted = Bitmap::full(self.geometry.pieces());
@@ -97,7 +106,7 @@ impl Downloader {
         self.pieces.unwanted.is_some()
     }
 
-    /// Whether this is a partial read that holds every piece that it wants.
+    /// Whether this is a partial read that has stored every piece that it wants.
     #[must_use]
     pub fn has_all_wanted_pieces(&self) -> bool {
         self.pieces.unwanted.clone().is_some_and(|mut not_needed| {
@@ -120,8 +129,8 @@ impl Downloader {
             .is_none_or(|unwanted| !unwanted.contains(piece))
     }
 
-    /// Returns the first consecutive pieces of `run` that exist and are wanted. The run comes from
-    /// a home's lease, so it may reach beyond the blob.
+    /// Returns the first stretch of consecutive pieces in `run` that exist and are wanted. The run
+    /// comes from a home's lease, so it may reach beyond the blob.
     pub(super) fn first_wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
         let mut pieces = self
             .clamp_range(run)?

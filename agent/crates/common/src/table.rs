@@ -9,7 +9,7 @@ use lru::LruCache;
 
 use crate::lock::lock;
 
-/// A map of at most `MAX` entries. When it is full, it evicts the least recently used.
+/// A map of at most `MAX` entries. When it is full, it evicts the least recently used entry.
 #[derive(Debug)]
 pub struct LruTable<K: Hash + Eq, V, const MAX: usize>(Mutex<LruCache<K, V>>);
 
@@ -33,7 +33,7 @@ impl<K: Hash + Eq, V, const MAX: usize> LruTable<K, V, MAX> {
 }
 
 impl<K: Hash + Eq, V: Clone, const MAX: usize> LruTable<K, V, MAX> {
-    /// Returns the value of a key.
+    /// Returns the value of a key, and marks the entry as used.
     pub fn get<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -41,8 +41,8 @@ impl<K: Hash + Eq, V: Clone, const MAX: usize> LruTable<K, V, MAX> {
         self.lock().get(key).cloned()
     }
 
-    /// Returns the value of a key, after inserting `new` if there is none.
-    pub fn get_or_insert(&self, key: K, new: impl FnOnce() -> V) -> V {
-        self.lock().get_or_insert(key, new).clone()
+    /// Returns the value of a key. If there is none, it first inserts the result of `new_value`.
+    pub fn get_or_insert(&self, key: K, new_value: impl FnOnce() -> V) -> V {
+        self.lock().get_or_insert(key, new_value).clone()
     }
 }

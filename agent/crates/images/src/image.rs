@@ -9,8 +9,8 @@ use darter_swarm::tags::{ManifestType, ResolvedTag};
 use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of manifests and blobs in an image, across all platforms on a node. A larger
-/// image is not listed.
+/// Maximum number of manifests and blobs in an image, counting all of its platforms that a node
+/// has. A larger image is left out of the node's list of images.
 pub(crate) const CONTENTS_MAX: usize = 1024;
 
 /// A manifest or a blob of an image.
@@ -26,14 +26,14 @@ pub struct ImageContent {
 }
 
 impl ImageContent {
-    /// Returns the task that its digest alone names. The repositories of an untrusted registry use
-    /// tasks of their own instead.
+    /// Returns the task that is named by this content's digest alone. Content from an untrusted
+    /// registry is instead shared under a separate task for each repository.
     #[must_use]
     pub fn digest_only_task(&self) -> TaskId {
         TaskId::blob(self.digest)
     }
 
-    /// Returns it as the target of a tag, if it is a manifest.
+    /// Returns this content as the target of a tag, if it is a manifest.
     #[must_use]
     pub fn resolved_tag(&self) -> Option<ResolvedTag> {
         Some(ResolvedTag {
@@ -58,7 +58,7 @@ impl From<ResolvedTag> for ImageContent {
 /// platforms.
 pub(crate) type ManifestEntries = Vec<(ImageContent, Option<String>)>;
 
-/// A short hash of a task's ID. With these, a node names a thousand tasks in 8 kB.
+/// A short hash of a task's ID. With these, a message lists a thousand tasks in 8 kB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct TaskFingerprint([u8; 8]);
 
@@ -75,25 +75,26 @@ impl TaskFingerprint {
     }
 }
 
-/// An image with at least one complete platform on a node.
+/// An image for which a node has all manifests and blobs of at least one platform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Image {
     pub(crate) name: ImageName,
-    /// When containerd assigned the name, or when the registry last confirmed it. In an order from
-    /// a command, it is the time of the command. Of two images with the same name, the later one
-    /// wins.
+    /// When containerd assigned the name, or when the registry last confirmed it. In a `KeepOrder`
+    /// that an operator's command has given, it is the time of that command. Of two images with the
+    /// same name, the one with the later time replaces the other.
     pub(crate) named_at: SystemTime,
-    /// Its manifests and blobs, starting with the root manifest.
+    /// Its manifests and blobs, starting with the *root*: the manifest or index that the name
+    /// points to.
     pub(crate) contents: Vec<ImageContent>,
 }
 
 impl Image {
-    /// Returns the manifest or index that the image's name points to.
+    /// Returns the root, or `None` if the image has no contents.
     pub(crate) fn root(&self) -> Option<ImageContent> {
         self.contents.first().copied()
     }
 
-    /// Returns the manifests below the root.
+    /// Returns the digests of all manifests other than the root.
     pub(crate) fn child_manifests(&self) -> impl Iterator<Item = Digest> {
         let contents = self.contents.iter().skip(1);
         contents
@@ -117,15 +118,17 @@ impl Image {
     }
 }
 
-/// A request that a number of nodes keep an image. The module `keep` describes how it spreads.
+/// A request that a number of nodes keep an image. The module `keep` describes how an order reaches
+/// those nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeepOrder {
-    /// The image. It has no contents in an order that releases it.
+    /// The image. It has no contents in an order that *releases* it, which means that no node is to
+    /// keep it any longer.
     pub(crate) image: Image,
     /// The number of nodes; 0 releases the image.
     pub(crate) copies: u8,
     /// Whether the order comes from a *rule*, which is the `keep` setting under `repositories`,
-    /// rather than from a command.
+    /// rather than from an operator's command.
     pub(crate) is_by_rule: bool,
 }
 
@@ -133,8 +136,11 @@ pub(crate) struct KeepOrder {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageSummary {
     pub(crate) name: ImageName,
+    /// The digest of the image's root.
     pub(crate) digest: Digest,
+    /// The total length of the image's manifests and blobs.
     pub(crate) bytes: u64,
+    /// Whether the node keeps the image because of a `KeepOrder`.
     pub(crate) is_kept: bool,
 }
 
@@ -147,15 +153,15 @@ pub(crate) type IsKeptByPlatform = BTreeMap<String, bool>;
 pub(crate) struct ImageCopy {
     pub(crate) summary: ImageSummary,
     pub(crate) platforms: IsKeptByPlatform,
-    /// `None` if the copy is on a member whose release is too old to send them.
+    /// `None` if the copy is on a member whose release is too old to send these details.
     pub(crate) details: Option<CopyDetails>,
 }
 
 /// The properties of a copy that the forecast of an outage needs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CopyDetails {
-    /// The digest of each platform's manifest, with the platform's name. A manifest without a
-    /// platform has its digest as that name.
+    /// The digest of each platform's manifest, with the platform's name. If a manifest has no
+    /// platform, its digest stands in for the platform's name.
     pub(crate) manifests: BTreeMap<Digest, String>,
     /// When the image got its name, if the repository is configured as `shared` and the node serves
     /// the image to others.
@@ -178,16 +184,19 @@ mod tests {
             named_at: SystemTime::UNIX_EPOCH,
             contents: contents.into(),
         };
-        let item = |path: &str| {
+        let resolve = |path: &str| {
             let path = darter_common::registry::RegistryPath::parse(path).unwrap();
             image.resolve(&ImageName::from_registry_path("r", &path).unwrap())
         };
-        assert_eq!(item("/v2/a/manifests/1"), Some(contents[0]));
-        assert_eq!(item("/v2/a/manifests/2"), None);
+        assert_eq!(resolve("/v2/a/manifests/1"), Some(contents[0]));
+        assert_eq!(resolve("/v2/a/manifests/2"), None);
         assert_eq!(
-            item(&format!("/v2/a/blobs/{}", contents[1].digest)),
+            resolve(&format!("/v2/a/blobs/{}", contents[1].digest)),
             Some(contents[1])
         );
-        assert_eq!(item(&format!("/v2/b/blobs/{}", contents[1].digest)), None);
+        assert_eq!(
+            resolve(&format!("/v2/b/blobs/{}", contents[1].digest)),
+            None
+        );
     }
 }

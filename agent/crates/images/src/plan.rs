@@ -1,10 +1,10 @@
 //! The layers of an image as containerd unpacks them, and a node's progress with them. Members send
-//! these types to each other, so their fields never change.
+//! these types to each other, so their fields must not change between releases.
 //!
 //! A *plan* lists the layers of one platform of an image. A node does not trust a plan, which may
 //! come from another member. The snapshots' names (*chain IDs*) follow from the *diff IDs*, the
-//! digests of the uncompressed layers. A node commits a snapshot only if the archive that it has
-//! extracted has the plan's diff ID.
+//! digests of the uncompressed layers. A node commits a snapshot only if the digest of the archive
+//! that it has extracted is the diff ID in the plan.
 
 use darter_common::hash::sha256;
 use darter_common::image::{Manifest, ManifestEntry, OCI_CONFIG};
@@ -15,15 +15,16 @@ use serde::{Deserialize, Serialize};
 use crate::image::ImageName;
 use crate::manifest::is_in_repository;
 
-/// The most layers of an image that is unpacked. docker builds up to 127.
+/// An image with more layers is not unpacked. docker builds up to 127.
 const LAYERS_MAX: usize = 256;
 
-/// The longest reason in an [`UnpackState`]. A longer one is truncated.
+/// The longest reason in an [`UnpackState`]. A longer one is cut off.
 const REASON_CHARS_MAX: usize = 400;
 
 /// The size of a tar header. A shorter archive is empty or no archive.
 const TAR_BLOCK_BYTES: u64 = 512;
 
+/// The media types of a container image's configuration: OCI's and Docker's.
 const CONFIG_TYPES: [&str; 2] = [OCI_CONFIG, "application/vnd.docker.container.image.v1+json"];
 
 /// The types of layer that are unpacked. containerd may pass any other type to an external program,
@@ -37,7 +38,7 @@ const LAYER_TYPES: [&str; 6] = [
     "application/vnd.docker.image.rootfs.diff.tar.zstd",
 ];
 
-/// One platform of an image.
+/// The layers of one platform of an image, from the lowest up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnpackPlan {
     pub(crate) name: ImageName,
@@ -50,6 +51,7 @@ pub struct UnpackPlan {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PlannedLayer {
     pub(crate) task: TaskId,
+    /// The length of the layer's blob, which is usually compressed.
     pub(crate) length: u64,
     pub(crate) media_type: String,
     /// The digest of the uncompressed archive.
@@ -60,17 +62,19 @@ pub(crate) struct PlannedLayer {
 #[derive(Debug)]
 pub(crate) struct UnpackStep<'a> {
     pub(crate) layer: &'a PlannedLayer,
+    /// The digest of the layer's blob.
     pub(crate) blob: Digest,
-    /// The chain ID of the snapshot below.
+    /// The chain ID of the snapshot below, or `None` for the lowest layer.
     pub(crate) parent: Option<Digest>,
-    /// The snapshot's name, which the OCI image specification derives from the diff IDs up to here.
+    /// The snapshot's name, which the OCI image specification derives from the diff IDs of this
+    /// layer and of all below it.
     pub(crate) chain_id: Digest,
 }
 
 /// The reason that an image cannot be unpacked ahead of its pull.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// It is an artifact, or has Docker's schema 1.
+    /// It is another kind of OCI artifact, such as a Helm chart, or has Docker's schema 1.
     #[error("it is not a container image")]
     NotAnImage,
     /// Its configuration is malformed, or does not match its manifest.
@@ -89,7 +93,7 @@ pub enum PlanError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UnpackState {
-    /// The node waits for a pull of containerd to end, or for the unpacking of another image.
+    /// The node waits for containerd to finish a pull, or for the unpacking of another image.
     Waiting,
     /// It is fetching and unpacking.
     Working {
@@ -102,9 +106,9 @@ pub enum UnpackState {
     Done,
     /// The image is for another platform.
     OtherPlatform,
-    /// The node does not unpack, for this reason.
+    /// The node does not unpack the image, for this reason.
     Skipped(String),
-    /// The node has tried and failed.
+    /// The node has tried and failed, for this reason.
     Failed(String),
 }
 
@@ -155,8 +159,8 @@ impl UnpackPlan {
         config.ok_or(PlanError::NotAnImage)
     }
 
-    /// Plans an image from its manifest and its configuration. `task` returns the task under which
-    /// the swarm shares a layer.
+    /// Builds an image's plan from its manifest and its configuration. `task_of` returns the task
+    /// under which the swarm shares the layer with a digest.
     ///
     /// # Errors
     /// See [`PlanError`].
@@ -164,13 +168,13 @@ impl UnpackPlan {
         name: ImageName,
         manifest: &Manifest,
         config: &[u8],
-        task: impl Fn(Digest) -> Option<TaskId>,
+        task_of: impl Fn(Digest) -> Option<TaskId>,
     ) -> Result<Self, PlanError> {
         let config: ImageConfig = serde_json::from_slice(config).map_err(|_| PlanError::DiffIds)?;
         if config.rootfs.diff_ids.len() != manifest.layers.len() {
             return Err(PlanError::DiffIds);
         }
-        let layer = |(entry, diff_id): (&ManifestEntry, &String)| {
+        let plan_layer = |(entry, diff_id): (&ManifestEntry, &String)| {
             // A pusher could name another repository's private blob as a *foreign* layer, which the
             // manifest says is stored elsewhere, and which the registry therefore does not check.
             if !is_in_repository(entry) {
@@ -178,7 +182,7 @@ impl UnpackPlan {
             }
             let digest = entry.digest.parse().ok();
             Ok(PlannedLayer {
-                task: digest.and_then(&task).ok_or(PlanError::UnusableLayer)?,
+                task: digest.and_then(&task_of).ok_or(PlanError::UnusableLayer)?,
                 length: entry.size,
                 media_type: entry.media_type.clone().unwrap_or_default(),
                 diff_id: diff_id.parse().map_err(|_| PlanError::DiffIds)?,
@@ -194,7 +198,7 @@ impl UnpackPlan {
         let plan = Self {
             name,
             platform: Vec::from_iter(components).join("/"),
-            layers: layers.map(layer).collect::<Result<_, _>>()?,
+            layers: layers.map(plan_layer).collect::<Result<_, _>>()?,
         };
         plan.steps()?;
         Ok(plan)
@@ -211,7 +215,8 @@ impl UnpackPlan {
         for layer in &self.layers {
             let is_archive = layer.length > 0 && LAYER_TYPES.contains(&layer.media_type.as_str());
             let blob = if is_archive {
-                // Only a task that is named by its blob's digest can be a layer.
+                // `content()` is the digest of the task's bytes. A task without one cannot be a
+                // layer.
                 layer.task.content()
             } else {
                 None
@@ -237,8 +242,8 @@ impl UnpackPlan {
     }
 
     /// Returns whether the image is for this node's platform. containerd also runs an image that
-    /// names no platform, such as one that `crane append` builds without a base. An image for a
-    /// variant other than the default, such as `amd64/v3`, counts as another platform's.
+    /// names no platform, such as one that `crane append` builds without a base image. An image for
+    /// a variant other than the default, such as `amd64/v3`, counts as another platform's.
     pub(crate) fn is_native(&self) -> bool {
         match self.platform.split_once('/') {
             Some(("linux" | "", architecture)) => ["", own_architecture()].contains(&architecture),
@@ -250,12 +255,12 @@ impl UnpackPlan {
 impl UnpackStep<'_> {
     /// Returns whether an extracted archive is the one that the chain ID stands for.
     ///
-    /// A lowest layer's chain ID is its diff ID. A forged layer could therefore consist of the
-    /// short text whose hash is another image's chain ID, and replace that image's snapshot. That
-    /// text is shorter than a tar header, so such lengths are refused, except for that of an empty
-    /// archive.
-    pub(crate) fn matches_extracted_archive(&self, digest: &str, bytes: u64) -> bool {
-        digest == self.layer.diff_id.to_string() && !(1..TAR_BLOCK_BYTES).contains(&bytes)
+    /// The chain ID of a lowest layer is its diff ID, and that of any other layer is the hash of
+    /// the text `PARENT DIFF_ID`. A forged lowest layer could consist of such a text, and so take
+    /// the place of another image's snapshot. The text is shorter than a tar header, so an archive
+    /// that is so short is refused, unless it is empty.
+    pub(crate) fn matches_extracted_archive(&self, digest: &str, length: u64) -> bool {
+        digest == self.layer.diff_id.to_string() && !(1..TAR_BLOCK_BYTES).contains(&length)
     }
 }
 
@@ -280,7 +285,8 @@ mod tests {
         format!("sha256:{}", letter.repeat(64))
     }
 
-    /// Plans an image of three layers, after `change` has edited its manifest and configuration.
+    /// Builds the plan of an image of three layers, after `change` has edited its manifest and
+    /// configuration.
     fn plan(change: impl FnOnce(&mut Value, &mut Value)) -> Result<UnpackPlan, PlanError> {
         let entry = |kind, letter| json!({"mediaType": kind, "digest": digest(letter), "size": 9});
         let layers = [0, 1, 2].map(|at| entry(LAYER_TYPES[at], "1"));
@@ -302,7 +308,7 @@ mod tests {
         let plan = plan(|_, _| {}).unwrap();
         let steps = plan.steps().unwrap();
         let chain: Vec<_> = steps.iter().map(|step| step.chain_id.hex()).collect();
-        // From sha256sum.
+        // These chain IDs were computed with the program `sha256sum`.
         let second = "ccd722928bd92476ba1745586fed6e45a102504185ad88cd89e01ff116fd146c";
         let third = "c1377126441fb2f5ec2c21ae2a60255331d639e830f0ee1b40a36e52d4c40588";
         assert_eq!(chain, [&"a".repeat(64), second, third]);
@@ -342,14 +348,14 @@ mod tests {
             let planned = plan(|manifest, _| manifest["layers"][1][key] = value);
             assert_eq!(planned, Err(PlanError::UnusableLayer), "{key}");
         }
-        let long = format!("sha512:{}", "b".repeat(128));
-        let two = format!("{} {}", digest("b"), digest("c"));
-        for ids in [
+        let sha512 = format!("sha512:{}", "b".repeat(128));
+        let two_digests = format!("{} {}", digest("b"), digest("c"));
+        for diff_ids in [
             json!([digest("a"), digest("b")]),
-            json!([digest("a"), digest("b"), long]),
-            json!([digest("a"), digest("b"), two]),
+            json!([digest("a"), digest("b"), sha512]),
+            json!([digest("a"), digest("b"), two_digests]),
         ] {
-            let planned = plan(|_, config| config["rootfs"]["diff_ids"] = ids);
+            let planned = plan(|_, config| config["rootfs"]["diff_ids"] = diff_ids);
             assert_eq!(planned, Err(PlanError::DiffIds));
         }
         let chart = plan(|manifest, _| manifest["config"]["mediaType"] = json!("chart"));
@@ -357,15 +363,15 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_limited() {
+    fn layers_are_limited_so_that_a_plan_fits_into_a_frame() {
         for (count, fits) in [(0, false), (LAYERS_MAX, true), (LAYERS_MAX + 1, false)] {
             let planned = plan(|manifest, config| {
                 manifest["layers"] = vec![manifest["layers"][1].clone(); count].into();
                 config["rootfs"]["diff_ids"] = vec![digest("a"); count].into();
             });
-            let bytes = planned.map(|plan| postcard::to_stdvec(&plan).unwrap().len());
-            assert_eq!(bytes.is_ok(), fits, "{count}");
-            assert!(bytes.unwrap_or_default() < darter_transport::FRAME_BYTES_MAX);
+            let encoded_length = planned.map(|plan| postcard::to_stdvec(&plan).unwrap().len());
+            assert_eq!(encoded_length.is_ok(), fits, "{count}");
+            assert!(encoded_length.unwrap_or_default() < darter_transport::FRAME_BYTES_MAX);
         }
     }
 

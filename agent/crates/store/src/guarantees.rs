@@ -1,12 +1,12 @@
 //! Records which pieces were accepted on a voucher, and from which member, their *guarantor*. A
-//! *voucher* is one signature for the proofs of several pieces, by a member that has checked those
-//! proofs. It saves the receiver from checking the signature of each proof. If the blob turns out
-//! to be wrong, these records show whom to blame.
+//! *guarantee* is what a voucher says about one piece. A voucher saves the receiver from checking
+//! the signature of each piece's proof. If the blob turns out to be wrong, these records show whom
+//! to blame.
 //!
 //! A voucher may also cover a piece's midstates, which are the states of the blob's SHA-256 within
-//! that piece. The piece is then checked against those, and its BLAKE3 digest, which is what a
-//! proof signs, is not computed. Such a piece is *unconfirmed* until this node has compared it with
-//! the digest in its proof.
+//! that piece. The piece is then checked against those midstates. Its BLAKE3 digest, which is what
+//! a proof signs, is not computed. Such a piece is *unconfirmed* until this node has computed that
+//! digest, and compared it with the one in the proof.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub struct SignedPieceStatement {
     pub midstates: Option<Box<Midstates>>,
 }
 
-/// What a member has vouched for.
+/// What a member has vouched for in one piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Guarantee {
     pub(super) guarantor: NodeId,
@@ -41,15 +41,16 @@ pub(super) struct Guarantee {
 /// piece that it reads.
 #[derive(Default)]
 pub(super) struct Guarantees {
+    /// The pieces that each member has vouched for.
     by_guarantor: BTreeMap<NodeId, Bitmap>,
-    /// The pieces whose digests this node has not computed.
+    /// The unconfirmed pieces, or `None` if the blob has never had one.
     unconfirmed: Option<Bitmap>,
 }
 
 impl Guarantees {
-    /// Records the guarantee for `piece`, in a blob of `pieces` pieces.
-    pub(super) fn insert(&mut self, pieces: u32, piece: PieceIndex, guarantee: Guarantee) {
-        let empty_bitmap = || Bitmap::new(pieces);
+    /// Records the guarantee for `piece`. `piece_count` is the number of pieces in the blob.
+    pub(super) fn insert(&mut self, piece_count: u32, piece: PieceIndex, guarantee: Guarantee) {
+        let empty_bitmap = || Bitmap::new(piece_count);
         let of_guarantor = self.by_guarantor.entry(guarantee.guarantor);
         of_guarantor.or_insert_with(empty_bitmap).insert(piece);
         if guarantee.covers_digest {
@@ -86,7 +87,7 @@ impl Guarantees {
         }
     }
 
-    /// Forgets the guarantors, since the blob has matched its digest.
+    /// Call this once the blob has matched its digest, when there is nobody left to blame.
     pub(super) fn forget_guarantors(&mut self) {
         self.by_guarantor.clear();
     }

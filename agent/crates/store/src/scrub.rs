@@ -19,7 +19,7 @@ use super::state::{BlobState, BlobStatus};
 use super::{least_by_key, publish, verify};
 use crate::context::Store;
 
-/// How often to check whether pulls have finished.
+/// How often scrubbing, which pauses while any blob is being written, checks whether it may go on.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most blobs that one call of [`Store::scrub`] verifies.
@@ -28,48 +28,52 @@ const BLOBS_PER_CALL_MAX: usize = 256;
 impl Store {
     /// Verifies some of the blobs that have not been scrubbed for `interval`, starting with those
     /// that have waited longest. Stops at the first corrupt blob, so that the caller can repair it.
-    /// Returns whether any blob was due. Reads count towards `limit`.
-    pub async fn scrub(&self, interval: Duration, limit: &RateLimit) -> bool {
+    /// Returns whether any blob was due. The bytes that are read from disk count towards
+    /// `rate_limit`.
+    pub async fn scrub(&self, interval: Duration, rate_limit: &RateLimit) -> bool {
         let due = self.due_for_scrub(interval);
         for blob in &due {
-            if !self.scrub_blob(blob, limit).await {
+            if !self.scrub_blob(blob, rate_limit).await {
                 break;
             }
         }
         !due.is_empty()
     }
 
-    /// Returns `false` if the blob has a corrupt piece.
-    async fn scrub_blob(&self, blob: &Weak<Blob>, limit: &RateLimit) -> bool {
+    /// Verifies a blob's pieces. Returns `false` at the first corrupt one.
+    async fn scrub_blob(&self, blob: &Weak<Blob>, rate_limit: &RateLimit) -> bool {
         if let Some(blob) = blob.upgrade() {
             blob.with_state(|state| state.scrubbed_at = clock::now());
         }
         let mut piece = PieceIndex(0);
         loop {
-            limit.wait_for_capacity().await;
+            rate_limit.wait_for_capacity().await;
             // Pulls have priority for the disk.
             while self.is_any_blob_being_written() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            // The blob may be evicted between two pieces.
+            // The loop ends after the last piece, or if the blob has been evicted between two
+            // pieces.
             let Some(blob) = blob
                 .upgrade()
                 .filter(|blob| blob.geometry().contains(piece))
             else {
                 return true;
             };
-            limit.record_bytes(u64::from(blob.geometry().piece_length(piece)));
+            rate_limit.record_bytes(u64::from(blob.geometry().piece_length(piece)));
             // An error, which occurs only when tokio is shutting down, does not count as
             // corruption.
-            if blob.scrub(piece).await.is_ok_and(|is_intact| !is_intact) {
-                // The rest is verified once the blob is complete again.
+            let result = blob.scrub_piece(piece).await;
+            if result.is_ok_and(|is_intact| !is_intact) {
+                // The later pieces are left to a scrub after the blob has been repaired.
                 return false;
             }
             piece.0 += 1;
         }
     }
 
-    /// Returns the next complete, unused blobs that are due.
+    /// Returns complete, unused blobs that have not been scrubbed for `interval`, starting with
+    /// those that have waited longest.
     fn due_for_scrub(&self, interval: Duration) -> Vec<Weak<Blob>> {
         let now = clock::now();
         let index = lock(&self.index);
@@ -86,8 +90,8 @@ impl Store {
         due.iter().map(|(_, blob)| Arc::downgrade(blob)).collect()
     }
 
-    /// Returns the unused blobs that have lost pieces and need a repair, with their lengths. A blob
-    /// is returned again only after it has lost another piece.
+    /// Returns the unused blobs that have lost pieces and need a repair, each as its task and its
+    /// length in bytes. A blob is returned again only after it has lost another piece.
     pub fn take_damaged(&self) -> Vec<(TaskId, u64)> {
         let index = lock(&self.index);
         let damaged = index
@@ -102,11 +106,14 @@ impl Store {
 impl Blob {
     /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact, and
     /// also `true` if the blob's files cannot be opened.
-    async fn scrub(self: &Arc<Self>, piece: PieceIndex) -> Result<bool, crate::error::StoreError> {
+    async fn scrub_piece(
+        self: &Arc<Self>,
+        piece: PieceIndex,
+    ) -> Result<bool, crate::error::StoreError> {
         let blob = Arc::clone(self);
         let result = self.context.blocking(move || {
             let Ok(files) = blob.files() else { return true };
-            let is_intact = verify::check_on_disk(&files, piece, |_| {}).is_ok();
+            let is_intact = verify::check_on_disk(&files, piece, |_chunk| {}).is_ok();
             if !is_intact {
                 publish::drop_corrupt_piece(&blob, &files, piece);
             }

@@ -1,13 +1,12 @@
-//! *Stream-only* blobs: blobs that the cache decides not to keep, because its disk is so slow that
+//! *Stream-only* blobs: blobs that the cache decides not to store, because its disk is so slow that
 //! their readers would wait for it. There are two kinds:
 //!
 //! - A *transient* blob frees each piece as soon as the piece is read and hashed. The blob is
 //!   verified like any other, but serves no peer and no further reader.
 //! - A *truncated* blob ends its readers early. They read the rest from other tasks, such as the
-//!   blob's *parts* (large slices that are shared as tasks of their own), and finish the digest
-//!   themselves.
+//!   blob's parts, and hash that rest themselves to check the blob's digest.
 //!
-//! Both kinds are dropped after their use.
+//! Both kinds are dropped from the cache once their readers have finished.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,37 +25,39 @@ use crate::verify::BlobHasher;
 /// Limit on a transient blob's window, which is the bytes that may arrive ahead of its reader.
 const WINDOW_BYTES_MAX: u64 = 256 << 20;
 
-/// The write buffer, which is the memory for pieces that are not on disk yet, has room for this
-/// many windows. That is one more than the three layers that runtimes pull at once.
-const WINDOWS: u64 = 4;
+/// A window is small enough for this many to fit into the write buffer, which is the memory for
+/// pieces that are not on disk yet. That is one more than the three layers that runtimes pull at
+/// once.
+const WINDOWS_PER_WRITE_BUFFER: u64 = 4;
 
 /// How often the reader of a truncated blob checks whether the hashing of the blob has reached the
-/// reader's position. It is about the time that hashing takes for a batch, the consecutive pieces
-/// that are stored together.
+/// reader's position. It is about the time that hashing takes for one batch of pieces.
 const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After this many checks, the reader stops waiting for the digest and reads its next chunk.
+/// After this many checks, the reader stops waiting for the hashing, and reads its next chunk.
 const HASH_POLLS_MAX: u32 = 100;
 
 /// How often [`Store::wait_until_disk_is_behind`] checks the disk and the write buffer.
-const BEHIND_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long peers get to fill a blob's *gaps*, which are the missing pieces between its stored
-/// ones. It covers one write that waits for the disk, and then the transfer of the peers' pieces.
+/// ones. It is long enough for a write that is waiting for the disk to end, and then for the peers'
+/// pieces to arrive.
 const GAP_FILLING_TIME: Duration = Duration::from_secs(2);
 
-/// Sets [`BlobState::delays_upstream_writes`], which holds back the pieces from the upstream, until
-/// this guard is dropped. It has no effect on a blob that may not become stream-only.
-struct GapFilling<'a>(&'a Blob);
+/// Sets [`BlobState::delays_upstream_writes`], which delays the writing of pieces from the
+/// upstream, until this guard is dropped. It has no effect on a blob that may not become
+/// stream-only.
+struct UpstreamWriteDelay<'a>(&'a Blob);
 
-impl<'a> GapFilling<'a> {
+impl<'a> UpstreamWriteDelay<'a> {
     fn begin(blob: &'a Blob) -> Self {
         blob.with_state(|state| state.delays_upstream_writes = state.may_become_stream_only());
         Self(blob)
     }
 }
 
-impl Drop for GapFilling<'_> {
+impl Drop for UpstreamWriteDelay<'_> {
     fn drop(&mut self) {
         self.0
             .with_state(|state| state.delays_upstream_writes = false);
@@ -67,19 +68,20 @@ impl Drop for GapFilling<'_> {
 pub struct EarlyEnd {
     /// The offset of the first byte that the reader does not get from this blob.
     pub offset: u64,
-    /// The state of the digest at that offset, if the reader began at the start of the blob.
+    /// The state of the blob's hash at that offset, if the reader began at the start of the blob.
     pub hasher: Option<BlobHasher>,
 }
 
 impl BlobState {
     /// Returns whether the truncation is in effect. It is not if the blob has completed anyway, or
-    /// a caller has since asked for the cached copy.
+    /// a caller has since required that the blob stay in the cache.
     pub(super) fn is_truncation_in_effect(&self) -> bool {
         self.is_truncated && !self.must_stay_cached && self.status() == BlobStatus::Incomplete
     }
 
     /// Returns whether the blob may become stream-only: it is incomplete and not stream-only
-    /// already, `writeback` has not written it yet, and no caller needs the cached copy.
+    /// already, `writeback` has yet to decide whether it goes to disk, and no caller needs it to
+    /// stay in the cache.
     fn may_become_stream_only(&self) -> bool {
         !(self.is_transient || self.is_truncated || self.must_stay_cached)
             && self.awaits_writeback
@@ -101,8 +103,8 @@ impl Blob {
     }
 
     /// Returns whether the disk is slowing down a reader of this blob, and the blob may become
-    /// stream-only to avoid that. Among other things, its write buffer must still accept pieces,
-    /// because they would otherwise go to the disk anyway.
+    /// stream-only to avoid that. One condition is that the blob's write buffer still accepts
+    /// pieces, because they would otherwise go to the disk anyway.
     #[must_use]
     pub fn is_slowed_by_disk(&self) -> bool {
         let context = &self.context;
@@ -120,34 +122,35 @@ impl Blob {
                 .is_some_and(|files| files.is_buffer_open())
     }
 
-    /// Makes the blob transient, unless its cached copy is needed. Returns how many pieces should
+    /// Makes the blob transient, if it may become stream-only. Returns how many pieces should
     /// arrive ahead of the reader from then on, or `None` if the blob was not made transient.
     pub fn make_transient(&self) -> Option<u32> {
         // Only a reader of the whole blob moves the point up to which pieces are freed. Without
         // such a reader, a transient blob would never free a piece.
         self.with_state(|state| state.whole_blob_reader_piece)?;
-        let bytes = WINDOW_BYTES_MAX.min(self.context.buffer_usage.bytes_max() / WINDOWS);
-        let window = bytes / u64::from(self.geometry.piece_size().bytes());
+        let buffer_bytes = self.context.buffer_usage.bytes_max();
+        let window_bytes = WINDOW_BYTES_MAX.min(buffer_bytes / WINDOWS_PER_WRITE_BUFFER);
+        let window_pieces = window_bytes / u64::from(self.geometry.piece_size().bytes());
         self.make_stream_only(|state| state.is_transient = true)
-            .then_some(window as u32)
+            .then_some(window_pieces as u32)
     }
 
-    /// Holds back the writing of pieces from the upstream for a moment, so that peers can fill the
-    /// gaps between the stored pieces. This precedes a truncation, after which everything after the
-    /// first gap is fetched again.
+    /// Delays the writing of pieces from the upstream for a moment, so that peers can fill the gaps
+    /// between the stored pieces. Call this before a truncation. The readers of a truncated blob
+    /// leave it at the first gap, so all pieces beyond that gap are fetched again.
     pub async fn delay_upstream_writes_briefly(&self) {
-        let _filling = GapFilling::begin(self);
+        let _delay = UpstreamWriteDelay::begin(self);
         sleep(GAP_FILLING_TIME).await;
     }
 
-    /// Makes the blob's readers end early and read the rest elsewhere, unless its cached copy is
-    /// needed. No file is shortened. Returns whether it was truncated.
+    /// Makes the blob's readers end early and read the rest elsewhere, if the blob may become
+    /// stream-only. No file is shortened. Returns whether the blob was truncated.
     pub fn truncate(&self) -> bool {
         self.make_stream_only(|state| state.is_truncated = true)
     }
 
     /// If the blob may become stream-only, applies `set_kind`, which makes it transient or
-    /// truncated, and counts it among the blobs that were not kept. Returns whether it did.
+    /// truncated, and counts it in `slow_disk_drop_count`. Returns whether it did.
     fn make_stream_only(&self, set_kind: impl FnOnce(&mut BlobState)) -> bool {
         let has_changed = self.with_state(|state| {
             let is_allowed = state.may_become_stream_only();
@@ -168,24 +171,24 @@ impl Blob {
     /// that the hashing has reached, which may lie beyond `offset`, and the hasher's state there.
     /// All bytes before `offset` must be stored.
     ///
-    /// `lost_pieces` is the value of `BlobState::lost_piece_count` when the reader began. That
-    /// counts the pieces which were dropped as corrupt. Returns `None` if that count has changed,
-    /// the truncation is not in effect, all pieces are hashed, or the wait times out.
+    /// `lost_piece_count_at_start` is the number of pieces that had been dropped as corrupt when
+    /// the reader began. Returns `None` if another piece has been dropped since, the truncation is
+    /// not in effect, all pieces are hashed, or the wait times out.
     pub(super) async fn wait_until_hashed_up_to(
         &self,
         offset: u64,
-        lost_pieces: u64,
+        lost_piece_count_at_start: u64,
     ) -> Option<EarlyEnd> {
         for _ in 0..HASH_POLLS_MAX {
-            let progress = |state: &mut BlobState| {
-                (state.is_truncation_in_effect() && state.lost_piece_count() == lost_pieces)
-                    .then(|| state.hash_position())
+            let hash_position = |state: &mut BlobState| {
+                let has_lost_piece = state.lost_piece_count() != lost_piece_count_at_start;
+                (state.is_truncation_in_effect() && !has_lost_piece).then(|| state.hash_position())
             };
-            // `next` is the next piece to hash. `hasher` is `None` while a thread is using it.
-            match self.with_state(progress)? {
-                (next, _) if !self.geometry.contains(next) => break,
-                (next, hasher @ Some(_)) if self.geometry.offset(next) >= offset => {
-                    let offset = self.geometry.offset(next);
+            // `hasher` is `None` while a thread is using it.
+            match self.with_state(hash_position)? {
+                (next_piece, _) if !self.geometry.contains(next_piece) => break,
+                (next_piece, hasher @ Some(_)) if self.geometry.offset(next_piece) >= offset => {
+                    let offset = self.geometry.offset(next_piece);
                     return Some(EarlyEnd { offset, hasher });
                 }
                 _ => sleep(HASH_POLL_INTERVAL).await,
@@ -196,9 +199,9 @@ impl Blob {
 
     /// Frees the pieces of a transient blob that have been read and hashed. Blocking.
     pub(super) fn free_read_pieces(&self, files: &BlobFiles) {
-        // The state marks the pieces as freed before their bytes go. Otherwise a reader could take
-        // such a piece for stored, not find it in memory, and read the hole in the data file
-        // instead.
+        // The state marks the pieces as freed before their bytes are dropped. Otherwise a reader
+        // could believe that such a piece is stored, not find it in memory, and read the hole in
+        // the data file instead.
         if let Some(end) = self.with_state(|state| state.advance_freed()) {
             files.drop_buffered_before(end);
         }
@@ -206,7 +209,7 @@ impl Blob {
 }
 
 impl Store {
-    /// See [`Blob::is_stream_only`].
+    /// Returns whether the cache has a blob of `task`, and [`Blob::is_stream_only`] is true of it.
     #[must_use]
     pub fn is_stream_only(&self, task: &TaskId) -> bool {
         lock(&self.index)
@@ -219,9 +222,9 @@ impl Store {
     pub async fn wait_until_disk_is_behind(&self) {
         while self
             .buffer_size_if_disk_is_behind()
-            .is_none_or(|bytes_max| self.buffered_bytes() <= bytes_max / 2)
+            .is_none_or(|buffer_bytes| self.buffered_bytes() <= buffer_bytes / 2)
         {
-            sleep(BEHIND_POLL_INTERVAL).await;
+            sleep(DISK_POLL_INTERVAL).await;
         }
     }
 

@@ -1,7 +1,8 @@
-//! The QUIC connection pool. One tokio task owns all connections. It dials, accepts, provides
-//! connections for streams, closes idle ones, and removes dead ones. A *link* is a connection with
-//! the count of its users. It is *idle* while it has no stream, and the *idle timeout* after which
-//! it is closed derives from `Timing::unused_timeout`.
+//! The QUIC connection pool. One tokio task owns all connections. It dials and accepts them, hands
+//! them to callers that want to open a stream, closes idle ones, and removes dead ones. `tasks` has
+//! the further tokio tasks that it spawns: dials, handshakes, and the accepting of streams. A
+//! *link* is a connection with the count of its users. It is *idle* while it has no stream, and the
+//! *idle timeout* after which it is closed derives from `Timing::unused_timeout`.
 //!
 //! Two members that dial each other at the same time end up with two connections. Both stay usable,
 //! because either side may already have streams on either one. Each side opens new streams on the
@@ -38,12 +39,13 @@ use tasks::Dialled;
 /// waiting.
 const DIALS_MAX: usize = 256;
 /// Limit on the callers that wait for one dial. Further callers fail at once.
-const WAITING_MAX: usize = 1024;
+const WAITERS_PER_DIAL_MAX: usize = 1024;
 /// Limit on the connections per peer: two if both sides dial at once, and two more while dead
 /// connections are still undetected. Further ones are closed.
 const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// How many times per idle timeout the pool looks for idle connections to close. An idle connection
-/// is not reused during the last such interval of its timeout, because the peer may be closing it.
+/// is not reused once less than the interval between two such sweeps is left of its timeout,
+/// because the peer may be closing it.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
 /// How long a closing transport waits for its peers to be notified.
 pub const TRANSPORT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -72,32 +74,35 @@ pub(super) struct QuicPool {
     /// A second endpoint, whose datagrams travel through *tunnels*: TCP connections that replace
     /// UDP where the network drops it. `None` if TCP is disabled.
     tunnelled: Option<TunnelledEndpoint>,
-    /// Whether the last successful dial, to any peer, connected through a TCP tunnel first, which
-    /// suggests that the network drops UDP.
+    /// Whether the last successful dial, to any peer, connected through a TCP tunnel before it
+    /// could over UDP, which suggests that the network drops UDP.
     last_dial_was_tunnelled: bool,
     tls: Arc<TlsConfigs>,
     timing: Timing,
+    /// Logs the handshakes in which either side has refused the other's certificate.
     refusals: RefusalLog,
-    streams: mpsc::Sender<IncomingStream>,
+    incoming_streams: mpsc::Sender<IncomingStream>,
+    /// The index of connections that shows whether a peer is alive. The pool keeps it up to date.
     live_connections: Arc<LiveConnections>,
     peers: BTreeMap<NodeId, QuicPeerEntry>,
     /// The receive window of each connection: its share of the total for all connections.
-    window: VarInt,
+    receive_window: VarInt,
     dials: KeyedTasks<Peer, Result<Dialled, NetError>>,
+    /// The handshakes of incoming connections, by the address that each comes from.
     handshakes: KeyedTasks<IpAddr, Result<Connection, ConnectionError>>,
     /// All live connections, each with the task that accepts its streams.
     serving: KeyedTasks<Arc<QuicLink>, ConnectionError>,
 }
 
 impl QuicPool {
-    /// Creates an empty pool that sends incoming streams to `streams`.
+    /// Creates an empty pool that sends the streams that peers open to `incoming_streams`.
     pub(super) fn new(
         endpoint: Endpoint,
         tunnelled: Option<TunnelledEndpoint>,
         tls: Arc<TlsConfigs>,
         timing: Timing,
         metrics: Arc<Metrics>,
-        streams: mpsc::Sender<IncomingStream>,
+        incoming_streams: mpsc::Sender<IncomingStream>,
         live_connections: Arc<LiveConnections>,
     ) -> Self {
         Self {
@@ -107,10 +112,10 @@ impl QuicPool {
             tls,
             timing,
             refusals: RefusalLog::new(metrics),
-            streams,
+            incoming_streams,
             live_connections,
             peers: BTreeMap::new(),
-            window: quic::receive_window(1),
+            receive_window: quic::receive_window(1),
             dials: KeyedTasks::new(),
             handshakes: KeyedTasks::new(),
             serving: KeyedTasks::new(),
@@ -157,12 +162,12 @@ impl QuicPool {
     /// Replies with a usable connection, or queues the caller for a dial.
     fn open(&mut self, QuicOpenRequest { peer, reply }: QuicOpenRequest) {
         if let Some(link) = self.usable_link(peer.id) {
-            // The caller may be gone.
+            // The send fails if the caller has stopped waiting.
             let _ = reply.send(Ok(link.mark_in_use()));
             return;
         }
-        let dialling = self.dials.count(|other| other.id == peer.id) > 0;
-        if !dialling
+        let is_dialling = self.dials.count(|other| other.id == peer.id) > 0;
+        if !is_dialling
             && (self.dials.len() >= DIALS_MAX || (self.is_full() && self.oldest_idle().is_none()))
         {
             let _ = reply.send(Err(NetError::LimitReached));
@@ -170,19 +175,19 @@ impl QuicPool {
         }
         let waiting = &mut self.peers.entry(peer.id).or_default().waiting;
         waiting.retain(|reply| !reply.is_closed());
-        if waiting.len() >= WAITING_MAX {
+        if waiting.len() >= WAITERS_PER_DIAL_MAX {
             let _ = reply.send(Err(NetError::LimitReached));
             return;
         }
         waiting.push(reply);
-        if !dialling {
+        if !is_dialling {
             let udp = self.endpoint.clone();
             let tunnelled = self.tunnelled.clone();
-            let udp_wait = selection::udp_head_start(self.last_dial_was_tunnelled);
+            let udp_head_start = selection::udp_head_start(self.last_dial_was_tunnelled);
             let dial = tasks::dial(
                 udp,
                 tunnelled,
-                udp_wait,
+                udp_head_start,
                 self.tls.clone(),
                 peer,
                 self.timing,
@@ -193,12 +198,12 @@ impl QuicPool {
 
     /// Starts the handshake of an incoming connection, unless too many are in progress.
     fn handle_incoming(&mut self, incoming: quinn::Incoming) {
-        let count = self.handshakes.len();
-        if count >= HANDSHAKES_MAX {
+        let handshake_count = self.handshakes.len();
+        if handshake_count >= HANDSHAKES_MAX {
             incoming.ignore();
-        } else if count >= HANDSHAKES_UNVALIDATED_MAX && incoming.may_retry() {
-            // A Retry packet makes the peer prove its address before it gets a handshake. This
-            // fails only if a retry is not allowed.
+        } else if handshake_count >= HANDSHAKES_UNVALIDATED_MAX && incoming.may_retry() {
+            // A Retry packet makes the peer prove its address before it gets a handshake. `retry`
+            // fails only if `may_retry` is false.
             let _ = incoming.retry();
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
@@ -233,13 +238,14 @@ impl QuicPool {
             Ok(peer) => {
                 // The accepting side's idle timeout is a quarter longer. The dialling side should
                 // close first, because it knows whether it is about to use the connection.
-                self.admit(
+                self.add_unless_full(
                     peer,
                     connection,
                     self.timing.unused_timeout + self.timing.unused_timeout / 4,
                 );
                 // An incoming connection also serves the callers that wait for a dial to this peer.
-                // They never get the error, because a usable connection exists.
+                // They do not get `LimitReached`, which is only the fallback, because a usable
+                // connection exists.
                 if self.usable_link(peer).is_some() {
                     self.reply_to_waiters(peer, &NetError::LimitReached);
                 }
@@ -266,7 +272,7 @@ impl QuicPool {
                     .peer_identity(&tasks::peer_certificates(&connection))
                     == Ok(peer.id) =>
             {
-                self.admit(peer.id, connection, self.timing.unused_timeout);
+                self.add_unless_full(peer.id, connection, self.timing.unused_timeout);
                 NetError::LimitReached
             }
             Ok(connection) => {
@@ -284,19 +290,21 @@ impl QuicPool {
         self.reply_to_waiters(peer.id, &fallback_error);
     }
 
-    /// Adds a connection with `peer` to the pool, or closes it if the pool is full.
-    fn admit(&mut self, peer: NodeId, connection: Connection, idle_timeout: Duration) {
+    /// Adds a connection with `peer` to the pool. A full pool first closes its oldest idle
+    /// connection. The new connection is closed instead if none is idle, or if the peer has too
+    /// many.
+    fn add_unless_full(&mut self, peer: NodeId, connection: Connection, idle_timeout: Duration) {
         let link_count = self.peers.get(&peer).map_or(0, |entry| entry.links.len());
         if link_count >= CONNECTIONS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
             connection.close(close::FULL, b"full");
             return;
         }
-        connection.set_receive_window(self.window);
+        connection.set_receive_window(self.receive_window);
         let link = QuicLink::new(connection, peer, idle_timeout);
         self.live_connections.insert_quic(&link);
         self.serving.spawn(
             link.clone(),
-            tasks::serve(link.clone(), self.streams.clone()),
+            tasks::serve(link.clone(), self.incoming_streams.clone()),
         );
         self.peers.entry(peer).or_default().links.push(link);
     }
@@ -341,13 +349,13 @@ impl QuicPool {
     /// Returns the connection for new streams to `peer`.
     fn usable_link(&self, peer: NodeId) -> Option<&Arc<QuicLink>> {
         self.peers.get(&peer)?.links.iter().find(|link| {
-            let unused = link
+            let idle_for = link
                 .idle_since()
                 .map_or(Duration::ZERO, |since| since.elapsed());
             // A connection that is about to reach its idle timeout is skipped, because the peer may
             // be closing it.
             link.is_open()
-                && unused
+                && idle_for
                     < self.timing.unused_timeout - self.timing.unused_timeout / SWEEPS_PER_TIMEOUT
         })
     }
@@ -387,8 +395,8 @@ impl QuicPool {
     /// Divides the fixed total of all receive windows among the current connections.
     fn rebalance_windows(&mut self) {
         let window = quic::receive_window(self.serving.len());
-        if window != self.window {
-            self.window = window;
+        if window != self.receive_window {
+            self.receive_window = window;
             for link in self.serving.keys() {
                 link.connection.set_receive_window(window);
             }

@@ -1,6 +1,6 @@
-//! Tracks which of this node's images it has *offered* to the nodes that should keep them, and
-//! decides when an image must be offered again. To offer an image is to send those *keepers* the
-//! order that a repository's `keep` setting asks for.
+//! Tracks the images for which this node has sent a `KeepOrder` to their *keepers*, which are the
+//! nodes that should keep them, and decides when an order must be sent again. These orders come
+//! from a *rule*: the `keep` setting of a repository.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -10,19 +10,22 @@ use darter_tracker::Digest;
 use super::ledger::{IMAGES_PER_RULE_MAX, attached_image_digest};
 use crate::image::{Image, ImageName};
 
-/// How often the keepers hear that an image is still in use. A *use* is anything that advances the
-/// image's `named_at`, such as a pull in which the registry confirms its tag again.
+/// An order is sent again once the image's `named_at` has advanced by this much, so that the
+/// keepers know that the image is still in use. `named_at` is the time at which containerd assigned
+/// the image's name, or the registry last confirmed it, as in a pull. A *use* is anything that
+/// advances it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The images that have been offered, by name and root manifest.
+/// The images for which orders have been sent, by their name and the digest that the name points
+/// to.
 #[derive(Default)]
 pub(super) struct SentKeepOrders {
-    images: BTreeMap<(ImageName, Option<Digest>), LastOffer>,
+    images: BTreeMap<(ImageName, Option<Digest>), LastOrder>,
 }
 
-/// The state of an image when it was last offered.
+/// The state of an image when its order was last sent.
 #[derive(Clone, Copy)]
-struct LastOffer {
+struct LastOrder {
     named_at: SystemTime,
     /// The number of its manifests and blobs, which grows when it gains a platform.
     content_count: usize,
@@ -33,36 +36,35 @@ impl SentKeepOrders {
         self.images.contains_key(&image_key(image))
     }
 
-    /// Takes this node's images, latest first. Returns those that are new, have gained a platform
-    /// or have been used again. Attachments, such as signatures, come last, so that their images
-    /// are kept before them. `attached_image_digest` returns `Some` only for an attachment.
+    /// Returns those of `images` whose orders are due, and records the orders as sent. `images` are
+    /// all of this node's images that a rule applies to, with the latest `named_at` first. An order
+    /// is due if the image is new, has gained a platform or has been used again. *Attachments*,
+    /// such as signatures, come last in the result, so that the images that they belong to are kept
+    /// before them.
     pub(super) fn update_and_select_due(&mut self, mut images: Vec<Image>) -> Vec<Image> {
-        images.sort_by_key(|image| attached_image_digest(&image.name).is_some());
-        let before = std::mem::take(&mut self.images);
-        // The times of each repository's images, latest first.
-        let mut times = BTreeMap::<String, Vec<SystemTime>>::new();
-        for image in images
-            .iter()
-            .filter(|image| attached_image_digest(&image.name).is_none())
-        {
-            let own = times.entry(image.name.qualified_repository().to_owned());
-            own.or_default().push(image.named_at);
+        images.sort_by_key(is_attachment);
+        let last_orders = std::mem::take(&mut self.images);
+        // The `named_at` of each repository's images, latest first.
+        let mut times_by_repository = BTreeMap::<String, Vec<SystemTime>>::new();
+        for image in images.iter().filter(|image| !is_attachment(image)) {
+            let entry = times_by_repository.entry(image.name.qualified_repository().to_owned());
+            entry.or_default().push(image.named_at);
         }
         images.retain(|image| {
-            let times = times.get(image.name.qualified_repository());
+            let times = times_by_repository.get(image.name.qualified_repository());
             let times = times.map_or(&[][..], Vec::as_slice);
-            // A rule keeps only a repository's latest images, so older ones are not offered.
+            // A rule keeps only a repository's latest images, so older ones get no order.
             let is_too_old = times
                 .get(IMAGES_PER_RULE_MAX)
                 .is_some_and(|time| image.named_at < *time);
-            if is_too_old && attached_image_digest(&image.name).is_none() {
+            if is_too_old && !is_attachment(image) {
                 return false;
             }
-            let current = LastOffer {
+            let current = LastOrder {
                 named_at: image.named_at,
                 content_count: image.contents.len(),
             };
-            let is_up_to_date = |last: &LastOffer| {
+            let is_up_to_date = |last: &LastOrder| {
                 // The keepers drop the oldest images first, so they must hear when a new use makes
                 // this image more recent than another.
                 let has_overtaken = times
@@ -72,13 +74,18 @@ impl SentKeepOrders {
                     && current.named_at < last.named_at + REFRESH_INTERVAL
                     && !has_overtaken
             };
-            let offer = before.get(&image_key(image)).copied().filter(is_up_to_date);
+            let last_order = last_orders.get(&image_key(image)).copied();
+            let up_to_date_order = last_order.filter(is_up_to_date);
             self.images
-                .insert(image_key(image), offer.unwrap_or(current));
-            offer.is_none()
+                .insert(image_key(image), up_to_date_order.unwrap_or(current));
+            up_to_date_order.is_none()
         });
         images
     }
+}
+
+fn is_attachment(image: &Image) -> bool {
+    attached_image_digest(&image.name).is_some()
 }
 
 /// Returns the key of an image. A tag that has moved counts as a new image.
@@ -91,9 +98,10 @@ mod tests {
     use super::*;
     use crate::image::ImageContent;
 
-    /// Offers images by tag, time and number of blobs, and returns the tags of the orders.
-    fn offer(offered: &mut SentKeepOrders, images: &[(u8, u64, usize)]) -> Vec<String> {
-        let image = |&(tag, seconds, contents): &(u8, u64, usize)| Image {
+    /// Returns the tags of the images whose orders are due. Each image is given as its tag, its
+    /// `named_at` in seconds, and the number of its manifests and blobs.
+    fn due_tags(sent: &mut SentKeepOrders, images: &[(u8, u64, usize)]) -> Vec<String> {
+        let image = |&(tag, seconds, content_count): &(u8, u64, usize)| Image {
             name: format!("r/a:{tag}").parse().unwrap(),
             named_at: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
             contents: vec![
@@ -102,21 +110,24 @@ mod tests {
                     length: 1,
                     manifest_type: None,
                 };
-                contents
+                content_count
             ],
         };
-        let orders = offered.update_and_select_due(images.iter().map(image).collect());
+        let orders = sent.update_and_select_due(images.iter().map(image).collect());
         let tag = |image: &Image| image.name.tag().unwrap().to_owned();
         orders.iter().map(tag).collect()
     }
 
     #[test]
-    fn an_image_is_offered_again_when_its_use_or_its_platforms_matter() {
-        let offered = &mut SentKeepOrders::default();
-        assert_eq!(offer(offered, &[(2, 20, 3), (1, 10, 3)]), ["2", "1"]);
-        assert!(offer(offered, &[(2, 25, 3), (1, 10, 3)]).is_empty());
-        assert_eq!(offer(offered, &[(2, 25, 6), (1, 10, 3)]), ["2"]);
-        assert_eq!(offer(offered, &[(1, 30, 3), (2, 25, 6)]), ["1"]);
-        assert_eq!(offer(offered, &[(1, 90, 3), (2, 25, 6)]), ["1"]);
+    fn an_order_is_due_again_after_a_new_platform_or_a_use_that_matters() {
+        let sent = &mut SentKeepOrders::default();
+        assert_eq!(due_tags(sent, &[(2, 20, 3), (1, 10, 3)]), ["2", "1"]);
+        assert!(due_tags(sent, &[(2, 25, 3), (1, 10, 3)]).is_empty());
+        // Image 2 gains a platform.
+        assert_eq!(due_tags(sent, &[(2, 25, 6), (1, 10, 3)]), ["2"]);
+        // Image 1 overtakes image 2.
+        assert_eq!(due_tags(sent, &[(1, 30, 3), (2, 25, 6)]), ["1"]);
+        // Its `named_at` advances by `REFRESH_INTERVAL`.
+        assert_eq!(due_tags(sent, &[(1, 90, 3), (2, 25, 6)]), ["1"]);
     }
 }

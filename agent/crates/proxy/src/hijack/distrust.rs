@@ -1,5 +1,6 @@
-//! Warns about clients that do not trust the agent's certificate. This is the most common setup
-//! mistake, and operators look for it in the agent's log.
+//! Warns about clients that do not trust the certificate with which the agent intercepts their TLS.
+//! This is the most common mistake in setting interception up, and operators look for it in the
+//! agent's log.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -7,10 +8,11 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::server::Server;
 
-/// Minimum interval between warnings for one host, because Docker retries repeatedly.
+/// Minimum interval between warnings for one intercepted host, because docker retries repeatedly.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Number of hosts tracked. The least recently seen is evicted and may then be logged again.
+/// The number of hosts whose last warning is remembered. The least recently seen is evicted, and
+/// may then get another warning early.
 const HOSTS_MAX: NonZeroUsize = NonZeroUsize::new(100).unwrap();
 
 /// The hosts with a recent warning.
@@ -25,7 +27,8 @@ impl DistrustWarnings {
         }
     }
 
-    /// Logs the remedy, unless it was logged recently for this host. Returns whether it logged.
+    /// Logs a warning with the remedy, unless one was logged recently for this host. Returns
+    /// whether it logged.
     pub(super) fn warn_once(&self, host: &Server) -> bool {
         if !self.hosts.insert_if_absent(host.clone()) {
             return false;
@@ -47,14 +50,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn warns_once_a_minute_per_host() {
-        let distrust = DistrustWarnings::new();
+        let warnings = DistrustWarnings::new();
         let [first, second] =
             ["a.example:443", "b.example:5000"].map(|host| Server::https(host).unwrap());
-        assert!(distrust.warn_once(&first));
+        assert!(warnings.warn_once(&first));
         tokio::time::advance(LOG_INTERVAL / 2).await;
-        assert!(!distrust.warn_once(&first));
-        assert!(distrust.warn_once(&second));
+        assert!(!warnings.warn_once(&first));
+        assert!(warnings.warn_once(&second));
         tokio::time::advance(LOG_INTERVAL / 2).await;
-        assert!(distrust.warn_once(&first));
+        assert!(warnings.warn_once(&first));
     }
 }

@@ -1,6 +1,8 @@
 //! Multi-range responses: `multipart/byteranges` (RFC 9110, 14.6).
 //!
-//! Lazy-loading snapshotters request all the ranges for one read at once.
+//! Such requests come from lazy-loading snapshotters, which fetch a layer's files as a container
+//! reads them, and ask for all the ranges of one read at once. A *body part* is the section of the
+//! response for one range, and has nothing to do with the parts of a large file.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,8 +15,8 @@ use http::{Response, StatusCode};
 use crate::body::{self, ResponseBody};
 use crate::range::ranged_response;
 
-/// Frames `content`, which has the bytes of `ranges` one after the other. The whole blob has
-/// `length` bytes.
+/// Builds the response from `content`, which has the bytes of `ranges` one after the other. The
+/// whole blob has `length` bytes.
 pub(super) fn response(
     content: ResponseBody,
     mut headers: HeaderMap,
@@ -29,11 +31,11 @@ pub(super) fn response(
     let boundary = format!("{:032x}", rand::random::<u128>());
     let trailer = format!("\r\n--{boundary}--\r\n");
 
-    // The head and the length of each body part that has not begun.
-    let mut pending = VecDeque::new();
+    // The head of each body part that has not begun, with the length of that part's range.
+    let mut pending_parts = VecDeque::new();
     let mut body_length = trailer.len() as u64;
     for range in ranges {
-        let separator = if pending.is_empty() { "" } else { "\r\n" };
+        let separator = if pending_parts.is_empty() { "" } else { "\r\n" };
         let content_range = format!("bytes {}-{}/{length}", range.start, range.end - 1);
         let head = format!(
             "{separator}--{boundary}\r\nContent-Type: {content_type}\r\n\
@@ -41,27 +43,27 @@ pub(super) fn response(
         );
         let part_length = range.end - range.start;
         body_length += head.len() as u64 + part_length;
-        pending.push_back((Bytes::from(head), part_length));
+        pending_parts.push_back((Bytes::from(head), part_length));
     }
 
-    let mut left_in_part = 0;
+    let mut bytes_left_in_part = 0;
     let insert_heads = move |mut chunk: Bytes| {
         let mut framed = Vec::new();
         while !chunk.is_empty() {
-            if left_in_part == 0 {
-                let Some((head, part_length)) = pending.pop_front() else {
+            if bytes_left_in_part == 0 {
+                let Some((head, part_length)) = pending_parts.pop_front() else {
                     break;
                 };
                 framed.push(Ok(head));
-                left_in_part = part_length;
+                bytes_left_in_part = part_length;
             }
-            let count = left_in_part.min(chunk.len() as u64);
-            left_in_part -= count;
-            framed.push(Ok(chunk.split_to(count as usize)));
+            let byte_count = bytes_left_in_part.min(chunk.len() as u64);
+            bytes_left_in_part -= byte_count;
+            framed.push(Ok(chunk.split_to(byte_count as usize)));
         }
         stream::iter(framed)
     };
-    let (chunks, _) = body::into_chunks(content);
+    let (chunks, _content_length) = body::into_chunks(content);
     let framed = chunks.map_ok(insert_heads).try_flatten();
     let framed = framed.chain(stream::iter([Ok(Bytes::from(trailer))]));
 
@@ -70,7 +72,9 @@ pub(super) fn response(
         headers.insert(CONTENT_TYPE, value);
     }
     let body = body::streamed(framed, Some(body_length));
-    let mut response = ranged_response(body, headers, None, body_length);
+    // Each body part has its own `Content-Range`, so the response as a whole has none.
+    let content_range = None;
+    let mut response = ranged_response(body, headers, content_range, body_length);
     *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     response
 }

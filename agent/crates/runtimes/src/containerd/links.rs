@@ -1,6 +1,6 @@
-//! Detects registries that share their settings through a symlink. They cannot use the agent,
-//! because the agent would fetch each registry's images from that registry, and not from the host
-//! that the shared settings name.
+//! Detects registries that share their settings through a symlink. Such registries cannot use the
+//! agent. Their shared settings send the pulls of both to one host, whereas the agent would fetch
+//! each registry's images from that registry itself.
 
 use std::path::PathBuf;
 
@@ -11,27 +11,32 @@ use crate::hosts::{HOSTS_FILE, registry_of_folder};
 use crate::names::same_registry;
 use crate::root::FsRoot;
 
-/// Fails if a link in `folders` joins the settings of `host` and those of another registry.
-/// `folders` are those of containerd's `config_path`, which have a directory for each registry.
+/// Fails if symlinks lead the settings of `host` and those of another registry to the same
+/// directory. `config_directories` are those that containerd's `config_path` lists. Each has a
+/// subdirectory for each registry.
 pub(super) fn check_no_shared_settings(
     root: &FsRoot,
-    folders: &[PathBuf],
+    config_directories: &[PathBuf],
     host: &HostPort,
 ) -> anyhow::Result<()> {
-    let mut of_host = Vec::new();
-    let mut others = Vec::new();
-    for folder in folders {
-        for entry in root.entries(folder)? {
-            let file = root.resolve_symlinks(&entry.join(HOSTS_FILE));
-            let target = file.parent().unwrap_or(&file).to_owned();
-            if registry_of_folder(&entry).is_some_and(|named| same_registry(&named, host)) {
-                of_host.push(target)
+    // The *target* of a registry's subdirectory is where its `hosts.toml` really lies.
+    let mut targets_of_host = Vec::new();
+    let mut other_entries = Vec::new();
+    for config_directory in config_directories {
+        for entry in root.entries(config_directory)? {
+            let hosts_file = root.resolve_symlinks(&entry.join(HOSTS_FILE));
+            let target = hosts_file.parent().unwrap_or(&hosts_file).to_owned();
+            if registry_of_folder(&entry).is_some_and(|registry| same_registry(&registry, host)) {
+                targets_of_host.push(target)
             } else {
-                others.push((entry, target))
+                other_entries.push((entry, target))
             }
         }
     }
-    if let Some((entry, _)) = others.iter().find(|(_, target)| of_host.contains(target)) {
+    if let Some((entry, _)) = other_entries
+        .iter()
+        .find(|(_, target)| targets_of_host.contains(target))
+    {
         bail!(
             "{} and {host} share their settings through a link, so the agent would change which \
              images they get: replace the link with a copy",

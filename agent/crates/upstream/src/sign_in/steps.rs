@@ -1,9 +1,10 @@
 //! The decisions of a sign-in, as functions without IO. `sign_in` carries them out.
 //!
-//! A *read* is a GET or HEAD for which the agent signs in. Its *session* caches the `Authorization`
-//! that the registry last accepted for the same repository and credentials. A read begins with the
-//! `Authorization` that [`decide_reuse`] chooses. [`next_step`] then chooses each further request
-//! from the outcome of the previous one. The usual cases are:
+//! A *read* is a GET or HEAD for which the agent signs in. Its *session* is its sign-in session,
+//! which caches the `Authorization` that the registry last accepted for the same repository and
+//! credentials. A read begins with the `Authorization` that [`decide_reuse`] chooses. [`next_step`]
+//! then chooses each further request from the outcome of the previous one. These are the steps of
+//! the usual cases, each with the status that it gets:
 //!
 //! ```text
 //! with a valid token:   Send(Token) 200
@@ -22,31 +23,33 @@ use tokio::time::Instant;
 use crate::auth::Owner;
 use crate::session::AcceptedAuthorization;
 
-/// The age up to which a token is used for a manifest. An image pull begins with a manifest and
-/// signs in anew, as a container runtime does, but pulls that start together share one token.
+/// The age up to which a token is used for a manifest. An image pull begins with a manifest, so
+/// this makes each image pull sign in anew, as a container runtime does. Only pulls that start
+/// within this time share one token.
 ///
 /// The proxy records a client's grants as facts, for use in outages. It dates them from the request
 /// for the token, so such a grant can be this much older than its pull.
 const MANIFEST_TOKEN_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// How long a refused password of the `credentials_file` is locked out, which means that the agent
-/// does not send it. The error message for a refusal names this time.
-const FILE_LOCKOUT: Duration = Duration::from_secs(300);
+/// How long the password in the operator's `credentials_file` is locked out after a refusal. The
+/// error message for a refusal names this time.
+const CREDENTIALS_FILE_LOCKOUT: Duration = Duration::from_secs(300);
 
 /// How long the password that is configured for the node's runtime is locked out after a refusal.
 /// The time is short, because a registry may refuse everybody for a moment, and the node has no
 /// other credentials for its images.
-const NODE_LOCKOUT: Duration = Duration::from_secs(30);
+const NODE_PASSWORD_LOCKOUT: Duration = Duration::from_secs(30);
 
 /// The kind of credentials with which the agent signs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CredentialKind {
-    /// No credentials. The agent gets an anonymous token for a client whose own credentials it has
-    /// removed, because they are meant for another server.
+    /// No credentials. The agent gets an anonymous token for a client whose own credentials are
+    /// meant for another server, and have therefore been removed from the request.
     Anonymous,
     /// The password in the operator's `credentials_file`.
     File,
-    /// Credentials that a client or the node has entrusted to the agent (`Delegation`).
+    /// Credentials that a client or the node has entrusted to the agent (`Delegation`). `owner`
+    /// says which of the two. Without a password, the agent signs in anonymously for that owner.
     Delegated { owner: Owner, has_password: bool },
 }
 
@@ -55,8 +58,8 @@ pub(super) enum CredentialKind {
 pub(super) enum Reuse {
     /// Send it.
     Send,
-    /// Sign in anew. Running downloads keep the cached `Authorization` until the registry has
-    /// responded.
+    /// Sign in anew. Running downloads go on using the cached `Authorization` until the registry
+    /// has responded to the new sign-in.
     SignInWithoutDiscarding,
     /// Forget it, and sign in anew.
     Discard,
@@ -79,9 +82,8 @@ pub(super) enum Step {
     RetryWithoutToken,
     /// Request the API root (`/v2/`) without `Authorization`, to get its challenge.
     FetchRootChallenge,
-    /// Forget the cached `Authorization` if the registry has `rejected` it, answer the challenge,
-    /// and send the read again. `SentAuthorization::Nothing` means that the challenged request had
-    /// none.
+    /// Answer the challenge, and send the read again. `rejected` is the `Authorization` of the
+    /// request that was challenged. Unless that is `Nothing`, the session first forgets it.
     SignIn { rejected: SentAuthorization },
     /// Send the read without `Authorization`, to get a challenge for the client.
     FetchChallengeForClient,
@@ -106,19 +108,20 @@ pub(super) enum Next {
     Take(Step),
     /// The read ends with the response or the error of this step.
     Return,
-    /// The read ends with the response from before this step.
+    /// The read ends with the response of the previous step.
     ReturnPrevious,
 }
 
 impl CredentialKind {
-    /// Returns how long a refused password is locked out. A client's own password never is, because
-    /// the client can correct it, and decides itself how often to try. Nor is a password from a
-    /// kubelet's credential provider, which belongs to no account that a registry could lock.
+    /// Returns how long a refused password is locked out. A client's own password is never locked
+    /// out, because the client can correct it, and decides for itself how often to try. Nor is a
+    /// password from a kubelet's credential provider, which belongs to no account that a registry
+    /// could lock.
     pub(super) fn lockout_duration(self) -> Option<Duration> {
         match self {
-            Self::File => Some(FILE_LOCKOUT),
+            Self::File => Some(CREDENTIALS_FILE_LOCKOUT),
             Self::Delegated { owner, .. } => match owner {
-                Owner::Node => Some(NODE_LOCKOUT),
+                Owner::Node => Some(NODE_PASSWORD_LOCKOUT),
                 Owner::Client | Owner::ClientWithHeaders | Owner::CredentialProvider => None,
             },
             Self::Anonymous => None,
@@ -128,7 +131,7 @@ impl CredentialKind {
 
 /// Decides whether a read uses the `Authorization` that its session has cached.
 pub(super) fn decide_reuse(
-    signer: CredentialKind,
+    credential_kind: CredentialKind,
     is_manifest: bool,
     cached: &AcceptedAuthorization,
     now: Instant,
@@ -137,10 +140,12 @@ pub(super) fn decide_reuse(
         return Reuse::Send;
     }
     match cached {
-        // Each image pull reads the `credentials_file` again, to notice a changed password. A
-        // registry that does not need the password may never say that the cached one has become
-        // wrong.
-        AcceptedAuthorization::Password(_) if signer == CredentialKind::File => Reuse::Discard,
+        // Each image pull reads the `credentials_file` again, to notice a changed password. Waiting
+        // for a refusal is not enough: a registry that would also serve the request anonymously may
+        // never refuse the old password.
+        AcceptedAuthorization::Password(_) if credential_kind == CredentialKind::File => {
+            Reuse::Discard
+        }
         AcceptedAuthorization::Password(_) => Reuse::Send,
         AcceptedAuthorization::Token { requested_at, .. }
             if now < *requested_at + MANIFEST_TOKEN_AGE_MAX =>
@@ -152,25 +157,26 @@ pub(super) fn decide_reuse(
 }
 
 /// Decides how a read continues after `step`. Every read ends within four steps.
-pub(super) fn next_step(signer: CredentialKind, step: Step, outcome: Outcome) -> Next {
+pub(super) fn next_step(credential_kind: CredentialKind, step: Step, outcome: Outcome) -> Next {
     use Outcome::{Failed, NotSent, Status};
 
     match (step, outcome) {
-        // ECR reports an expired token with one of these statuses, and without a challenge:
+        // Amazon ECR reports an expired token with one of these statuses, and without a challenge:
         // <https://github.com/aws/containers-roadmap/issues/2835>
         // <https://github.com/awslabs/soci-snapshotter/pull/1196>
         (
             Step::Send(SentAuthorization::Token),
             Status(StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN),
         ) => Next::Take(Step::RetryWithoutToken),
-        (Step::Send(sent), Status(status)) => after_response(signer, sent, status),
+        (Step::Send(sent), Status(status)) => next_after_response(credential_kind, sent, status),
         (Step::Send(_), NotSent | Failed) => Next::Return,
 
         (Step::RetryWithoutToken, Status(status)) if !is_rate_limit_or_server_error(status) => {
-            after_response(signer, SentAuthorization::Nothing, status)
+            next_after_response(credential_kind, SentAuthorization::Nothing, status)
         }
-        // A failure of the retry must not hide the refusal. The failure would look like an outage,
-        // in which the refused client could get a stale response.
+        // If the retry fails, the read ends with the earlier 400 or 403, which may be a real
+        // refusal. The retry's failure would look like an outage, in which the refused client could
+        // get a stale response.
         (Step::RetryWithoutToken, _) => Next::ReturnPrevious,
 
         (Step::FetchRootChallenge, Status(StatusCode::UNAUTHORIZED)) => Next::Take(Step::SignIn {
@@ -182,9 +188,9 @@ pub(super) fn next_step(signer: CredentialKind, step: Step, outcome: Outcome) ->
         // judged. So the read ends with the error.
         (Step::FetchRootChallenge, Failed) => Next::Return,
 
-        // The sign-in has failed, so the client gets a 401. The challenge that the registry sent
-        // for the token may only say that the token has expired, and the client needs a challenge
-        // that is about its credentials.
+        // The sign-in has failed, so the client gets a 401. The challenge with which the registry
+        // rejected the token may only say that the token has expired, and the client needs a
+        // challenge that is about its credentials.
         (
             Step::SignIn {
                 rejected: SentAuthorization::Token,
@@ -198,15 +204,20 @@ pub(super) fn next_step(signer: CredentialKind, step: Step, outcome: Outcome) ->
     }
 }
 
-/// Decides how a read continues after the registry's response to it, before any sign-in.
-fn after_response(signer: CredentialKind, sent: SentAuthorization, status: StatusCode) -> Next {
+/// Decides how a read continues after the registry has responded to it with `status`, if the read
+/// has not signed in yet.
+fn next_after_response(
+    credential_kind: CredentialKind,
+    sent: SentAuthorization,
+    status: StatusCode,
+) -> Next {
     if status == StatusCode::UNAUTHORIZED {
         return Next::Take(Step::SignIn { rejected: sent });
     }
-    // Some registries challenge only at their root, and give an anonymous client another response
-    // than a user. So if the read was not challenged and the password is still unused, the agent
-    // looks for a challenge at the root.
-    let has_unused_password = match signer {
+    // Some registries challenge only at their root, and elsewhere just give an anonymous client a
+    // different response from a signed-in user. So if the read was not challenged and the password
+    // is still unused, the agent looks for a challenge at the root.
+    let has_unused_password = match credential_kind {
         CredentialKind::Delegated {
             owner,
             has_password,

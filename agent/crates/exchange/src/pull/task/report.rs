@@ -14,7 +14,7 @@ use crate::pull::live::PullSnapshot;
 use crate::pull::{audit, ended};
 
 impl PullIo {
-    /// Announces in gossip how many `quarters` of the blob this node has.
+    /// Announces in gossip how many quarters of the blob this node has, from 0 to 4.
     pub(crate) fn announce(&self, geometry: Geometry, quarters: u8) {
         // The slices of a file (its parts or segments) are not announced, because a large file has
         // thousands.
@@ -29,19 +29,18 @@ impl PullIo {
     /// Logs the pull's summary and adds it to the history.
     fn record_summary(&self, node: &Node, outcome: &Result<(), PullError>) {
         let blob = &self.pull_handle().blob;
-        // A stream-only blob is either *transient*, which frees each piece once it has been read,
-        // or its readers continue in parts (see `slow_disk`).
+        // A stream-only blob that is not transient is truncated. Its readers continue in parts (see
+        // `slow_disk`).
         let continues_in_parts = blob.is_stream_only() && !blob.is_transient();
         if self.pull_handle().is_slice_of_file || continues_in_parts {
-            // The task is a slice of a file, or the download continues in parts because the disk is
-            // too slow. The code that reads the segments or parts logs the summary of the whole.
+            // The code that reads the segments or parts logs one summary for the whole download.
             return;
         }
         let snapshot = self.snapshot(node, outcome.as_ref().err());
         let account = self.byte_account();
-        let took = clock::since(self.status.started_at);
+        let duration = clock::since(self.status.started_at);
         let names = [snapshot.short_name.clone(), snapshot.name.clone()];
-        let summary = account.summarize(names, snapshot.bytes, took);
+        let summary = account.summarize(names, snapshot.bytes, duration);
         let pulls = &self.entry.pulls;
         ended::report(pulls, &self.id().task, summary, outcome, Some(snapshot));
     }
@@ -53,39 +52,42 @@ impl PullIo {
         // These are the repository's name without and with its registry. A pull has neither until a
         // client joins it.
         let names = self.status.short_and_full_repository.clone();
-        let [short, full] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
+        let [short_name, full_repository] =
+            names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
         let received = self.pull_handle().download.account.received();
-        let me = piece_log.describe_holder(self.context().node_key.id(), &blob.stored_pieces());
-        let others = node
+        let this_node =
+            piece_log.describe_holder(self.context().node_key.id(), &blob.stored_pieces());
+        let neighbours = node
             .pull_of(blob.task())
             .into_iter()
             .flat_map(|pull| pull.downloader.neighbours())
-            .map(|(node, offers)| piece_log.describe_holder(node, offers));
+            .map(|(peer, offers)| piece_log.describe_holder(peer, offers));
         PullSnapshot {
             task: blob.task().to_string(),
-            short_name: short,
-            name: image.unwrap_or(full),
+            short_name,
+            name: image.unwrap_or(full_repository),
             bytes: blob.geometry().length(),
             pieces: blob.geometry().pieces(),
             ms: clock::since(self.status.started_at).as_millis() as u64,
             from_upstream: received.from_upstream,
             from_peers: received.from_peers,
-            holders: std::iter::once(me).chain(others).collect(),
+            holders: std::iter::once(this_node).chain(neighbours).collect(),
             error: error.map(ToString::to_string),
             waits: self.byte_account().waits(),
             is_slice_of_file: self.pull_handle().is_slice_of_file,
         }
     }
 
-    /// Records the outcome and ends the node's pull. Discards a *poisoned* blob, which is one that
-    /// has failed its digest.
+    /// Records the outcome, and ends the pull in `step.node`, the swarm's state machine. Discards
+    /// the blob if it is poisoned.
     pub(crate) fn end_in_node(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
         let _entered = self.span.enter();
         self.record_summary(step.node, outcome);
         let ending = match outcome {
             Ok(()) => {
-                // If an earlier pull of the blob was poisoned, later ones may now use peers again.
+                // If an earlier pull of the blob was poisoned, the blob's pulls have used only the
+                // upstream since. They may now use peers again.
                 distrust::record_verified(&self.entry.pulls, &self.pull_handle().blob);
                 PullEnding::Complete
             }
@@ -94,6 +96,7 @@ impl PullIo {
         if *outcome == Err(PullError::Poisoned) {
             let pulls = self.entry.pulls.clone();
             let task = self.id().task;
+            // This is the greatest offset that a client can have reached in the unverified blob.
             let resume_offset_max =
                 wrong_bytes::resume_offset_max(self.pull_handle().blob.geometry(), pulls.sizes());
             pulls
@@ -101,8 +104,9 @@ impl PullIo {
                 .refuse_resume_up_to(task, resume_offset_max, step.now);
             distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
             // A client whose connection broke earlier may have wrong bytes, and may resume its
-            // download. The task's homes must know of the damage to refuse that. The client's
-            // response has ended and cannot tell them, so the pull does.
+            // download. The task's homes must know of the wrong bytes, so that such a resumption
+            // can be refused. That client's reader has ended and cannot tell the homes, so the pull
+            // does.
             let report = async move {
                 wrong_bytes::report_wrong_bytes(
                     &pulls,
@@ -121,13 +125,16 @@ impl PullIo {
             .end_pull(&self.id().task, ending, &**step.view, step.now);
     }
 
-    /// Notifies the clients, and gives the last messages to neighbours and homes time to leave.
+    /// Tells the clients the outcome, and stops the pull's jobs. The last messages for neighbours
+    /// and homes get a short time to be sent.
     pub(crate) fn close(mut self, outcome: Result<(), PullError>) {
+        // `error` is the channel on which the clients wait. Dropping it tells them that the pull
+        // has ended.
         self.error.send_replace(outcome.err());
         drop(self.error);
         self.turns.close();
-        for open in self.runs.values() {
-            open.job.abort();
+        for run in self.runs.values() {
+            run.job.abort();
         }
         self.calls.close();
         let entry = self.entry;
@@ -140,8 +147,8 @@ impl PullIo {
                 sessions.close().await;
                 calls.wait().await;
             };
-            // `times::BACKOFF` serves only as a short timeout here. Peers that miss these messages
-            // find out with their next request.
+            // `times::BACKOFF` serves only as a short timeout here. Peers that miss the last
+            // messages learn at their next request that the pull has ended.
             let _ = tokio::time::timeout(times::BACKOFF, closing).await;
             jobs.shutdown().await;
             drop(entry);
