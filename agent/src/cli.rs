@@ -1,8 +1,17 @@
 //! The command line: its arguments ([`args`]), and a module for each command that talks to a
 //! running agent or helps to set one up.
 //!
-//! The other commands are implemented elsewhere: `agent` in [`crate::app`], `node` in
-//! `darter-runtimes`, and `get`, `demo`, `gen-ca` and `secret` in `darter-tools`.
+//! Most modules are named after their command. These are not:
+//!
+//! - `help` lays out `darter --help`.
+//! - `manual` generates the shell completions and the man page.
+//! - `query` has what the commands that query an agent share.
+//! - `snapshot` compares the commands' output with saved files, in tests.
+//! - `words` formats names, durations, counts and tables.
+//!
+//! Some commands are implemented elsewhere: `darter agent` in [`crate::app`], `darter node` in the
+//! crate `darter-runtimes`, and `darter get`, `demo`, `gen-ca` and `secret` in the crate
+//! `darter-tools`.
 
 pub mod args;
 pub mod config;

@@ -1,13 +1,13 @@
-//! The bootstrap addresses of each source, and their union. This module uses no tasks or clocks. A
-//! *source* is one configured way to find addresses, such as a DNS name, and a *seed* here is a
-//! bootstrap address, which an agent contacts to join the cluster.
+//! The bootstrap addresses of each source, and their union. A *source* is one configured way to
+//! find addresses, such as a DNS name, and a *seed* in this crate is a bootstrap address. This
+//! module does no IO and reads no clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 /// Limit on the bootstrap addresses per source. Joining takes only a handful, and a name with ten
-/// thousand addresses must not make every agent contact them all. Of a longer update, the index
-/// keeps the lowest addresses, so all agents choose the same ones.
+/// thousand addresses must not make every agent contact them all. If a source has more, the index
+/// keeps the numerically lowest addresses, so all agents choose the same ones.
 pub const SEEDS_PER_SOURCE_MAX: usize = 256;
 
 /// Identifies a source by its position in the configuration.
@@ -17,10 +17,9 @@ pub struct SourceId(pub usize);
 /// The bootstrap addresses of every source.
 #[derive(Debug)]
 pub struct SeedIndex {
-    /// This agent's own addresses.
-    own: BTreeSet<SocketAddr>,
-    /// Whether this agent listens on loopback, as in a demo. Its peers may then do so too.
-    loopback: bool,
+    own_addresses: BTreeSet<SocketAddr>,
+    /// An agent that listens on loopback, as in a demo, may have peers on loopback too.
+    listens_on_loopback: bool,
     sources: BTreeMap<SourceId, BTreeSet<SocketAddr>>,
     union: BTreeSet<SocketAddr>,
 }
@@ -30,14 +29,15 @@ pub struct SeedIndex {
 pub type Index = SeedIndex;
 
 impl SeedIndex {
-    /// Creates an empty index. It ignores the addresses in `own`. It accepts loopback addresses
-    /// only if one of `own` is on loopback, since they would otherwise point back at this host.
-    pub fn new(own: impl IntoIterator<Item = SocketAddr>) -> Self {
-        let own: BTreeSet<_> = own.into_iter().map(canonical).collect();
-        let loopback = own.iter().any(|own| own.ip().is_loopback());
+    /// Creates an empty index. It ignores `own_addresses`, which are this agent's. It also ignores
+    /// loopback addresses, which point back at this host, unless one of `own_addresses` is on
+    /// loopback.
+    pub fn new(own_addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
+        let own_addresses: BTreeSet<_> = own_addresses.into_iter().map(canonical).collect();
+        let listens_on_loopback = own_addresses.iter().any(|own| own.ip().is_loopback());
         Self {
-            own,
-            loopback,
+            own_addresses,
+            listens_on_loopback,
             sources: BTreeMap::new(),
             union: BTreeSet::new(),
         }
@@ -80,7 +80,7 @@ impl SeedIndex {
         &self.union
     }
 
-    /// Returns the addresses of the sources that match `include`.
+    /// Returns the addresses of the sources for which `include` returns `true`.
     pub(crate) fn found(&self, include: impl Fn(&SourceId) -> bool) -> BTreeSet<SocketAddr> {
         let addresses = self
             .sources
@@ -92,11 +92,12 @@ impl SeedIndex {
 
     /// Whether the address appears to belong to another agent.
     fn is_another_agent(&self, seed: &SocketAddr) -> bool {
-        !self.own.contains(seed) && (self.loopback || !seed.ip().is_loopback())
+        !self.own_addresses.contains(seed)
+            && (self.listens_on_loopback || !seed.ip().is_loopback())
     }
 }
 
-/// Normalises an address, since a resolver may return an IPv4-mapped IPv6 address.
+/// Turns an IPv4-mapped IPv6 address, which a resolver may return, into an IPv4 address.
 fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
@@ -104,11 +105,11 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 
 /// Whether the address can belong to a peer. Dialling 0.0.0.0 would reach this host.
 fn is_dialable(address: &SocketAddr) -> bool {
-    let broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
+    let is_broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
     address.port() != 0
         && !address.ip().is_unspecified()
         && !address.ip().is_multicast()
-        && !broadcast
+        && !is_broadcast
 }
 
 #[cfg(test)]
@@ -200,12 +201,13 @@ mod tests {
             let address = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
             let own = address(7);
             let mut index = SeedIndex::new([own]);
-            let mut last: BTreeMap<usize, BTreeSet<u16>> = BTreeMap::new();
+            let mut latest_ports: BTreeMap<usize, BTreeSet<u16>> = BTreeMap::new();
             let mut published = BTreeSet::new();
             for (source, ports) in updates {
-                last.insert(source, ports.clone());
+                latest_ports.insert(source, ports.clone());
                 let expected: BTreeSet<_> =
-                    last.values().flatten().map(|p| address(*p)).filter(|a| *a != own).collect();
+                    latest_ports.values().flatten()
+                        .map(|port| address(*port)).filter(|seed| *seed != own).collect();
                 match index.apply(SourceId(source), ports.into_iter().map(address)) {
                     Some(union) => { prop_assert_ne!(&union, &published); published = union; }
                     None => prop_assert_eq!(&expected, &published),

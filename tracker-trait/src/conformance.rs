@@ -1,12 +1,15 @@
 //! The conformance suite for [`Tracker`] implementations. It checks observable effects only. Both
 //! the in-memory tracker and the agent's tracker, which calls homes over real sockets, pass it.
 //!
+//! The suite's methods name a member by its index in `Subjects::members`.
+//!
 //! The suite is `async` and runs on the caller's executor.
 //!
 //! Two names come from Dragonfly v1. With `service_down`, a member leaves one task. With a
 //! `ClientErrorRequest`, it reports a peer that has failed to deliver pieces.
 //!
-//! `Added` wraps an optional field that a message's first version lacks. Its default is unset.
+//! `Added` wraps an optional field that was added to a message after its first version.
+//! `Added::default()` leaves the field unset.
 
 use crate::{
     Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseState, NodeId,
@@ -17,14 +20,14 @@ use crate::{
 /// Three members of one cluster, and the home that they all call.
 #[derive(Debug)]
 pub struct Subjects<T> {
-    /// The members.
+    /// Each member's id, and the tracker through which that member calls the home.
     pub members: [(NodeId, T); 3],
-    /// The `node` argument of every call.
+    /// The home, which the suite passes as the `node` argument of every `Tracker` method.
     pub home: NodeId,
 }
 
-/// Runs the whole suite. `salt` separates the tasks if the suite is run several times on one
-/// cluster.
+/// Runs the whole suite. `salt` goes into the ids of the suite's tasks. To run the suite several
+/// times on one cluster, pass a different one each time.
 ///
 /// # Errors
 /// Returns a description of the violated guarantee.
@@ -44,21 +47,26 @@ struct Suite<'a, T> {
     salt: u8,
 }
 
-/// Number of pieces in each task of the suite.
-const PIECES: u32 = 4;
+/// The number of pieces in each task of the suite.
+const PIECE_COUNT: u32 = 4;
+
+/// The values of `can_fetch`, which says whether a member can fetch from the upstream, and so can
+/// take a lease.
+const CAN_FETCH: bool = true;
+const CANNOT_FETCH: bool = false;
 
 /// Returns all pieces of a task, as one run.
-fn all() -> Vec<PieceRange> {
+fn all_pieces() -> Vec<PieceRange> {
     vec![PieceRange {
         first: PieceIndex(0),
-        count: PIECES,
+        count: PIECE_COUNT,
     }]
 }
 
-/// Returns the layout of each task: `PIECES` pieces, the last of them one byte short.
+/// Returns the layout of each task: `PIECE_COUNT` pieces, the last of them one byte short.
 fn geometry() -> Result<Geometry, String> {
     let size = PieceSize::new(PieceSize::MIN_BYTES).ok_or("the minimum piece size is valid")?;
-    Geometry::new(u64::from(PIECES) * u64::from(size.bytes()) - 1, size)
+    Geometry::new(u64::from(PIECE_COUNT) * u64::from(size.bytes()) - 1, size)
         .map_err(|error| error.to_string())
 }
 
@@ -88,7 +96,8 @@ impl<T: Tracker> Suite<'_, T> {
         tracker
     }
 
-    /// Registers the member with this index, and returns the neighbours that the home names.
+    /// Registers the member with this index, and returns the neighbours that the home names. `have`
+    /// is the pieces that the member says it has, if it says so.
     async fn register(
         &self,
         member: usize,
@@ -113,7 +122,7 @@ impl<T: Tracker> Suite<'_, T> {
     }
 
     /// Makes one PullPiece call, in which the member lacks all pieces.
-    async fn pull(
+    async fn pull_piece(
         &self,
         member: usize,
         task: TaskId,
@@ -122,7 +131,7 @@ impl<T: Tracker> Suite<'_, T> {
         let request = PullPieceRequest {
             task,
             have: None,
-            lacking: all(),
+            lacking: all_pieces(),
             urgent: None,
             can_fetch,
             registry: Added::default(),
@@ -133,13 +142,16 @@ impl<T: Tracker> Suite<'_, T> {
             .map_err(|error| error.to_string())
     }
 
-    async fn lease(&self, member: usize, task: TaskId) -> Result<Lease, String> {
-        match self.pull(member, task, true).await? {
+    /// Makes one PullPiece call, and fails unless the home replies with a lease.
+    async fn expect_lease(&self, member: usize, task: TaskId) -> Result<Lease, String> {
+        match self.pull_piece(member, task, CAN_FETCH).await? {
             PullPieceResponse::Lease(lease) => Ok(lease),
             other => Err(format!("expected a lease, got {other:?}")),
         }
     }
 
+    /// Reports that the member has `pieces`, which it may have fetched under `lease`. Returns the
+    /// state of that lease.
     async fn report(
         &self,
         member: usize,
@@ -168,7 +180,7 @@ impl<T: Tracker> Suite<'_, T> {
         let request = PullPieceRequest {
             task,
             have: None,
-            lacking: all(),
+            lacking: all_pieces(),
             urgent: None,
             can_fetch: true,
             registry: Added::default(),
@@ -187,9 +199,9 @@ impl<T: Tracker> Suite<'_, T> {
             .await
             .map_err(|error| error.to_string())?;
         let size = geometry()?.piece_size();
-        let other =
+        let other_length =
             Geometry::new(geometry()?.length() + 1, size).map_err(|error| error.to_string())?;
-        let request = RegisterRequest::new(task, Some(other), None);
+        let request = RegisterRequest::new(task, Some(other_length), None);
         let outcome = self.tracker(1).register(self.subjects.home, request).await;
         ensure(
             matches!(outcome, Err(TrackerError::Refused { .. })),
@@ -226,22 +238,22 @@ impl<T: Tracker> Suite<'_, T> {
         self.register(1, task, None).await?;
         ensure(
             !matches!(
-                self.pull(1, task, false).await?,
+                self.pull_piece(1, task, CANNOT_FETCH).await?,
                 PullPieceResponse::Lease(_)
             ),
             "a member that cannot fetch gets no lease",
         )?;
-        let first = self.lease(0, task).await?;
+        let first = self.expect_lease(0, task).await?;
         ensure(
-            first.pieces.count > 0 && first.pieces.end() <= PIECES,
+            first.pieces.count > 0 && first.pieces.end() <= PIECE_COUNT,
             "a lease names pieces of the task",
         )?;
-        if let PullPieceResponse::Lease(second) = self.pull(1, task, true).await? {
-            let disjoint = first
+        if let PullPieceResponse::Lease(second) = self.pull_piece(1, task, CAN_FETCH).await? {
+            let is_disjoint = first
                 .pieces
                 .iter()
                 .all(|piece| !second.pieces.contains(piece));
-            ensure(disjoint, "no piece is leased to two members")?;
+            ensure(is_disjoint, "no piece is leased to two members")?;
         }
         ensure(
             self.report(0, task, Some(first), vec![]).await? == LeaseState::Held,
@@ -258,7 +270,7 @@ impl<T: Tracker> Suite<'_, T> {
             state == LeaseState::Over,
             "a lease ends with its last piece",
         )?;
-        match self.pull(1, task, false).await? {
+        match self.pull_piece(1, task, CANNOT_FETCH).await? {
             PullPieceResponse::Pieces(sources) => {
                 let are_sources_correct = sources.iter().all(|source| {
                     source.node == self.id(0) && first.pieces.contains(source.pieces.first)
@@ -277,7 +289,7 @@ impl<T: Tracker> Suite<'_, T> {
     async fn service_down_frees_pieces_and_hides_member(&self) -> Result<(), String> {
         let task = self.task(4);
         self.register(0, task, None).await?;
-        let lease = self.lease(0, task).await?;
+        let lease = self.expect_lease(0, task).await?;
         self.report(
             0,
             task,
@@ -288,33 +300,34 @@ impl<T: Tracker> Suite<'_, T> {
             }],
         )
         .await?;
-        let gone = self
+        let outcome = self
             .tracker(0)
             .service_down(self.subjects.home, ServiceDownRequest { task })
             .await;
-        gone.map_err(|error| error.to_string())?;
+        outcome.map_err(|error| error.to_string())?;
         let neighbours = self.register(1, task, None).await?;
         ensure(
             !neighbours.contains(&self.id(0)),
             "a member that has left is not introduced",
         )?;
-        let again = self.lease(1, task).await?;
+        let second_lease = self.expect_lease(1, task).await?;
         ensure(
-            again.pieces.first == lease.pieces.first,
+            second_lease.pieces.first == lease.pieces.first,
             "pieces held or leased only by a departed member are free again",
         )?;
-        let gone = self
+        let outcome = self
             .tracker(0)
             .service_down(self.subjects.home, ServiceDownRequest { task })
             .await;
-        ensure(gone.is_ok(), "leaving twice is not an error")
+        ensure(outcome.is_ok(), "leaving twice is not an error")
     }
 
     async fn report_error_changes_the_source(&self) -> Result<(), String> {
         let task = self.task(5);
-        self.register(0, task, Some(Bitmap::full(PIECES))).await?;
+        self.register(0, task, Some(Bitmap::full(PIECE_COUNT))).await?;
         self.register(1, task, None).await?;
-        let PullPieceResponse::Pieces(sources) = self.pull(1, task, false).await? else {
+        let PullPieceResponse::Pieces(sources) = self.pull_piece(1, task, CANNOT_FETCH).await?
+        else {
             return Err("the holder of a piece is its source".to_owned());
         };
         ensure(
@@ -324,7 +337,7 @@ impl<T: Tracker> Suite<'_, T> {
         let request = ClientErrorRequest {
             task,
             peer: self.id(0),
-            pieces: all(),
+            pieces: all_pieces(),
             kind: ErrorKind::NotFound,
         };
         let outcome = self
@@ -332,13 +345,13 @@ impl<T: Tracker> Suite<'_, T> {
             .report_error(self.subjects.home, request)
             .await;
         outcome.map_err(|error| error.to_string())?;
-        let free = self.lease(1, task).await?;
+        let lease = self.expect_lease(1, task).await?;
         ensure(
-            free.pieces.count > 0,
+            lease.pieces.count > 0,
             "a member gets a lease when the only holder has failed it",
         )?;
-        self.register(2, task, Some(Bitmap::full(PIECES))).await?;
-        match self.pull(1, task, false).await? {
+        self.register(2, task, Some(Bitmap::full(PIECE_COUNT))).await?;
+        match self.pull_piece(1, task, CANNOT_FETCH).await? {
             PullPieceResponse::Pieces(sources) => ensure(
                 sources.iter().all(|source| source.node == self.id(2)),
                 "a reported peer is not offered to the reporter again",
@@ -375,12 +388,12 @@ impl<T: Tracker> Suite<'_, T> {
             self.register_with_runs(1, request).await?.is_empty(),
             "no other member adopts the run",
         )?;
-        if let PullPieceResponse::Lease(other) = self.pull(1, task, true).await? {
-            let disjoint = lease
+        if let PullPieceResponse::Lease(other) = self.pull_piece(1, task, CAN_FETCH).await? {
+            let is_disjoint = lease
                 .pieces
                 .iter()
                 .all(|piece| !other.pieces.contains(piece));
-            ensure(disjoint, "the run is not leased to another member")?;
+            ensure(is_disjoint, "the run is not leased to another member")?;
         }
         Ok(())
     }
@@ -404,8 +417,8 @@ impl<T: Tracker> Suite<'_, T> {
     async fn all_pieces_mean_finish(&self) -> Result<(), String> {
         let task = self.task(6);
         self.register(0, task, None).await?;
-        self.report(0, task, None, all()).await?;
-        let outcome = self.pull(0, task, true).await?;
+        self.report(0, task, None, all_pieces()).await?;
+        let outcome = self.pull_piece(0, task, CAN_FETCH).await?;
         ensure(
             outcome
                 == PullPieceResponse::Finish {

@@ -1,5 +1,6 @@
-//! The routes of the admin port. The preheat routes are in `preheats` and the web page's are in
-//! `page`. Any other path returns 404. `access` checks each request first.
+//! The HTTP server of the admin port, and the handlers of most of its paths. The module `preheats`
+//! handles the paths for preheats, and `page` those of the web page. `access` checks each request
+//! first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -31,8 +32,8 @@ use super::response::{AdminResponse, TEXT, json, reply};
 use super::state::AdminState;
 use super::{members, missed, page, preheats, process, tasks};
 
-/// The connection limits, sized for a few scrapers and a person. A new client, such as a kubelet
-/// probe, never waits: if all slots are taken, the longest-idle client is dropped.
+/// The connection limits, sized for a few metrics scrapers and an operator. A new client, such as a
+/// kubelet probe, never waits: if all slots are taken, the longest-idle client is dropped.
 const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     slots: 64,
     slots_per_address: 48,
@@ -45,27 +46,28 @@ const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
 /// The timeout for receiving a request's headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time in which a stopping agent answers the clients that it has accepted.
+/// How long a stopping agent goes on serving the connections that it has accepted.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
-const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The path prefix for one task by name or digest.
+/// The path of one task. The task's ID or digest follows.
 const TASK_PREFIX: &str = "/api/v1/tasks/";
 
-/// The path prefix for forgetting a tag by image name.
+/// The path at which a `DELETE` makes the cluster forget a tag. An image name follows.
 const TAG_PREFIX: &str = "/api/v1/tags/";
 
-/// The path prefix for releasing an image by name, so that nodes no longer keep it.
+/// The path at which a `DELETE` makes the nodes stop keeping an image. The image's name follows.
 const KEPT_IMAGE_PREFIX: &str = "/api/v1/kept/";
 
 impl AdminState {
-    /// Serves on `listener` until `stopping`. It also runs the background checks whose results the
-    /// admin port reports.
+    /// Serves on `listener` until `stopping` is cancelled. Meanwhile it runs the background checks
+    /// whose results the admin port reports.
     pub async fn run(self: Arc<Self>, listener: TcpListener, stopping: CancellationToken) {
-        let begin = |stream, address| self.clone().connection(stream, address);
+        let serve = |stream, address| self.clone().serve_connection(stream, address);
         let monitor_peers = async {
-            // `member_reports` asks the members for their health. An agent without gossip has none.
+            // `member_reports` asks the members for their health. It is `None` in an agent without
+            // gossip.
             if let Some(reports) = &self.member_reports {
                 tokio::join!(
                     reports.monitor_reachability(&self.tracker),
@@ -75,19 +77,19 @@ impl AdminState {
         };
         let (_, never_paused) = tokio::sync::watch::channel(false);
         let (mut connections, ..) = tokio::join!(
-            clients::serve(&listener, CONNECTION_LIMITS, &stopping, never_paused, begin),
+            clients::serve(&listener, CONNECTION_LIMITS, &stopping, never_paused, serve),
             stopping.run_until_cancelled(self.follow_runtime_problems()),
             stopping.run_until_cancelled(monitor_peers),
             stopping.run_until_cancelled(self.images.watch_offline_availability(&*self.proxy)),
         );
         drop(listener);
-        let answered = async { while connections.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, answered).await;
+        let all_closed = async { while connections.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, all_closed).await;
         connections.shutdown().await;
     }
 
     /// Serves the requests of one connection.
-    async fn connection(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: WatchedConnection<TcpStream>,
         address: SocketAddr,
@@ -136,10 +138,11 @@ impl AdminState {
                 "the agent is handing over: try again",
             )
         } else {
-            self.route(&request, client).await
+            self.dispatch(&request, client).await
         }
     }
 
+    /// Removes a task from this node's cache, or from those of all members if the request says so.
     async fn remove_task(&self, task: &str, request: &Request<Incoming>) -> AdminResponse {
         match (&self.gossip, &self.commander) {
             (Some(gossip), Some(commander)) if is_cluster_wide(request) => {
@@ -162,11 +165,11 @@ impl AdminState {
     }
 
     /// Returns the metrics in the OpenMetrics format.
-    fn scrape(&self) -> AdminResponse {
+    fn metrics_response(&self) -> AdminResponse {
         self.update_gauges();
         let mut text = String::new();
         match prometheus_client::encoding::text::encode(&mut text, self.metrics.exposition()) {
-            Ok(()) => reply(StatusCode::OK, OPENMETRICS, text),
+            Ok(()) => reply(StatusCode::OK, OPENMETRICS_CONTENT_TYPE, text),
             Err(_) => reply(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 TEXT,
@@ -176,7 +179,7 @@ impl AdminState {
     }
 
     /// Stops keeping an image.
-    async fn release(&self, image: &str) -> AdminResponse {
+    async fn release_image(&self, image: &str) -> AdminResponse {
         match image.parse::<ImageName>() {
             Ok(name) => {
                 self.images.stop_keeping(&name).await;
@@ -201,40 +204,42 @@ impl AdminState {
         json
     }
 
-    /// Returns how much of each task each peer has announced, in quarters of the task: from 0
-    /// (started) to 4 (complete).
-    fn holdings(&self) -> BTreeMap<String, BTreeMap<SocketAddr, u8>> {
-        let known = self
+    /// Returns, by task and by peer, how much of the task the peer has announced in gossip. The
+    /// unit is a quarter of the task: from 0 (started) to 4 (complete).
+    fn announced_progress(&self) -> BTreeMap<String, BTreeMap<SocketAddr, u8>> {
+        let progress_by_task = self
             .gossip
             .as_ref()
             .map(|gossip| gossip.progress_by_task())
             .unwrap_or_default();
-        known
+        progress_by_task
             .into_iter()
             .map(|(task, holders)| (task.to_string(), holders))
             .collect()
     }
 
-    /// Updates the gauges. This happens on each scrape.
+    /// Sets the gauges from the agent's current state, just before the metrics are scraped.
     fn update_gauges(&self) {
         let gauge = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        let known = self
+        let progress_by_task = self
             .gossip
             .as_ref()
             .map(|gossip| gossip.progress_by_task())
             .unwrap_or_default();
-        self.metrics.known_tasks.set(gauge(known.len() as u64));
+        self.metrics
+            .known_tasks
+            .set(gauge(progress_by_task.len() as u64));
         self.metrics.holders.set(gauge(
-            known.values().map(|holders| holders.len() as u64).sum(),
+            progress_by_task.values().map(|holders| holders.len() as u64).sum(),
         ));
-        let alone = self
+        let alone_status = self
             .gossip
             .as_ref()
             .and_then(|gossip| gossip.alone_status());
-        // Being alone is no problem for a node without bootstrap addresses, such as the first node
-        // of a cluster.
+        // A node is *alone* if it knows no other member. That is no problem if the node does not
+        // expect any, like the first node of a cluster, which may have no bootstrap addresses.
         self.metrics.alone.set(i64::from(
-            alone.is_some_and(|alone| alone.expects_members()),
+            alone_status.is_some_and(|status| status.expects_members()),
         ));
         self.metrics
             .isolated
@@ -276,15 +281,12 @@ impl AdminState {
         }
     }
 
-    /// Brings the discovered addresses up to date.
     pub(super) async fn refresh_bootstrap_addresses(&self) {
         if let Some(discovery) = &self.discovery {
             discovery.refresh().await;
         }
     }
 
-    /// Returns the addresses that discovery has found, which the agent contacts to join the
-    /// cluster.
     pub(super) fn bootstrap_addresses(&self) -> BTreeSet<SocketAddr> {
         self.discovery
             .as_ref()
@@ -295,7 +297,7 @@ impl AdminState {
     /// For a query `digest=sha256:...`, returns the addresses of the blob's home and of the members
     /// that would replace it, in rank order. Returns `None` for an invalid query, and an empty list
     /// if the agent does not gossip.
-    fn homes(&self, query: Option<&str>) -> Option<Vec<SocketAddr>> {
+    fn home_addresses(&self, query: Option<&str>) -> Option<Vec<SocketAddr>> {
         let digest: Digest = query?.strip_prefix("digest=")?.parse().ok()?;
         Some(
             self.gossip
@@ -307,7 +309,7 @@ impl AdminState {
 
     /// Reports readiness. With the query `verbose`, it adds the health checks, whose details only
     /// authorized clients get.
-    async fn ready(
+    async fn readiness_response(
         &self,
         request: &Request<Incoming>,
         client: AdminClientAddresses,
@@ -318,15 +320,16 @@ impl AdminState {
             (StatusCode::SERVICE_UNAVAILABLE, "starting")
         };
         if !request.uri().query().is_some_and(is_verbose) {
-            // If the node has no room for a second pod, the old pod of a rollout fails this probe
-            // on purpose, so that Kubernetes deletes it and the new pod gets its place.
+            // If the Kubernetes node lacks the resources for a second agent pod, the old pod of a
+            // rollout fails this probe on purpose, so that Kubernetes deletes it and the new pod
+            // gets its place.
             if self.is_yielding_to_new_pod.load(Ordering::Relaxed) {
                 let text = "making room for the new pod\n";
                 return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);
             }
             return reply(status, TEXT, format!("{word}\n"));
         }
-        // The report reveals members and the hosts that this node's users contact.
+        // The report reveals the cluster's members, and the hosts that this node's users contact.
         match self
             .access
             .check_even_if_public(request.uri().path(), request.headers(), client)
@@ -346,40 +349,43 @@ impl AdminState {
         }
     }
 
-    /// Dispatches a request by its path. Apart from three `DELETE` routes, only `GET` and `HEAD`
-    /// are allowed.
-    async fn route(
+    /// Dispatches a request by its path. Apart from `DELETE` below the three prefixes, only `GET`
+    /// and `HEAD` are allowed.
+    async fn dispatch(
         &self,
         request: &Request<Incoming>,
         client: AdminClientAddresses,
     ) -> AdminResponse {
         let method = request.method();
         let path = request.uri().path();
-        let (route, item) = [TASK_PREFIX, TAG_PREFIX, KEPT_IMAGE_PREFIX]
+        let (path_or_prefix, path_suffix) = [TASK_PREFIX, TAG_PREFIX, KEPT_IMAGE_PREFIX]
             .into_iter()
             .find_map(|prefix| Some((prefix, path.strip_prefix(prefix)?)))
             .unwrap_or((path, ""));
-        let response = match route {
+        let response = match path_or_prefix {
             TASK_PREFIX if method == Method::DELETE => {
-                return self.remove_task(item, request).await;
+                return self.remove_task(path_suffix, request).await;
             }
-            TAG_PREFIX if method == Method::DELETE => return self.forget_tag(item).await,
-            KEPT_IMAGE_PREFIX if method == Method::DELETE => return self.release(item).await,
+            TAG_PREFIX if method == Method::DELETE => return self.forget_tag(path_suffix).await,
+            KEPT_IMAGE_PREFIX if method == Method::DELETE => {
+                return self.release_image(path_suffix).await;
+            }
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
             "/api/v1/hold" => json(&self.query_hold_entries(request.uri().query()).await),
             "/api/v1/why" => self.why(request.uri().query()).await,
             "/api/v1/cluster" => json(&self.nodes().await),
             // The old and the new agent of a hot restart share this port. The startup probe of the
-            // new agent's pod may therefore reach the old one, and must not succeed there.
-            // The token `leaving` is cancelled once this agent stops accepting clients.
+            // new agent's pod may therefore reach the old one, and must not succeed there. That
+            // probe has the query `started`. `stop_clients` is cancelled once this agent stops
+            // accepting clients.
             "/livez"
                 if request.uri().query() == Some("started") && self.stop_clients.is_cancelled() =>
             {
                 reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, "leaving\n")
             }
             "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
-            "/readyz" => self.ready(request, client).await,
-            "/metrics" => self.scrape(),
+            "/readyz" => self.readiness_response(request, client).await,
+            "/metrics" => self.metrics_response(),
             "/args" => reply(StatusCode::OK, TEXT, process::args()),
             "/env" => reply(StatusCode::OK, TEXT, process::env()),
             "/debug/version" => json(&process::VERSION),
@@ -404,8 +410,8 @@ impl AdminState {
             "/api/v1/runtimes" => json(&self.metrics.runtime_requests.latest()),
             "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.redacted_hub_url()})),
             "/api/v1/folders" => json(&self.hold.space().to_json()),
-            "/api/v1/holdings" => json(&self.holdings()),
-            "/api/v1/homes" => match self.homes(request.uri().query()) {
+            "/api/v1/holdings" => json(&self.announced_progress()),
+            "/api/v1/homes" => match self.home_addresses(request.uri().query()) {
                 Some(homes) => json(&homes),
                 None => reply(
                     StatusCode::BAD_REQUEST,
@@ -413,7 +419,8 @@ impl AdminState {
                     "ask for ?digest=sha256:...\n",
                 ),
             },
-            TASK_PREFIX => match tasks::find_by_id_or_digest(item, &self.store, &self.pulls) {
+            TASK_PREFIX => match tasks::find_by_id_or_digest(path_suffix, &self.store, &self.pulls)
+            {
                 Some(task) => json(&task),
                 None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
             },
@@ -422,7 +429,7 @@ impl AdminState {
         if matches!(*method, Method::GET | Method::HEAD) {
             return response;
         }
-        let methods = if route == TASK_PREFIX {
+        let methods = if path_or_prefix == TASK_PREFIX {
             "GET, HEAD, DELETE"
         } else {
             "GET, HEAD"
@@ -460,8 +467,8 @@ fn refuse(path: &str, refusal: AccessDenied) -> AdminResponse {
     with_challenge(response, refusal)
 }
 
-/// Adds a challenge if the token would help. This is allowed with any status (RFC 9110, section
-/// 11.6.1).
+/// Adds a challenge if the admin port's access token would let the client in. A challenge is
+/// allowed with any status (RFC 9110, section 11.6.1).
 fn with_challenge(mut response: AdminResponse, refusal: AccessDenied) -> AdminResponse {
     if refusal == AccessDenied::TokenRequired {
         response.headers_mut().insert(

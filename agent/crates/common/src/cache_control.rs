@@ -5,17 +5,17 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. It says that if a pull-through cache fails, the client does
-/// not ask the registry behind that cache itself. It is a directive because caches and earlier
-/// releases ignore an unknown one. A header of its own would not do, because an agent that does not
-/// know a header treats it as a possible credential.
+/// darter's own directive for requests. With it, a client tells the agent that it will not fall
+/// back to the original registry if the pull-through cache in front of that registry fails. It is a
+/// directive because caches and earlier releases ignore an unknown one. A new header would not do,
+/// because an agent of an earlier release would treat that unknown header as a possible credential.
 pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 
-/// What a request or a response allows a shared cache.
+/// What a request or a response allows a shared cache, such as the agent, to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheControl {
-    /// A stored response must not be used, not even after revalidation. That is stricter than
-    /// RFC 9111, so that a client can replace a damaged copy.
+    /// A stored response must not be used, not even after revalidation. That is stricter than RFC
+    /// 9111, so that a client can make the agent fetch a damaged file anew.
     pub no_cache: bool,
     /// A stored response may only be used after the upstream has revalidated it.
     pub needs_revalidation: bool,
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_no_cache_distrusts_stored_bytes() {
+    fn only_a_plain_no_cache_directive_forbids_a_stored_response() {
         for (name, value, no_cache, needs_revalidation) in [
             (CACHE_CONTROL, "max-age=0, No-Cache", true, true),
             (CACHE_CONTROL, "max-age=0", false, true),

@@ -1,5 +1,6 @@
 //! The configuration of `dfget`, the downloader of Dragonfly v1: `dfget.yml` and the older INI
-//! file. darter reads it in its `dfget` mode, which replaces that program in scripts.
+//! file. darter reads it when it runs as `dfget`, in place of that program. Below, *v1* means
+//! Dragonfly v1.
 //!
 //! As in v1, an unreadable file is not fatal. Its problems are returned as *notes*: messages for
 //! the user that stop nothing.
@@ -16,7 +17,8 @@ use super::{read_text, scalar};
 /// The path of v1's file.
 const YAML_PATH: &str = "/etc/dragonfly/dfget.yml";
 
-/// The file of Dragonfly before 0.3, which only lists supernodes, Dragonfly's central schedulers.
+/// The file of Dragonfly's releases before 0.3. It only lists supernodes, which are Dragonfly's
+/// central schedulers.
 const INI_PATH: &str = "/etc/dragonfly.conf";
 
 /// The keys of v1's file. Those without a field in [`DfgetConfig`] are accepted and ignored.
@@ -30,12 +32,15 @@ const KEYS: [&str; 7] = [
     "logConfig",
 ];
 
-/// The settings from the file.
+/// The path of keys that leads to the file's top-level mapping, for messages.
+const ROOT_KEY_PATH: &str = "";
+
+/// The settings from `dfget.yml`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DfgetConfig {
     /// The rate limit for one file, in bytes per second.
     pub file_rate_limit: Option<u64>,
-    /// The minimum acceptable rate from the agent, in bytes per second.
+    /// The lowest acceptable rate of a download from the agent, in bytes per second.
     pub min_rate: Option<u64>,
     /// The rate limit that `dfget` processes with the same `work_home` share, in bytes per second.
     pub total_rate_limit: Option<u64>,
@@ -49,42 +54,45 @@ impl DfgetConfig {
         Self::read(Path::new(YAML_PATH), Path::new(INI_PATH))
     }
 
-    fn read(yaml: &Path, ini: &Path) -> (Self, Vec<String>) {
-        if !yaml.exists() {
+    fn read(yaml_path: &Path, ini_path: &Path) -> (Self, Vec<String>) {
+        if !yaml_path.exists() {
             let mut notes = Vec::new();
-            if ini.exists() {
+            if ini_path.exists() {
                 notes.push(format!(
                     "{} is not needed: it names supernodes, and there are none",
-                    ini.display()
+                    ini_path.display()
                 ));
             }
             return (Self::default(), notes);
         }
-        match read_text(yaml) {
-            Ok(text) => Self::parse(&yaml.display().to_string(), &text),
+        match read_text(yaml_path) {
+            Ok(text) => Self::parse(&yaml_path.display().to_string(), &text),
             Err(problems) => (Self::default(), vec![problems.to_string()]),
         }
     }
 
-    /// Parses a text, named `file` in messages.
-    fn parse(file: &str, text: &str) -> (Self, Vec<String>) {
+    /// Parses the content of `dfget.yml`. The notes refer to the file as `file_name`.
+    fn parse(file_name: &str, text: &str) -> (Self, Vec<String>) {
         let mut config = Self::default();
         let root = match tree::parse(text) {
             Ok(root) => root,
-            Err(problem) => return (config, vec![Problems::new(file, vec![problem]).to_string()]),
+            Err(problem) => {
+                let note = Problems::new(file_name, vec![problem]).to_string();
+                return (config, vec![note]);
+            }
         };
         let mut reader = TreeReader::new(&root);
-        if let Some(map) = reader.mapping_with_known_keys(&root, "", &KEYS) {
+        if let Some(map) = reader.mapping_with_known_keys(&root, ROOT_KEY_PATH, &KEYS) {
             config.file_rate_limit = rate(&mut reader, map, "localLimit");
             config.min_rate = rate(&mut reader, map, "minRate");
             config.total_rate_limit = rate(&mut reader, map, "totalLimit");
-            config.work_home = reader.field(map, "", "workHome", scalar::file);
+            config.work_home = reader.field(map, ROOT_KEY_PATH, "workHome", scalar::file);
         }
         let problems = reader.problems;
         let notes = if problems.is_empty() {
             Vec::new()
         } else {
-            vec![Problems::new(file, problems).to_string()]
+            vec![Problems::new(file_name, problems).to_string()]
         };
         (config, notes)
     }
@@ -93,7 +101,7 @@ impl DfgetConfig {
 /// Reads a rate. As in v1, zero means unset.
 fn rate(reader: &mut TreeReader<'_>, map: &YamlNode, key: &str) -> Option<u64> {
     reader
-        .field(map, "", key, scalar::rate)
+        .field(map, ROOT_KEY_PATH, key, scalar::rate)
         .filter(|rate| *rate > 0)
 }
 
@@ -124,9 +132,9 @@ mod tests {
 
     #[test]
     fn invalid_keys_are_reported_and_the_rest_applies() {
-        let (file, notes) =
+        let (config, notes) =
             DfgetConfig::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
-        assert_eq!((file.file_rate_limit, file.min_rate), (None, Some(1024)));
+        assert_eq!((config.file_rate_limit, config.min_rate), (None, Some(1024)));
         assert!(
             notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"),
             "{notes:?}"
@@ -146,7 +154,7 @@ mod tests {
         std::fs::write(&ini, "[node]\naddress=127.0.0.1,10.10.10.1\n").unwrap();
         assert!(DfgetConfig::read(&yaml, &ini).1[0].contains("supernodes"));
         std::fs::write(&yaml, "localLimit: 1M").unwrap();
-        let (file, notes) = DfgetConfig::read(&yaml, &ini);
-        assert_eq!((file.file_rate_limit, notes.len()), (Some(1 << 20), 0));
+        let (config, notes) = DfgetConfig::read(&yaml, &ini);
+        assert_eq!((config.file_rate_limit, notes.len()), (Some(1 << 20), 0));
     }
 }

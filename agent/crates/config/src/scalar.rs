@@ -1,5 +1,5 @@
-//! Pure parsers for single values: amounts, addresses, names and keywords. Their errors are written
-//! for the operator.
+//! Pure parsers for single values: amounts, addresses, names and keywords. Each function is named
+//! after the value that it parses. The error messages are meant for the operator.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -16,10 +16,11 @@ use super::quantity::{self, UnitBase};
 use super::types::{Transport, VerifyMode, WhenRegistryDown};
 use crate::log_filter;
 
-/// A parsed scalar or an error message.
+/// A parsed value or an error message.
 pub(super) type ParseResult<T> = Result<T, String>;
 
-/// The longest name of a node, a cluster or a zone: they appear in tables and log lines.
+/// The longest name of a node, a cluster or a zone. Names are kept short because they appear in
+/// tables and log lines.
 const NAME_CHARS_MAX: usize = 64;
 
 /// A size in bytes.
@@ -29,7 +30,7 @@ pub fn size(text: &str) -> ParseResult<u64> {
 }
 
 /// A rate in bytes per second, or 0 for no limit. Its units are powers of 1024, as in Dragonfly v1,
-/// so that imported limits keep their meaning.
+/// so that the limits in a configuration that comes from Dragonfly keep their meaning.
 pub fn rate(text: &str) -> ParseResult<u64> {
     let amount = text.strip_suffix("/s").unwrap_or(text);
     if amount.ends_with('b') {
@@ -75,8 +76,9 @@ fn time_to_live(text: &str) -> ParseResult<Duration> {
 
 /// The time for which other nodes may use a registry's grant for a manifest.
 pub(super) fn manifest_ttl(text: &str) -> ParseResult<Duration> {
-    /// The agent caches a grant for a minute. After a node has reused another's grant, at least
-    /// half of that minute must remain for the image's blobs.
+    /// A grant is valid for a minute from the registry's response. When a node reuses another
+    /// node's grant, at least half of that minute must remain, so that its client can still request
+    /// the image's blobs.
     const MANIFEST_TTL_MAX: Duration = Duration::from_secs(30);
     match time_to_live(text)? {
         ttl if ttl <= MANIFEST_TTL_MAX => Ok(ttl),
@@ -86,7 +88,8 @@ pub(super) fn manifest_ttl(text: &str) -> ParseResult<Duration> {
     }
 }
 
-/// The time for which accepted credentials remain valid during an outage.
+/// How long after a registry has last accepted credentials they still get stale responses in an
+/// outage.
 pub(super) fn login_ttl(text: &str) -> ParseResult<Duration> {
     const LOGIN_TTL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
     match time_to_live(text)? {
@@ -148,23 +151,25 @@ pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
     if text.is_empty() {
         Err("the path is empty".to_owned())
     } else if looks_like_secret(text) {
-        // A later message about the missing file would quote the path.
+        // If this were accepted as a path, the later error about the missing file would quote the
+        // secret.
         Err("this is the content of a file: give the file's path instead".to_owned())
     } else {
         Ok(PathBuf::from(text))
     }
 }
 
-/// Returns whether a value looks like a PEM key or like the output of `darter secret`. Operators
-/// sometimes give those in place of a file's path.
+/// Returns whether a value looks like a PEM key or like a cluster's secret, which `darter secret`
+/// prints in base64. Operators sometimes give those in place of a file's path.
 #[must_use]
 pub fn looks_like_secret(text: &str) -> bool {
     use base64::Engine as _;
 
     let text = text.trim();
     // The padding tells a secret from a long path that happens to be valid base64.
-    let is_secret = text.ends_with('=') && base64::prelude::BASE64_STANDARD.decode(text).is_ok();
-    is_secret || text.contains('\n') || text.contains("-----BEGIN")
+    let is_padded_base64 =
+        text.ends_with('=') && base64::prelude::BASE64_STANDARD.decode(text).is_ok();
+    is_padded_base64 || text.contains('\n') || text.contains("-----BEGIN")
 }
 
 /// An absolute path.
@@ -177,7 +182,7 @@ pub(super) fn absolute_path(text: &str) -> ParseResult<PathBuf> {
     }
 }
 
-/// A boolean, including the YAML 1.1 spellings that 1.2 dropped.
+/// A boolean, including the spellings of YAML 1.1 that YAML 1.2 has dropped.
 pub(super) fn boolean(text: &str) -> ParseResult<bool> {
     let is_any_of = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_any_of(&["yes", "y", "on"]) {
@@ -213,7 +218,7 @@ pub(super) fn when_registry_down(text: &str) -> ParseResult<WhenRegistryDown> {
     one_of(text, &[("seen", Seen), ("allow", Allow), ("deny", Deny)])
 }
 
-/// The verification mode.
+/// Whether a blob streams to clients while it is verified, or only after its digest has matched.
 pub(super) fn verify_mode(text: &str) -> ParseResult<VerifyMode> {
     one_of(
         text,
@@ -224,14 +229,14 @@ pub(super) fn verify_mode(text: &str) -> ParseResult<VerifyMode> {
     )
 }
 
-/// A log filter.
+/// A log filter, which sets the log level, overall or per module.
 pub(super) fn log(text: &str) -> ParseResult<String> {
     log_filter::parse(text)
         .map(|_| text.to_owned())
         .map_err(|error| error.to_string())
 }
 
-/// The rule for piece sizes.
+/// The rule for piece sizes: darter's own (`auto`), that of Dragonfly v1, or one fixed size.
 pub(super) fn piece_size(text: &str) -> ParseResult<PieceSizeRule> {
     use darter_tracker::PieceSize;
     match text {
@@ -265,7 +270,7 @@ pub(super) fn regex(text: &str) -> ParseResult<Regex> {
 /// The URL of a registry: scheme and authority, nothing else.
 pub(super) fn registry_url(text: &str) -> ParseResult<http::Uri> {
     const REGISTRY: UrlPurpose = UrlPurpose {
-        what: "a registry",
+        server_kind: "a registry",
         example: "https://index.docker.io",
     };
     let url = url(text, REGISTRY)?;
@@ -280,7 +285,7 @@ pub(super) fn hub(text: &str) -> ParseResult<http::Uri> {
     url(
         text,
         UrlPurpose {
-            what: "a model hub",
+            server_kind: "a model hub",
             example: "https://huggingface.co",
         },
     )
@@ -291,7 +296,7 @@ pub(super) fn package_index_url(text: &str) -> ParseResult<http::Uri> {
     url(
         text,
         UrlPurpose {
-            what: "a package index",
+            server_kind: "a package index",
             example: "https://pypi.org",
         },
     )
@@ -301,7 +306,7 @@ pub(super) fn package_index_url(text: &str) -> ParseResult<http::Uri> {
 /// carry the agent's name in `Host`, so the store must accept any `Host`.
 pub(super) fn s3_url(text: &str) -> ParseResult<http::Uri> {
     const STORE: UrlPurpose = UrlPurpose {
-        what: "an S3 store",
+        server_kind: "an S3 store",
         example: "https://minio.example.org:9000",
     };
     let url = url(text, STORE)?;
@@ -310,7 +315,7 @@ pub(super) fn s3_url(text: &str) -> ParseResult<http::Uri> {
     }
     let host = url.host().unwrap_or_default().to_ascii_lowercase();
     // AWS reads the bucket from `Host`, and clients send the agent's name there. Anybody could
-    // create a bucket of that name.
+    // create a bucket of that name, and would then get those requests.
     if host.contains(".amazonaws.com") {
         return Err(format!(
             "AWS would take the agent's name for that of a bucket: list {host} in \
@@ -323,7 +328,7 @@ pub(super) fn s3_url(text: &str) -> ParseResult<http::Uri> {
 /// The URL of an OpenTelemetry collector. The path defaults to the one for traces.
 pub(super) fn collector(text: &str) -> ParseResult<http::Uri> {
     const COLLECTOR: UrlPurpose = UrlPurpose {
-        what: "a collector",
+        server_kind: "a collector",
         example: "http://otel-collector:4318",
     };
     let url = url(text, COLLECTOR)?;
@@ -338,7 +343,7 @@ pub(super) fn collector(text: &str) -> ParseResult<http::Uri> {
 /// The URL of a pull-through cache: the scheme, the authority and the path that replaces `/v2`.
 pub(super) fn via(text: &str) -> ParseResult<http::Uri> {
     const REGISTRY: UrlPurpose = UrlPurpose {
-        what: "a registry",
+        server_kind: "a registry",
         example: "https://harbor.example/v2/hub",
     };
     let url = url(text, REGISTRY)?;
@@ -354,10 +359,10 @@ pub(super) fn via(text: &str) -> ParseResult<http::Uri> {
     http::Uri::from_parts(parts).map_err(|error| REGISTRY.error_message(text, &error.to_string()))
 }
 
-/// The expected kind of URL, for error messages.
+/// The kind of server that a URL should name, for error messages.
 #[derive(Clone, Copy)]
 struct UrlPurpose {
-    what: &'static str,
+    server_kind: &'static str,
     example: &'static str,
 }
 
@@ -366,7 +371,7 @@ impl UrlPurpose {
         format!(
             "'{}' is not the URL of {}, as in {}: {why}",
             redact(text),
-            self.what,
+            self.server_kind,
             self.example
         )
     }
@@ -399,8 +404,8 @@ fn url(text: &str, purpose: UrlPurpose) -> ParseResult<http::Uri> {
 /// Services are often written that way.
 fn without_final_dot(url: &http::Uri) -> Option<http::Uri> {
     let host = url.host()?;
-    let relative = host.strip_suffix('.')?;
-    let authority = url.authority()?.as_str().replacen(host, relative, 1);
+    let host_without_dot = host.strip_suffix('.')?;
+    let authority = url.authority()?.as_str().replacen(host, host_without_dot, 1);
     let mut parts = url.clone().into_parts();
     parts.authority = Some(authority.parse().ok()?);
     http::Uri::from_parts(parts).ok()
@@ -452,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_is_a_power_of_1000_unless_it_says_otherwise() {
+    fn size_units_are_powers_of_1000_unless_they_have_an_i() {
         assert_eq!(
             (size("20G"), size("20GB"), size("20Gi")),
             (Ok(20_000_000_000), Ok(20_000_000_000), Ok(20 << 30))
@@ -597,9 +602,9 @@ mod tests {
         ] {
             assert_eq!(registry_url(text).is_ok(), is_valid, "{text}");
         }
-        let refused = registry_url("https://me:hunter2@a")
+        let message = registry_url("https://me:hunter2@a")
             .err()
             .unwrap_or_default();
-        assert!(!refused.is_empty() && !refused.contains("hunter2"));
+        assert!(!message.is_empty() && !message.contains("hunter2"));
     }
 }

@@ -1,8 +1,10 @@
 //! The adapter for a Python package index (PEP 503 and 691). With
 //! `PIP_INDEX_URL=http://AGENT/pypi/simple`, the cluster downloads each package once.
 //!
-//! Pages come from the index, with their links rewritten to the agent (`page`). A package is a file
-//! with a digest (`paths`).
+//! A *page* of the index lists a project's packages, as HTML or JSON. The agent fetches it from the
+//! index, and `page` rewrites its links so that they lead to the agent. `html` finds the link in an
+//! HTML tag. A package is served as a file, and `paths` parses its path, which may include its
+//! digest.
 
 mod html;
 mod page;
@@ -28,11 +30,11 @@ use crate::file::FileAdapter;
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::rewrite::{self, EntryScanner};
 
-/// The media types of a page.
-const PAGE_TYPES: &str = "application/vnd.pypi.simple.v1+json, text/html;q=0.1";
+/// The `Accept` header with which the agent itself asks for a page.
+const PAGE_MEDIA_TYPES: &str = "application/vnd.pypi.simple.v1+json, text/html;q=0.1";
 
-/// The number of bytes of a page that are searched for a link. The longest public pages have tens
-/// of megabytes.
+/// The most bytes of a page that `check_link` searches for a link. The longest public pages have
+/// tens of megabytes.
 const SEARCHED_BYTES_MAX: usize = 256 << 20;
 
 /// A request to an index, or for one of its packages.
@@ -42,7 +44,8 @@ pub(crate) struct IndexRequest<'a> {
     pub(crate) hosts: &'a Arc<LinkedHosts>,
     pub(crate) index: &'a Arc<Endpoint>,
     /// The page that must link to the package's server. It is `None` for a client that is known to
-    /// be on this machine, which may reach any host, and for a request that is not for a package.
+    /// be on this machine, because such a client may reach any host. It is also `None` for a
+    /// request that is not for a package.
     pub(crate) required_link: Option<&'a RequiredLink>,
 }
 
@@ -56,22 +59,25 @@ impl Adapter for IndexRequest<'_> {
                 self.check_link(required_link).await?;
             }
             if !client_request.is_get() {
+                let miss_reason = None;
                 let reply = self
                     .services
                     .forwarder
-                    .forward(client_request, None)
+                    .forward(client_request, miss_reason)
                     .await?;
                 return Ok(reply.into());
             }
             // A request is for a page if its URL ends in a slash, or if it accepts a page's media
             // types.
-            let is_page_type =
-                |kind: String| kind.starts_with("text/html") || kind.contains("vnd.pypi.simple");
+            let is_page_type = |media_type: String| {
+                media_type.starts_with("text/html") || media_type.contains("vnd.pypi.simple")
+            };
             let is_page = client_request.url().path().ends_with('/')
                 || list_elements(client_request.headers(), &ACCEPT).any(is_page_type);
-            // A URL with a digest is a package's, and one outside the index's base path is not one
-            // of its pages. Both are served as files. So is a page for a client that uses the
-            // index's own URLs. Its `link_map` is `None`, because no link has to be rewritten.
+            // Three kinds of request are served as files even if they look like one for a page. A
+            // URL with a digest belongs to a package. A URL outside the index's base path is not a
+            // page of this index. A client without a `link_map` uses the index's own URLs, with the
+            // agent as its proxy, so no link has to be rewritten for it.
             if let Some(links) = &client_request.link_map
                 && is_page
                 && client_request.hints.digest.is_none()
@@ -92,9 +98,9 @@ impl Adapter for IndexRequest<'_> {
         })
     }
 
-    /// Redirects the client to a package's own server if that has refused the agent. The client may
-    /// have credentials for that server, but it sends them only there. Those that it has sent to
-    /// the agent are for the index, and were removed (`is_anonymized`).
+    /// Redirects the client to a package's own server if that server has refused the agent. The
+    /// client may have credentials for that server, but it sends them only there. The credentials
+    /// that it has sent to the agent are for the index, and were removed (`is_anonymized`).
     fn recover<'a>(
         &'a self,
         client_request: &'a ClientRequest,
@@ -132,10 +138,10 @@ impl<'a> IndexRequest<'a> {
         let mut request = required_link.page.clone();
         let headers = &mut request.headers;
         retain_headers(headers, |name| !CONDITIONAL_HEADERS.contains(name));
-        headers.insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
+        headers.insert(ACCEPT, HeaderValue::from_static(PAGE_MEDIA_TYPES));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-        // No client gets this page, so its links need no origin of the agent. Only a page that is
-        // being rewritten has `ServedFrom::NotSwarmContent`.
+        // No client gets this page, so its links get an empty string as the agent's origin. The
+        // reply has `ServedFrom::NotSwarmContent` only if it is a page that is being rewritten.
         match self.fetch_and_rewrite_page(request, "").await {
             Ok(reply) if reply.served_from == ServedFrom::NotSwarmContent => {
                 let mut page = Limited::new(reply.response, SEARCHED_BYTES_MAX);
@@ -159,7 +165,8 @@ impl<'a> IndexRequest<'a> {
     }
 
     /// Fetches a page, and points its links at the agent. The agent follows redirects itself,
-    /// because a client that followed them would get the links unchanged.
+    /// because a client that followed them would get the page from another server, with its links
+    /// unchanged.
     async fn fetch_and_rewrite_page(
         &self,
         mut request: UpstreamRequest,
@@ -168,16 +175,18 @@ impl<'a> IndexRequest<'a> {
         rewrite::ask_for_rewritable_response(&mut request.headers);
         let forwarder = &self.services.forwarder;
         let upstream = &self.services.upstream;
-        // The last argument of `send_without_body` says whether it follows redirects.
+        let follows_redirects = true;
         let upstream_response = forwarder
-            .send_without_body(&Method::GET, &request, true)
+            .send_without_body(&Method::GET, &request, follows_redirects)
             .await?;
-        // The agent lacks any credentials that the client has for another server, and that server
-        // may list other packages for those credentials. So the client gets the redirect after all.
+        // A redirect may lead to another server whose page depends on credentials. The agent lacks
+        // the client's credentials for that server, so the client then gets the redirect instead of
+        // the page.
         let is_other_server = !upstream.is_same_server(&upstream_response.url, &request.url);
         if is_other_server && depends_on_credentials(upstream_response.response.headers()) {
+            let follows_redirects = false;
             let redirect = forwarder
-                .send_without_body(&Method::GET, &request, false)
+                .send_without_body(&Method::GET, &request, follows_redirects)
                 .await?;
             return Ok(Reply::new(
                 forwarder.require_success(redirect)?,
@@ -192,21 +201,22 @@ impl<'a> IndexRequest<'a> {
             agent_origin,
         );
         let response = forwarder.require_success(upstream_response)?;
-        let kind: String = list_elements(response.headers(), &CONTENT_TYPE).collect();
+        let media_type: String = list_elements(response.headers(), &CONTENT_TYPE).collect();
         let response = match page {
             Some(mut page)
-                if kind.contains("json") || response.status() == StatusCode::NOT_MODIFIED =>
+                if media_type.contains("json") || response.status() == StatusCode::NOT_MODIFIED =>
             {
-                // JSON of another media type is no list of files (PEP 691), and may have a
-                // project's description. An uploader has written that, so the servers that such a
-                // page links to are not added to `hosts`, apart from the index's own.
-                page.has_user_text = !kind.contains("vnd.pypi.simple");
+                // JSON of any media type but that of PEP 691 may include a project's description,
+                // which whoever uploaded the project has written. So the servers that such a page
+                // links to are not added to `hosts`, apart from the index's own.
+                page.has_user_text = !media_type.contains("vnd.pypi.simple");
                 // In `{"files": [{...}]}`, each file lies inside one object and one array.
-                rewrite::entries(response, EntryScanner::json(2), move |file| {
+                let file_depth = 2;
+                rewrite::entries(response, EntryScanner::json(file_depth), move |file| {
                     page.rewrite_json_file_entry(file)
                 })
             }
-            Some(mut page) if kind.contains("html") => {
+            Some(mut page) if media_type.contains("html") => {
                 rewrite::entries(response, EntryScanner::Html, move |tag| {
                     page.rewrite_html_tag(tag)
                 })
@@ -223,8 +233,7 @@ fn depends_on_credentials(headers: &HeaderMap) -> bool {
         || list_elements(headers, &VARY).any(|name| name == "authorization")
 }
 
-/// Returns the bypass that is recorded when the client is redirected to another server. `Unsuited`
-/// is the reason for any response that cannot be shared.
+/// Returns the bypass that is recorded when the client is redirected to another server.
 fn redirect_bypass() -> ServedFrom {
     ServedFrom::Missed(
         MissReason::Unsuited,

@@ -1,8 +1,8 @@
 //! Counts the disk space of removed blobs whose files are about to be closed.
 //!
-//! The file system frees the space of a deleted file only when its last close ends, which takes
-//! seconds on a slow disk. Meanwhile, that space may already count as free when the store admits a
-//! new blob. `evict::expected_free_bytes` decides whether it does.
+//! The file system frees the space of a deleted file only once its last descriptor is closed, and
+//! that `close` call takes seconds on a slow disk. When the store admits a new blob meanwhile,
+//! `evict::expected_free_bytes` decides whether that space already counts as free.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,10 +15,10 @@ const BLOCK_BYTES: u64 = 512;
 /// The total disk space of the files that are deleted but not yet closed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeletedOpenFileSpace {
-    total: Arc<AtomicU64>,
+    total_bytes: Arc<AtomicU64>,
 }
 
-/// One file's part of a [`DeletedOpenFileSpace`]. It counts until it is dropped.
+/// One file's share of a [`DeletedOpenFileSpace`]. Dropping it subtracts the share from the total.
 pub(super) struct DeletedOpenFileShare {
     space: DeletedOpenFileSpace,
     bytes: u64,
@@ -26,7 +26,7 @@ pub(super) struct DeletedOpenFileShare {
 
 impl DeletedOpenFileSpace {
     pub(super) fn bytes(&self) -> u64 {
-        self.total.load(Ordering::Relaxed)
+        self.total_bytes.load(Ordering::Relaxed)
     }
 
     /// Adds the disk space of `file` to the total, until the result is dropped.
@@ -34,7 +34,7 @@ impl DeletedOpenFileSpace {
         let bytes = file
             .metadata()
             .map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES);
-        self.total.fetch_add(bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
         let space = self.clone();
         DeletedOpenFileShare { space, bytes }
     }
@@ -42,6 +42,6 @@ impl DeletedOpenFileSpace {
 
 impl Drop for DeletedOpenFileShare {
     fn drop(&mut self) {
-        self.space.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.space.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

@@ -4,15 +4,16 @@
 //!
 //! The modules, in the order in which a piece passes through them:
 //!
-//! - `space` creates a blob, and reserves its disk space once its length is confirmed.
-//!   `reservation` counts that space, and `closing` the space that removed blobs are about to free.
+//! - `space` creates a blob, and reserves its disk space once an upstream or a member has confirmed
+//!   its length. `reservation` counts that space. `closing` counts the space that removed blobs are
+//!   about to free.
 //! - `buffers` pools the memory in which pieces arrive.
 //! - `verify` checks the bytes, and `write` adds them to the blob. `partial` writes them in place,
 //!   under names that `directory` computes.
-//! - `write_buffer` holds new pieces in memory, until `writeback` finds that the runtime has their
-//!   blob or that the disk has time for it.
-//! - `disk_latency` detects a disk that is behind or hangs. `stream_only` then lets readers
-//!   continue without it.
+//! - `write_buffer` has new pieces in memory. `writeback` writes them when the disk has time, or
+//!   drops them if the container runtime has stored their blob.
+//! - `disk_latency` detects a disk that hangs or cannot keep up with the writes. `stream_only` then
+//!   lets readers continue without the disk.
 //! - `journal` is the format of a blob's *journal*, the file that has a *record* with the proof of
 //!   each stored piece. `memory` caches the pieces of incomplete blobs for a few seconds.
 //! - `read` streams the pieces out in order. `checks` remembers which ones are verified already.
@@ -24,22 +25,23 @@
 //! - `guarantees` records which member has vouched for a piece.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `health` monitors the disk, and `scrub` rechecks stored pieces.
-//! - `runtime_blobs` serves the blobs of a container runtime, and `held_files` those in the files
-//!   that the agent writes for the configuration's `hold` list. Both kinds are *external*: only
-//!   their journals are in the cache.
+//! - `runtime_blobs` serves blobs from a container runtime's store. `held_files` serves blobs from
+//!   *held files*, which the agent writes for the configuration's `hold` list. Both kinds of blob
+//!   are *external*: only their journals are in the cache.
 //! - `pins` keeps blobs from eviction.
 //! - `saved` is the format of the agent's other files in the cache directory.
 //!
-//! `blob` is the handle that the rest of the agent holds, and `state` is a blob's in-memory state.
-//! `context` has the settings, the table of blobs and the state that the store shares with its
-//! blobs.
+//! `blob` has the handle through which the rest of the agent uses a blob, and `state` is a blob's
+//! in-memory state. `context` has the settings, the *index* (the table of all blobs), and the state
+//! that the store shares with its blobs. Its `disk_lock`, the *disk lock*, is held to create, move
+//! or remove files.
 //!
 //! Invariants:
 //!
 //! - Bytes leave through a [`BlobReader`] or [`Blob::read_piece`] only after `verify` has checked
 //!   them, and never from a blob that is known to be poisoned.
-//! - A record enters the journal only after the kernel has accepted its piece. The piece becomes
-//!   readable only after that, or once it is in the write buffer.
+//! - A record enters the journal only after the `write` call for its piece has succeeded. A piece
+//!   becomes readable once it is written, or once it is in the write buffer.
 //! - A blob is under `blobs/` only if it matched its digest.
 //! - A blob is not evicted while a caller holds an `Arc` of it.
 //!
@@ -117,16 +119,19 @@ pub use context::{Store, StoreSettings};
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 
-/// How many removals a listener may lag behind. This is more than one [`Store::sweep`] evicts from
-/// a typical cache. A listener that lags further gets an error.
-const REMOVED_BACKLOG: usize = 1024;
+/// How many removals a subscriber of `Store::subscribe_to_removals` may lag behind. This is more
+/// than one [`Store::sweep`] evicts from a typical cache. A subscriber that lags further gets an
+/// error.
+const REMOVAL_BACKLOG: usize = 1024;
 
 /// The capacity of the cache of recently received pieces (see `memory`), which is separate from the
-/// write buffer. Only large pieces fill it, because the number of pieces is limited too.
+/// write buffer. That cache also limits its number of pieces, so it reaches this size only with
+/// large pieces.
 pub const RECENT_PIECE_CACHE_BYTES: u64 = 32 * 1024 * 1024;
 
-/// The files of a blob that was used this recently are assumed to exist.
-const EXISTENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// `Store::find` checks that a cached blob's files still exist only if the blob has been idle for
+/// longer than this.
+const EXISTENCE_CHECK_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// The result of removing a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,7 +186,7 @@ impl Store {
                 files_checked_up_to: Mutex::default(),
                 corrupt_runtime_files: Mutex::default(),
                 import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG),
-                removal_sender: broadcast::Sender::new(REMOVED_BACKLOG),
+                removal_sender: broadcast::Sender::new(REMOVAL_BACKLOG),
                 unwritable_reason: Mutex::default(),
                 free_after_sweep: AtomicU64::new(u64::MAX),
                 used_bytes_upper_bound: AtomicU64::new(u64::MAX),
@@ -207,10 +212,10 @@ impl Store {
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
-        // An external blob is always checked, because a container runtime deletes its files at any
-        // time.
+        // An external blob is always checked, because a container runtime may delete its files at
+        // any time.
         let may_be_gone = blob.is_in_runtime_or_held_file()
-            || blob.with_state(|state| state.idle_time(clock::now())) > EXISTENCE_CHECK_INTERVAL;
+            || blob.with_state(|state| state.idle_time(clock::now())) > EXISTENCE_CHECK_IDLE_TIME;
         if may_be_gone && !blob.exists_on_disk() {
             return None;
         }
@@ -220,7 +225,7 @@ impl Store {
 
     /// Removes a blob and its files, even if it is in use. Readers get [`StoreError::Gone`], or
     /// [`StoreError::Poisoned`] if it was poisoned. [`Self::subscribe_to_removals`] does not report
-    /// it, because the caller already knows.
+    /// this removal.
     pub fn discard(&self, task: &TaskId) {
         let _disk = lock(&self.context.disk_lock);
         let blob = lock(&self.index).remove(task);
@@ -229,11 +234,11 @@ impl Store {
         }
     }
 
-    /// Like [`Self::discard`] for a blob that peers may know of. [`Self::subscribe_to_removals`]
-    /// reports it.
+    /// Like [`Self::discard`], but [`Self::subscribe_to_removals`] reports the removal. Use this
+    /// for a blob that peers may know of.
     pub fn discard_and_report(&self, task: &TaskId) {
         self.discard(task);
-        // Having no listener is not an error.
+        // Having no subscriber is not an error.
         let _ = self.removal_sender.send(*task);
     }
 
@@ -259,7 +264,7 @@ impl Store {
         removal
     }
 
-    /// Returns the limit on the size of the cache.
+    /// Returns the limit on the size of the cache, in bytes.
     #[must_use]
     pub fn max_bytes(&self) -> u64 {
         let (limits, _) = self.limits_and_free_bytes();
@@ -278,29 +283,31 @@ impl Store {
         self.context.settings.verify_before_stream
     }
 
-    /// Returns every blob that can be served, with its layout and stored pieces.
+    /// Returns the task, the geometry and the stored pieces of every blob that has a piece.
     #[must_use]
     pub fn tasks(&self) -> Vec<(TaskId, Geometry, Bitmap)> {
         let index = lock(&self.index);
         let tasks = index
             .values()
             .map(|blob| (*blob.task(), *blob.geometry(), blob.stored_pieces()));
-        tasks.filter(|(_, _, held)| !held.is_empty()).collect()
+        tasks.filter(|(_, _, stored)| !stored.is_empty()).collect()
     }
 
-    /// Returns the `count` blobs that were used last, newest first, except for those that have no
-    /// piece to serve.
+    /// Returns the `count` blobs that were used last, newest first, and then leaves out those of
+    /// them that have no piece.
     #[must_use]
     pub fn recent_tasks(&self, count: usize) -> Vec<(TaskId, Geometry)> {
         let index = lock(&self.index);
         let now = clock::now();
-        let idle = |blob: &&Arc<Blob>| blob.with_state(|state| state.idle_time(now));
-        let recent = least_by_key(index.values(), count, idle).into_iter();
-        let held = recent.filter(|blob| !blob.stored_pieces().is_empty());
-        held.map(|blob| (*blob.task(), *blob.geometry())).collect()
+        let idle_time = |blob: &&Arc<Blob>| blob.with_state(|state| state.idle_time(now));
+        let recent = least_by_key(index.values(), count, idle_time).into_iter();
+        recent
+            .filter(|blob| !blob.stored_pieces().is_empty())
+            .map(|blob| (*blob.task(), *blob.geometry()))
+            .collect()
     }
 
-    /// Returns a blob's layout and stored pieces without marking it as used.
+    /// Returns a blob's geometry and stored pieces without marking it as used.
     #[must_use]
     pub fn peek(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
         lock(&self.index)
@@ -309,21 +316,21 @@ impl Store {
     }
 
     /// Subscribes to the tasks whose blobs leave the store: they are evicted, passed to
-    /// [`Self::discard_and_report`] or dropped from the write buffer, or their files are deleted
-    /// externally.
+    /// [`Self::discard_and_report`] or dropped from the write buffer, or another program has
+    /// deleted their files.
     #[must_use]
     pub fn subscribe_to_removals(&self) -> broadcast::Receiver<TaskId> {
         self.removal_sender.subscribe()
     }
 
-    /// Returns the memory for arriving pieces.
+    /// Returns the pool of buffers for arriving pieces.
     #[must_use]
     pub fn buffers(&self) -> &Arc<BufferPool> {
         &self.context.buffers
     }
 
-    /// Evicts blobs that have been idle for too long or exceed the limits. Call this every few
-    /// seconds.
+    /// Evicts the blobs that have been idle for too long, and further ones if the cache exceeds its
+    /// limits. Call this every few seconds.
     pub async fn sweep(self: &Arc<Self>) {
         let store = Arc::clone(self);
         // This fails only when tokio is shutting down.
@@ -359,16 +366,18 @@ impl Store {
         self.free_after_sweep.store(free_bytes, Ordering::Relaxed);
     }
 
-    /// Sweeps if other programs have filled the disk until less than `min_free` is free. Otherwise
-    /// it costs one system call, so call it far more often than [`Self::sweep`].
+    /// Sweeps if other programs have filled the disk until less is free than the setting `min_free`
+    /// demands. A call that does not sweep costs one system call, so call this far more often than
+    /// [`Self::sweep`].
     pub async fn sweep_if_disk_fills(self: &Arc<Self>) {
         let store = Arc::clone(self);
         let check = move || {
             let (limits, free_bytes) = store.limits_and_free_bytes();
             // The free space must also have shrunk by 1% since the last sweep. Otherwise a disk
             // that stays too full would be swept whenever a log file grows.
-            let before = store.free_after_sweep.load(Ordering::Relaxed);
-            if free_bytes < limits.min_free_bytes.min(before - before / 100) {
+            let free_after_sweep = store.free_after_sweep.load(Ordering::Relaxed);
+            let one_percent_less = free_after_sweep - free_after_sweep / 100;
+            if free_bytes < limits.min_free_bytes.min(one_percent_less) {
                 store.sweep_at(clock::now());
             }
         };
@@ -386,8 +395,8 @@ impl Store {
         self.context.jobs.wait().await;
     }
 
-    /// Closes the store and unlocks its directory for another agent. Every blob is then gone for
-    /// its users, and no file changes any more.
+    /// Closes the store and unlocks its directory for another agent. Whoever still uses a blob then
+    /// finds it removed, and no file changes any more.
     pub async fn close_and_unlock(&self) {
         self.close().await;
         for blob in std::mem::take(&mut *lock(&self.index)).values() {
@@ -406,7 +415,8 @@ impl Store {
             .directory
             .disk_total_and_free_bytes()
             .unwrap_or((u64::MAX, u64::MAX));
-        // Blobs in the write buffer have given this space back, but need it again to be written.
+        // Blobs in the write buffer have released their reservations, so the file system counts
+        // this space as free. They need it again when they are written.
         let released_bytes = self
             .context
             .released_reservation_bytes
@@ -418,16 +428,17 @@ impl Store {
     /// Evicts the blobs that `choose` returns. The caller holds the disk lock.
     fn evict(&self, choose: impl FnOnce(Vec<EvictionCandidate>) -> Vec<TaskId>, now: Instant) {
         let evicted: Vec<Arc<Blob>> = {
-            // While this lock is held, no caller can acquire an unused blob.
+            // While the index is locked, no caller can begin to use a blob that is unused now.
             let mut index = lock(&self.index);
             let pinned = lock(&self.pinned);
             let candidates = index.iter().filter_map(|(task, blob)| {
                 blob.with_state(|state| {
                     let is_in_cache = state.area != CacheArea::External;
                     // External blobs take no space and are normally not evicted. But a task's id
-                    // may include an upstream (`TaskId::claimed`), so any client can add any number
-                    // of tasks for one of the runtime's files. Such tasks must expire, or their
-                    // number would have no bound.
+                    // may include the upstream that claims to have the digest (`TaskId::claimed`),
+                    // so a client can add any number of tasks for one of the runtime's files. Such
+                    // tasks must expire, or their number would have no bound. The blobs of held
+                    // files (those with a `held_file_offset`) do not expire.
                     let is_evictable = is_in_cache
                         || (blob.is_named_by_more_than_digest()
                             && state.held_file_offset.is_none());
@@ -453,13 +464,13 @@ impl Store {
                     })
                 })
             });
-            let mut listed = Vec::with_capacity(index.len());
-            listed.extend(candidates);
+            let mut candidate_list = Vec::with_capacity(index.len());
+            candidate_list.extend(candidates);
             // While this upper bound on the cache's size is within the limits, a new blob needs no
             // scan of the index.
             self.used_bytes_upper_bound
-                .store(evict::size_total(&listed), Ordering::Relaxed);
-            let chosen = choose(listed);
+                .store(evict::size_total(&candidate_list), Ordering::Relaxed);
+            let chosen = choose(candidate_list);
             chosen
                 .iter()
                 .filter_map(|task| index.remove(task))
@@ -468,7 +479,7 @@ impl Store {
         for blob in evicted {
             self.delete_blob_files(&blob);
             self.context.metrics.evictions.inc();
-            // Having no listener is not an error.
+            // Having no subscriber is not an error.
             let _ = self.removal_sender.send(*blob.task());
             tracing::debug!(task = %blob.task(), "evicted");
         }
@@ -491,8 +502,8 @@ impl Store {
         }
     }
 
-    /// Records recent uses on disk, so that their rough order survives a restart. The caller holds
-    /// the disk lock.
+    /// Sets the modification time of the journal of each recently used blob, so that the rough
+    /// order of last uses survives a restart. The caller holds the disk lock.
     fn persist_last_use(&self) {
         let used: Vec<_> = {
             let index = lock(&self.index);
@@ -541,7 +552,8 @@ impl Store {
         mapped
     }
 
-    /// Returns whether `blob` is the indexed blob for its task.
+    /// Returns whether the index still has this very `blob` for its task. It may have been removed
+    /// or replaced.
     fn is_indexed(&self, blob: &Blob) -> bool {
         lock(&self.index)
             .get(blob.task())
@@ -563,7 +575,7 @@ impl std::fmt::Debug for Store {
     }
 }
 
-/// Returns the `count` items with the least keys, in order, without sorting the others.
+/// Returns the `count` items with the smallest keys, in order, without sorting the others.
 fn least_by_key<T, K: Ord>(
     items: impl Iterator<Item = T>,
     count: usize,

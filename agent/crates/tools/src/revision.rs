@@ -1,12 +1,12 @@
 //! One revision of a model: the complete list of its selected files, with their sizes and digests.
 //!
-//! `darter get`, `darter preheat` and the agent, for the models in its configuration's `hold` list,
-//! all download a [`Revision`]. They differ only in how they send a request, and in where they put
-//! the bytes.
+//! `darter get` and `darter preheat` download a [`Revision`], and so does the agent for each model
+//! in its configuration's `hold` list. The three differ only in how they send a request, and in
+//! where they put the bytes.
 //!
 //! - `listing` reads a revision from a model hub's list of files, its *listing*. Nothing else here
 //!   depends on the kind of upstream.
-//! - `formats` notices if a revision has its weights in several formats.
+//! - `formats` notices if a revision has the model's weights in several file formats.
 //! - `rate_limit` waits for the end of a rate limit.
 
 mod formats;
@@ -32,8 +32,7 @@ use crate::get::name;
 /// The most files that a listing may have, before patterns select from it.
 pub const FILES_MAX: usize = 100_000;
 
-/// The most components in the path of a file.
-const DEPTH_MAX: usize = 64;
+const PATH_COMPONENTS_MAX: usize = 64;
 
 /// The files of one version of a model, which are downloaded together.
 #[derive(Debug)]
@@ -49,20 +48,21 @@ pub struct Revision {
 /// A file of a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevisionFile {
-    /// Its path in the revision. It cannot lead out of a folder.
+    /// Its path in the revision. It is relative, and cannot lead out of the folder into which the
+    /// revision is downloaded.
     pub path: String,
     /// Its URL, which names the revision's commit if there is one.
     pub url: Uri,
-    /// Its length, if the upstream lists it.
+    /// Its length in bytes, if the upstream lists it.
     pub size: Option<u64>,
     /// Its SHA-256. A hub lists that only for the large files that it stores in Git LFS.
     pub digest: Option<Digest>,
 }
 
-/// The reason that an upstream's responses make no revision. A retry does not help.
+/// The reason that no revision can be built from an upstream's responses. A retry does not help.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RevisionError {
-    /// The hub's URL and the model's name make no valid URL.
+    /// No valid URL can be built from the hub's URL, the model's name and a file's path.
     #[error("the hub's URL or the path of a file is invalid, or too long")]
     InvalidUrl,
     /// A response is not what the hub's API sends.
@@ -80,7 +80,7 @@ pub enum RevisionError {
         /// The model's name.
         model: String,
     },
-    /// The model's name, with any path of a file or folder in it, selects no file.
+    /// The repository is empty, or has no file at or below the path in the model's name.
     #[error("the hub lists no files for {model}, or not the requested one")]
     NoFiles {
         /// The model's name.
@@ -107,7 +107,7 @@ pub enum RevisionError {
     },
 }
 
-/// A download that is not the file which the revision lists.
+/// The error for a download whose size or digest differs from the listed one.
 #[derive(Debug, thiserror::Error)]
 #[error("the download of {path} does not have the size or the digest that its hub lists")]
 pub struct WrongFile {
@@ -128,7 +128,7 @@ pub struct PatternArgs {
 }
 
 impl PatternArgs {
-    /// Returns the selection.
+    /// Returns the patterns of both options.
     ///
     /// # Errors
     /// Returns a message for the user if there are too many patterns, or if there are any although
@@ -143,22 +143,24 @@ impl PatternArgs {
 }
 
 impl Revision {
-    /// Checks that the files can lie in one folder. Their paths come from the upstream, so none may
-    /// leave the folder, belong to two files, or be both a file and a folder.
+    /// Creates a revision, after checking that its files can be stored below one folder. Their
+    /// paths come from the upstream and are not trusted. No path may leave the folder, belong to
+    /// two files, or be both a file and a folder.
     fn new(commit: Option<String>, mut files: Vec<RevisionFile>) -> Result<Self, RevisionError> {
         files.sort_by(|one, other| one.path.cmp(&other.path));
         // The pages of a listing may overlap.
         files.dedup();
         let mut paths = BTreeSet::new();
         for RevisionFile { path, .. } in &files {
-            let is_valid =
-                path.split('/').all(name::is_file_name) && path.split('/').count() <= DEPTH_MAX;
-            // A file sorts before all paths that it is a prefix of.
-            let is_below_file = || {
+            let is_valid = path.split('/').all(name::is_file_name)
+                && path.split('/').count() <= PATH_COMPONENTS_MAX;
+            // If a parent folder of `path` is also listed as a file, that file sorts earlier, and
+            // so is in `paths` already.
+            let has_file_as_parent = || {
                 path.match_indices('/')
                     .any(|(end, _)| paths.contains(&path[..end]))
             };
-            if !is_valid || is_below_file() || !paths.insert(path.as_str()) {
+            if !is_valid || has_file_as_parent() || !paths.insert(path.as_str()) {
                 return Err(RevisionError::InvalidFile {
                     path: path.clone(),
                     reason: "cannot be a file of a folder",
@@ -172,7 +174,7 @@ impl Revision {
         })
     }
 
-    /// Returns a revision whose only file is at `url`. Nothing is known about that file.
+    /// Returns a revision whose only file is at `url`. Its size and its digest are unknown.
     #[must_use]
     pub fn from_url(url: &Uri) -> Self {
         let parsed = url.to_string().parse().ok();

@@ -1,4 +1,4 @@
-//! Request bodies forwarded from a client to a registry.
+//! Request bodies forwarded from a client to an upstream.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A streamed request body. It records its last activity, which is when it last yielded a frame, to
-/// distinguish a slow upload from an unresponsive registry.
+/// distinguish a slow upload from an unresponsive upstream.
 pub struct UpstreamRequestBody {
     inner: BoxBody<Bytes, BoxError>,
     last_activity: watch::Sender<Instant>,
@@ -53,17 +53,19 @@ impl UpstreamRequestBody {
     }
 }
 
-/// Holds back the body of a request with `Expect` until the upstream asks for it. If the body were
-/// sent at once, an upstream that refuses the upload would reset the connection, and its response
-/// would be lost.
+/// Holds back the body of a request that has an `Expect` header, until the upstream sends an
+/// interim response such as `100 Continue`, or `CONTINUE_TIMEOUT` has passed. If the body were sent
+/// at once, an upstream that refuses the upload would reset the connection, and its response would
+/// be lost.
 pub(super) fn delay_body_until_continue(request: &mut Request<UpstreamRequestBody>) {
     if !request.headers().contains_key(EXPECT) {
         return;
     }
-    let continued = Arc::new(Notify::new());
-    let notifier = continued.clone();
+    let interim_response = Arc::new(Notify::new());
+    let notifier = interim_response.clone();
     hyper::ext::on_informational(request, move |_| notifier.notify_one());
-    let continue_signal = async move { _ = timeout(CONTINUE_TIMEOUT, continued.notified()).await };
+    let continue_signal =
+        async move { _ = timeout(CONTINUE_TIMEOUT, interim_response.notified()).await };
     request.body_mut().continue_signal = Some(Box::pin(continue_signal));
 }
 

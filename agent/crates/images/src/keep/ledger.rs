@@ -1,10 +1,13 @@
-//! The orders to keep images that one node holds, and the precedence between them.
+//! One node's *ledger*: the orders that it has received, and the precedence between them. An
+//! *order* says that an image is to be kept on a number of nodes, its `copies`.
 //!
-//! An order comes from a command, or from a *rule*, which is a repository's `keep` setting. A
-//! *release* is an order for zero copies.
+//! An order comes from an operator's command, or from a *rule*, which is a repository's `keep`
+//! setting. A *release* is an order for zero copies. An *attachment* is a manifest that describes
+//! an image, such as a signature.
 //!
-//! An order's age is that of its image's `named_at`. For a command, that is the time of the
-//! command. For a rule, it is when containerd assigned the name or the registry last confirmed it.
+//! The time of an order is its `image.named_at`. For a command, that is the time of the command.
+//! For a rule, it is when containerd gave the image its name, or when the registry last confirmed
+//! that name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,18 +26,18 @@ const FILE: SavedFile = SavedFile {
 };
 
 /// The number of images that a rule keeps per repository: the latest, and four to roll back to. It
-/// also limits the signatures and the like that are kept without their image.
+/// is also the limit on the attachments that a rule keeps without their image.
 pub(super) const IMAGES_PER_RULE_MAX: usize = 5;
 
-/// The number of signatures and other attachments that a rule keeps per repository.
+/// The most attachments that a rule keeps per repository.
 const ATTACHMENTS_MAX: usize = 64;
 
 /// Maximum number of orders per node. At the limit the oldest release is dropped; if there is none,
 /// new orders are refused.
 const ORDERS_MAX: usize = 1024;
 
-/// A node's orders, one per name. Releases are stored too, because a node that has missed one will
-/// send the old order again.
+/// A node's orders, one per image name. Releases are stored too, because a peer that has missed a
+/// release will send the earlier order again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct KeepLedger {
     orders: BTreeMap<ImageName, KeepOrder>,
@@ -57,18 +60,18 @@ impl KeepLedger {
         saved::write(FILE, directory, &self.orders.values().collect::<Vec<_>>()).await
     }
 
-    /// Updates rule-based orders to the number of `copies` that the rules now require, and removes
-    /// them where that is zero.
-    pub(super) fn apply_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
+    /// Sets each order from a rule to the number of copies that the rules now require, and removes
+    /// the order if that number is zero.
+    pub(super) fn apply_rules(&mut self, required_copies: impl Fn(&ImageName) -> u8) {
         self.orders
-            .retain(|name, order| !order.is_by_rule || copies(name) > 0);
+            .retain(|name, order| !order.is_by_rule || required_copies(name) > 0);
         for order in self.orders.values_mut().filter(|order| order.is_by_rule) {
-            order.copies = copies(&order.image.name);
+            order.copies = required_copies(&order.image.name);
         }
     }
 
-    /// Inserts an order. Unless the reply is `Done`, the caller must discard the ledger, because it
-    /// may have lost an order. Callers therefore insert into a copy.
+    /// Inserts an order. Unless the reply is `Done`, the caller must discard the ledger, which may
+    /// have lost an order. Callers therefore insert into a clone.
     pub(super) fn insert(&mut self, order: KeepOrder) -> KeepReply {
         let name = order.image.name.clone();
         let order = match self.orders.remove(&name) {
@@ -79,7 +82,7 @@ impl KeepLedger {
             return KeepReply::Superseded;
         };
         self.orders.insert(name.clone(), order);
-        self.trim(name.qualified_repository());
+        self.trim_repository(name.qualified_repository());
         if self.orders.len() > ORDERS_MAX {
             self.remove_oldest(|order| order.copies == 0);
         }
@@ -102,7 +105,6 @@ impl KeepLedger {
         }
     }
 
-    /// Returns the orders that are not releases.
     pub(super) fn orders_except_releases(&self) -> impl Iterator<Item = &KeepOrder> {
         self.orders.values().filter(|order| order.copies > 0)
     }
@@ -113,7 +115,7 @@ impl KeepLedger {
             .collect()
     }
 
-    /// Returns all kept blobs with their lengths.
+    /// Returns all kept blobs with their lengths in bytes.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
         self.orders_except_releases()
             .flat_map(|order| &order.image.contents)
@@ -121,45 +123,47 @@ impl KeepLedger {
             .collect()
     }
 
-    /// Removes the oldest rule-based orders of a repository that exceed the limits. An *attachment*
-    /// is a manifest that describes an image, such as a signature, and stays as long as that image.
-    /// A few attachments may be kept without their image, because clients check a signature before
-    /// they pull, so the signature arrives first.
-    fn trim(&mut self, repository: &str) {
+    /// Removes the oldest orders from a repository's rule, until they are within the limits. An
+    /// attachment normally stays as long as its image. A few *orphans*, attachments without their
+    /// image, are kept too, because clients check a signature before they pull, so the signature
+    /// arrives first.
+    fn trim_repository(&mut self, repository: &str) {
         let is_in_repository =
             |order: &KeepOrder| order.image.name.qualified_repository() == repository;
-        let subject = |order: &KeepOrder| attached_image_digest(&order.image.name);
+        let attached_to = |order: &KeepOrder| attached_image_digest(&order.image.name);
         let is_by_this_rule = |order: &KeepOrder| order.is_by_rule && is_in_repository(order);
-        self.limit(IMAGES_PER_RULE_MAX, |order| {
-            is_by_this_rule(order) && subject(order).is_none()
+        self.remove_oldest_beyond(IMAGES_PER_RULE_MAX, |order| {
+            is_by_this_rule(order) && attached_to(order).is_none()
         });
         let contents = self
             .orders_except_releases()
             .filter(|order| is_in_repository(order));
         let contents = contents.flat_map(|order| &order.image.contents);
-        let kept: BTreeSet<Digest> = contents.map(|item| item.digest).collect();
-        let is_orphan =
-            |order: &KeepOrder| subject(order).is_some_and(|digest| !kept.contains(&digest));
-        self.limit(IMAGES_PER_RULE_MAX, |order| {
+        let kept_digests: BTreeSet<Digest> = contents.map(|item| item.digest).collect();
+        let is_orphan = |order: &KeepOrder| {
+            attached_to(order).is_some_and(|digest| !kept_digests.contains(&digest))
+        };
+        self.remove_oldest_beyond(IMAGES_PER_RULE_MAX, |order| {
             is_by_this_rule(order) && is_orphan(order)
         });
-        self.limit(ATTACHMENTS_MAX, |order| {
-            is_by_this_rule(order) && subject(order).is_some()
+        self.remove_oldest_beyond(ATTACHMENTS_MAX, |order| {
+            is_by_this_rule(order) && attached_to(order).is_some()
         });
     }
 
-    /// Removes the oldest of the orders that `among` selects, until at most `count_max` are left.
-    fn limit(&mut self, count_max: usize, among: impl Fn(&KeepOrder) -> bool) {
-        for _ in count_max..self.orders.values().filter(|order| among(order)).count() {
-            self.remove_oldest(&among);
+    /// Removes the oldest of the orders for which `selects` is true, until at most `count_max` are
+    /// left.
+    fn remove_oldest_beyond(&mut self, count_max: usize, selects: impl Fn(&KeepOrder) -> bool) {
+        for _ in count_max..self.orders.values().filter(|order| selects(order)).count() {
+            self.remove_oldest(&selects);
         }
     }
 
-    fn remove_oldest(&mut self, among: impl Fn(&KeepOrder) -> bool) {
+    fn remove_oldest(&mut self, selects: impl Fn(&KeepOrder) -> bool) {
         let oldest = self
             .orders
             .values()
-            .filter(|order| among(order))
+            .filter(|order| selects(order))
             .min_by_key(|order| order.image.named_at);
         if let Some(name) = oldest.map(|order| order.image.name.clone()) {
             self.orders.remove(&name);
@@ -167,16 +171,17 @@ impl KeepLedger {
     }
 }
 
-/// Returns the image to which a tag attaches a signature or the like. Such a tag is `sha256-HEX`
-/// (the distribution specification's referrers tag schema), to which cosign adds a suffix.
+/// If `name` is that of an attachment, returns the digest of the image that it describes. The tag
+/// of such a name is `sha256-HEX`, as in the distribution specification's referrers tag schema.
+/// cosign adds a suffix such as `.sig`.
 pub(super) fn attached_image_digest(name: &ImageName) -> Option<Digest> {
     let digest = name.tag()?.split('.').next()?;
     digest.replacen('-', ":", 1).parse().ok()
 }
 
-/// Makes up a tag in the form that [`attached_image_digest`] parses, for the untagged manifest with
-/// the digest `attachment`. `subject` is the digest of the image that the manifest's field of that
-/// name refers to.
+/// Makes up a name in the repository of `name` for an untagged attachment, with a tag that
+/// [`attached_image_digest`] parses. `attachment` is the digest of its manifest. `subject` is the
+/// digest of the image that it describes, from that manifest's field `subject`.
 pub(super) fn attachment_name(
     name: &ImageName,
     subject: Digest,
@@ -212,13 +217,13 @@ fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     }
     existing.image.named_at = existing.image.named_at.max(new.image.named_at);
     // Nodes with other architectures add other platforms of the same index.
-    let more: Vec<_> = new
+    let added_contents: Vec<_> = new
         .image
         .contents
         .into_iter()
         .filter(|item| !existing.image.contents.contains(item))
         .collect();
-    existing.image.contents.extend(more);
+    existing.image.contents.extend(added_contents);
     Some(existing)
 }
 
@@ -232,8 +237,10 @@ mod tests {
     use super::*;
     use crate::image::ImageContent;
 
-    fn by_rule(name: &str, second: u64, contents: &[u8]) -> KeepOrder {
-        let contents = contents.iter().map(|byte| ImageContent {
+    /// Returns an order from a rule, made at the Unix time `second`. Each of `digest_bytes` stands
+    /// for one manifest or blob, whose digest repeats that byte. The first is the image's root.
+    fn by_rule(name: &str, second: u64, digest_bytes: &[u8]) -> KeepOrder {
+        let contents = digest_bytes.iter().map(|byte| ImageContent {
             digest: Digest::Sha256([*byte; 32]),
             length: 1,
             manifest_type: None,
@@ -250,7 +257,7 @@ mod tests {
         }
     }
 
-    fn blobs(ledger: &KeepLedger) -> Vec<u8> {
+    fn kept_digest_bytes(ledger: &KeepLedger) -> Vec<u8> {
         ledger
             .blobs()
             .keys()
@@ -306,7 +313,7 @@ mod tests {
             if reply == Done {
                 ledger = next;
             }
-            assert_eq!(blobs(&ledger), kept, "{what}");
+            assert_eq!(kept_digest_bytes(&ledger), kept, "{what}");
         }
     }
 
@@ -322,9 +329,10 @@ mod tests {
         ledger.write(directory).await.unwrap();
         assert_eq!(KeepLedger::read(directory), ledger);
         let bytes = std::fs::read(&file).unwrap();
+        // An older agent reads the file as plain postcard.
         assert_eq!(postcard::from_bytes(&bytes), Ok(vec![order]));
-        // A file ends in a line with its version and checksum, which version 0 lacks. A truncated
-        // file must not pass for one of version 0.
+        // A file ends in a line with its format's version and a checksum. A file of version 0 lacks
+        // that line, and a truncated file must not be mistaken for one.
         for length in [bytes.len() - 1, bytes.len() - 25, 3] {
             std::fs::write(&file, &bytes[..length]).unwrap();
             assert_eq!(KeepLedger::read(directory), KeepLedger::default());
@@ -334,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_keeps_the_latest_images_of_each_repository_while_it_exists() {
+    fn a_rule_keeps_the_latest_images_of_each_repository_until_the_rule_is_removed() {
         let mut ledger = KeepLedger::default();
         ledger.insert(by_rule("r/other:1", 0, &[0]));
         for number in 1..=7 {
@@ -344,7 +352,7 @@ mod tests {
             );
         }
         assert_eq!(ledger.clone().insert(by_rule("r/a:1", 1, &[1])), Superseded);
-        assert_eq!(blobs(&ledger), [0, 3, 4, 5, 6, 7]);
+        assert_eq!(kept_digest_bytes(&ledger), [0, 3, 4, 5, 6, 7]);
         ledger.apply_rules(|name| {
             if name.qualified_repository() == "r/other" {
                 4
@@ -372,7 +380,7 @@ mod tests {
             // The first image is still in use.
             assert_eq!(ledger.insert(by_rule("r/a:1", 100, &[1])), Done);
         }
-        let kept = blobs(&ledger);
+        let kept = kept_digest_bytes(&ledger);
         assert_eq!(kept[..5], [1, 9, 10, 11, 12]);
         assert!(
             [101, 109, 110, 111, 112]

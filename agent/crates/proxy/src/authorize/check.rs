@@ -1,7 +1,8 @@
 //! Sends the request that checks a client's access, with the client's URL and credentials.
 //!
 //! An upstream may answer a HEAD and refuse the content, for example to credentials that may only
-//! push. A check with `by_get` therefore asks for the first byte.
+//! push. So a caller can set `by_get`, and the check is then a GET of the first byte instead of a
+//! HEAD.
 //!
 //! A *gateway* is a reverse proxy in front of the upstream.
 
@@ -44,16 +45,17 @@ const FORWARDED_HEADERS: [HeaderName; 9] = [
     API_VERSION_HEADER,
 ];
 
-/// Headers that describe the body of one response, and not the file.
-const BODY_CHECKSUMS: [&str; 2] = ["content-md5", "content-digest"];
+/// The headers with a checksum of one response's body. In the response to a range request, they do
+/// not describe the whole file.
+const BODY_CHECKSUM_HEADERS: [&str; 2] = ["content-md5", "content-digest"];
 
 /// The longest error message that a gateway is expected to send with status 200, in place of the
 /// content. A longer body counts as the content, unless its type is text or JSON.
-const MESSAGE_BYTES_MAX: u64 = 64 * 1024;
+const GATEWAY_MESSAGE_BYTES_MAX: u64 = 64 * 1024;
 
-/// How long the agent reads a body to find out whether it is such a message. After that, the
-/// client's request is forwarded.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the agent reads a body to find out whether it is a gateway's error message. After that,
+/// the client's request is forwarded.
+const GATEWAY_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks access to a blob or manifest with its registry. `listed_length` is its length according
 /// to a manifest.
@@ -64,17 +66,19 @@ pub(super) async fn item(
     by_get: bool,
     listed_length: Option<u64>,
 ) -> AccessResult {
-    // A pull begins with a request without `Authorization`, which usually gets a 401 with a
-    // challenge. The client needs no body for that, so this HEAD is not repeated as a GET.
+    // A client begins to pull an image by asking for its manifest without `Authorization`, which
+    // usually gets a 401 with a challenge. The client needs no body with that 401, so a HEAD that
+    // gets one is not repeated as a GET.
     let begins_pull = item.is_manifest && !request.has_authorization();
     let final_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
     let followed = match send_check(upstream, request, by_get, final_status).await {
         Ok(followed) => followed,
         Err(error) => return result_of_error(error),
     };
-    let head = async || {
-        let head = upstream.request_blob(&Method::HEAD, request, None).await;
-        head.ok()
+    let successful_head = async || {
+        let result = upstream.request_blob(&Method::HEAD, request, None).await;
+        result
+            .ok()
             .filter(|followed| followed.response.status().is_success())
     };
     let status = followed.response.status();
@@ -84,7 +88,7 @@ pub(super) async fn item(
         // and gets the real response.
         let may_be_about_range = !item.is_manifest
             && (access_result.refuses_only_this_request()
-                || status == StatusCode::FORBIDDEN && head().await.is_some());
+                || status == StatusCode::FORBIDDEN && successful_head().await.is_some());
         return if may_be_about_range {
             AccessResult::MustForward
         } else {
@@ -92,17 +96,17 @@ pub(super) async fn item(
         };
     }
     let mut headers = forwarded_headers(followed.response.headers());
-    // The response may come from the storage server to which the registry redirects, and that does
-    // not send the digest.
+    // The response may come from the storage server to which the registry redirects, and that
+    // server does not send the digest.
     if let Ok(digest) = HeaderValue::try_from(item.digest.to_string()) {
         headers.insert(CONTENT_DIGEST_HEADER, digest);
     }
     let mut length = followed.blob_length().or(listed_length);
-    if !is_content(upstream, request, followed, item, by_get).await {
+    if !is_item_content(upstream, request, followed, item, by_get).await {
         return AccessResult::MustForward;
     }
     if length.is_none() && by_get {
-        length = head().await.and_then(|followed| followed.blob_length());
+        length = successful_head().await.and_then(|followed| followed.blob_length());
     }
     match length {
         Some(length @ 1..) => AccessResult::Granted { length, headers },
@@ -111,16 +115,17 @@ pub(super) async fn item(
 }
 
 /// Checks access to a file with its upstream. If the upstream redirects to a path without a query
-/// on the same server, the result has that path in `Content-Location`. After any redirect, it also
-/// has the header in which [`destination`] records where the redirects have led, unless they have
-/// changed only the scheme or a signature.
+/// on the same server, the result has that path in `Content-Location`. The result also has a header
+/// in which [`destination`] records where any redirects have led, unless they have changed only the
+/// URL's scheme or its signature.
 pub(crate) async fn file(
     upstream: &Upstream,
     request: &UpstreamRequest,
     by_get: bool,
 ) -> AccessResult {
-    // A 401 to credentials is final, because a second attempt could lock their account. Any query
-    // counts as credentials, since it may hold a token or a signature.
+    // If a HEAD with credentials gets a 401, it is not repeated as a GET, because a second failed
+    // attempt could lock the account. Any query counts as credentials, since it may hold a token or
+    // a signature.
     let has_credentials = request.has_credentials() || request.url.query().is_some();
     let final_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
     let followed = match send_check(upstream, request, by_get, final_status).await {
@@ -137,7 +142,7 @@ pub(crate) async fn file(
     headers.remove(CONTENT_LOCATION);
     if followed.response.status() == StatusCode::PARTIAL_CONTENT {
         retain_headers(&mut headers, |name| {
-            !BODY_CHECKSUMS.contains(&name.as_str())
+            !BODY_CHECKSUM_HEADERS.contains(&name.as_str())
         });
     }
     if followed.last_url_on_requested_server.path() != request.url.path()
@@ -162,7 +167,8 @@ pub(crate) async fn file(
     }
 }
 
-/// Sends a GET of the first byte, or a HEAD that falls back to it unless it gets `final_status`.
+/// With `by_get`, sends a GET of the first byte. Otherwise sends a HEAD, and follows it with that
+/// GET if the HEAD is not enough. A HEAD that gets `final_status` is enough.
 ///
 /// A HEAD is not always enough:
 /// - Some registries do not support it, or redirect it to a URL that is signed for GET.
@@ -193,11 +199,11 @@ async fn send_check(
     Ok(followed)
 }
 
-/// Returns whether a successful response is the item. A gateway may refuse an unknown client with a
-/// 200 and a message. So if a response names no digest, a manifest needs a manifest's media type,
-/// and a short blob must have the right hash. A HEAD for a short blob is repeated as a GET only if
-/// its media type is text or JSON.
-async fn is_content(
+/// Returns whether a successful response is about the item itself. A gateway may refuse an unknown
+/// client with a 200 and a message. So if a response names no digest, a manifest needs a manifest's
+/// media type, and a short blob must have the right hash. A HEAD for a short blob is repeated as a
+/// GET only if its media type is text or JSON.
+async fn is_item_content(
     upstream: &Upstream,
     request: &UpstreamRequest,
     followed: FollowedResponse,
@@ -207,56 +213,58 @@ async fn is_content(
     let headers = followed.response.headers();
     let is_text = list_elements(headers, &CONTENT_TYPE)
         .any(|kind| kind.contains("text") || kind.contains("json"));
-    // The headers decide most cases. For the others, this is a response with the whole body to
-    // hash.
-    let whole = match headers.get(CONTENT_DIGEST_HEADER) {
+    // The headers decide most cases. For the others, `whole_response` has the whole body, which is
+    // then hashed.
+    let whole_response = match headers.get(CONTENT_DIGEST_HEADER) {
         _ if has_content_encoding(headers) => return false,
         Some(reported) => return *reported == item.digest.to_string(),
         None if item.is_manifest => return known_manifest_type(headers).is_some(),
         None if is_html_or_xml(headers) => return false,
-        None if followed.blob_length() > Some(MESSAGE_BYTES_MAX) => return !is_text,
+        None if followed.blob_length() > Some(GATEWAY_MESSAGE_BYTES_MAX) => return !is_text,
         None if !by_get && !is_text => return true,
         None if by_get && followed.response.status() == StatusCode::OK => Ok(followed),
         None => {
-            let all = 0..followed
+            let whole_range = 0..followed
                 .blob_length()
-                .unwrap_or(MESSAGE_BYTES_MAX + 1)
+                .unwrap_or(GATEWAY_MESSAGE_BYTES_MAX + 1)
                 .max(1);
             upstream
-                .get_ranges_from_cached_target(request, &[all])
+                .get_ranges_from_cached_target(request, &[whole_range])
                 .await
         }
     };
-    let hashed = async {
-        let whole = whole
+    let body_is_item = async {
+        let whole_response = whole_response
             .ok()
             .filter(|followed| followed.response.status().is_success())?;
-        let mut chunks = whole.response.into_data_stream();
+        let mut chunks = whole_response.response.into_data_stream();
         let mut hasher = BlobHasher::new(&item.digest);
         let mut length = 0;
-        while length <= MESSAGE_BYTES_MAX
+        while length <= GATEWAY_MESSAGE_BYTES_MAX
             && let Some(chunk) = chunks.try_next().await.ok()?
         {
             hasher.update(&chunk);
             length += chunk.len() as u64;
         }
         Some(
-            length > MESSAGE_BYTES_MAX && !is_text || hasher.matches_or_has_no_digest(&item.digest),
+            length > GATEWAY_MESSAGE_BYTES_MAX && !is_text
+                || hasher.matches_or_has_no_digest(&item.digest),
         )
     };
-    timeout(MESSAGE_TIMEOUT, hashed).await == Ok(Some(true))
+    timeout(GATEWAY_MESSAGE_TIMEOUT, body_is_item).await == Ok(Some(true))
 }
 
-/// Returns the result for a response that is no success.
+/// Returns the result for a response whose status is not 2xx.
 async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
-    // If a redirect has led to another registry and that refuses, the client gets the redirect, so
-    // that it can sign in there itself. The agent signs in there anonymously, so the refusal says
-    // nothing about the client's credentials.
+    // If a redirect has led to another registry and that registry refuses, the client gets the
+    // redirect, so that it can sign in there itself. The agent signs in there anonymously, so the
+    // refusal says nothing about the client's credentials.
     let status = followed.response.status();
     if let Some(mut redirect) = followed.redirect_for_client()
         && status.is_client_error()
     {
-        // The redirect keeps the other registry's status, as an extension, and its body.
+        // The redirect carries the other registry's status as an extension, and the body of that
+        // registry's refusal.
         redirect.extensions_mut().insert(status);
         if let UpstreamError::Refused {
             response: refusal, ..
@@ -271,7 +279,7 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
     }
     match followed.into_error().await {
         UpstreamError::Refused { response, .. } => AccessResult::Refused(*response),
-        // For example, an empty blob has no first byte.
+        // An example is the 416 for an empty blob, which has no first byte.
         error => result_of_error(error),
     }
 }
@@ -289,13 +297,13 @@ fn result_of_error(error: UpstreamError) -> AccessResult {
 
 /// Returns the [`FORWARDED_HEADERS`] of a response.
 pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
-    let all = |name| {
+    let values_of = |name| {
         headers
             .get_all(name)
             .iter()
             .map(move |value| (HeaderName::clone(name), value.clone()))
     };
-    let mut forwarded: HeaderMap = FORWARDED_HEADERS.iter().flat_map(all).collect();
+    let mut forwarded: HeaderMap = FORWARDED_HEADERS.iter().flat_map(values_of).collect();
     // The agent serves ranges even if the registry does not.
     forwarded.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     forwarded

@@ -1,4 +1,5 @@
-//! The interface between `identify` and the module that implements one kind of endpoint.
+//! The interface between the module `identify`, which parses all requests, and the module that
+//! implements one kind of endpoint.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::outcome::Refusal;
 /// Everything that distinguishes one kind of endpoint from the others.
 #[derive(Clone, Copy)]
 pub(crate) struct EndpointKind {
-    /// The path of the agent below which the upstream appears, such as `/hf`.
+    /// The path on the agent's port under which the endpoint mirrors its upstream, such as `/hf`.
     pub(crate) prefix: &'static str,
     /// The configuration key that has the upstream's URL.
     pub(crate) config_key: &'static str,
@@ -32,15 +33,18 @@ pub(crate) struct EndpointRequest<'a> {
     pub(crate) path: &'a str,
     /// The query with its question mark, or an empty string.
     pub(crate) query: &'a str,
-    /// Whether the client is known to be on this machine, and may therefore reach any host.
+    /// Whether the client is known to be on this machine, and may therefore reach any host through
+    /// the agent.
     pub(crate) is_trusted_client: bool,
-    /// The headers that go to the upstream. A client chooses its credentials by the agent's host
-    /// name, which all endpoints share. A parser therefore removes the credentials that are meant
-    /// for another endpoint.
+    /// The headers that go to the upstream. A client chooses its credentials by host name, and all
+    /// endpoints have the agent's host name. So a client may send those for one endpoint to
+    /// another. A parser therefore removes the credentials that are meant for another endpoint.
     pub(crate) headers: &'a mut HeaderMap,
-    /// The description of the file, to which a parser adds the digest if the path has one.
+    /// What the request says about the file that it asks for. A parser adds the file's digest if
+    /// the path has one.
     pub(crate) hints: &'a mut FileHints,
-    /// The mapping for URLs in the response's headers. It starts as that of the whole endpoint.
+    /// Says how the upstream's URLs in the response's headers are rewritten to lead to the agent.
+    /// It starts as the endpoint's own mapping, and a parser may change it for this request.
     pub(crate) links: &'a mut LinkMap,
 }
 
@@ -49,7 +53,7 @@ pub(crate) struct Target {
     /// Selects the adapter. An endpoint that needs no adapter of its own returns [`Item::File`] for
     /// a GET that the swarm may serve, and [`Item::Other`] for any other request.
     pub(crate) item: Item,
-    /// The URL to request. If it is not on the endpoint's upstream, `identify` removes the client's
-    /// credentials.
+    /// The URL that the agent requests. If it is on another server than the endpoint's upstream,
+    /// `identify` removes the client's credentials.
     pub(crate) url: Uri,
 }

@@ -13,19 +13,20 @@ use darter_store::SavedFile;
 use darter_swarm::times;
 use darter_tracker::TaskId;
 
-/// How long requests that resume a damaged task with an open-ended range are refused. A person may
-/// run a failed command again the next day.
+/// How long a damaged task refuses resumption with an open-ended range, such as `bytes=9-`. A
+/// person may run a failed command again the next day.
 const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long requests that resume a damaged task with a range that names its end are refused.
+/// How long a damaged task refuses resumption with a range that names its last byte. See
+/// `DamageLog::refuses_resumption` for why this is short.
 const CLOSED_RANGE_REFUSAL_TTL: Duration = times::FORGET_AFTER;
 
-/// The number of damaged tasks that are remembered. The least recently used is forgotten, and its
-/// clients may then resume.
+/// The most damaged tasks that are remembered. Beyond it, the least recently used is forgotten, and
+/// its clients may then resume.
 const RECORDS_MAX: usize = 4096;
 
-/// Carries the damaged tasks over a restart. Each line has a task, its greatest resume offset, and
-/// the end of its refusal in seconds since 1970.
+/// The file that preserves the records across a restart. Each line has a task, its
+/// `resume_offset_max`, and the end of its refusal in seconds since 1970.
 const FILE: SavedFile = SavedFile {
     name: "damaged",
     version: 1,
@@ -34,7 +35,7 @@ const FILE: SavedFile = SavedFile {
 /// The damage that this node has seen or been told of.
 pub(super) struct DamageLog {
     tasks: LruTable<TaskId, DamageRecord, RECORDS_MAX>,
-    /// Locked while the file is written.
+    /// The directory of `FILE`. The mutex keeps two threads from writing that file at once.
     directory: Mutex<PathBuf>,
 }
 
@@ -42,8 +43,7 @@ pub(super) struct DamageLog {
 struct DamageRecord {
     /// The greatest offset at which a client with wrong bytes can resume.
     resume_offset_max: u64,
-    /// The end of the refusal.
-    until: Instant,
+    refused_until: Instant,
 }
 
 impl DamageLog {
@@ -53,21 +53,22 @@ impl DamageLog {
             let mut words = line.split(' ');
             let task = words.next()?.parse().ok()?;
             let resume_offset_max = words.next()?.parse().ok()?;
-            let end = Duration::from_secs(words.next()?.parse().ok()?);
-            Some((task, resume_offset_max, end))
+            let unix_end = Duration::from_secs(words.next()?.parse().ok()?);
+            Some((task, resume_offset_max, unix_end))
         };
-        let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
+        let parse =
+            |_version, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         let saved: Vec<_> = FILE.read(directory, parse).unwrap_or_default();
         let tasks = LruTable::default();
-        for (task, resume_offset_max, end) in saved {
-            if let Some(left) = end.checked_sub(unix_time()) {
+        for (task, resume_offset_max, unix_end) in saved {
+            if let Some(time_left) = unix_end.checked_sub(unix_time()) {
                 // A clock that was set back must not prolong the refusal.
-                let until = clock::now() + left.min(REFUSAL_TTL);
+                let refused_until = clock::now() + time_left.min(REFUSAL_TTL);
                 tasks.insert(
                     task,
                     DamageRecord {
                         resume_offset_max,
-                        until,
+                        refused_until,
                     },
                 );
             }
@@ -78,19 +79,20 @@ impl DamageLog {
         }
     }
 
-    /// Starts or renews the refusal of a task. Its greatest resume offset only grows.
+    /// Starts or renews the refusal of a task. A renewal keeps the greater of the two
+    /// `resume_offset_max`.
     pub(super) fn record(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         let mut tasks = self.tasks.lock();
-        let earlier = tasks.get(&task).filter(|record| now < record.until);
+        let earlier = tasks.get(&task).filter(|record| now < record.refused_until);
         let resume_offset_max = earlier.map_or(resume_offset_max, |record| {
             record.resume_offset_max.max(resume_offset_max)
         });
-        let until = now + REFUSAL_TTL;
+        let refused_until = now + REFUSAL_TTL;
         tasks.put(
             task,
             DamageRecord {
                 resume_offset_max,
-                until,
+                refused_until,
             },
         );
     }
@@ -99,11 +101,11 @@ impl DamageLog {
     pub(super) fn save(&self, now: Instant) -> std::io::Result<()> {
         let directory = lock(&self.directory);
         let line = |(task, record): (&TaskId, &DamageRecord)| {
-            let end = unix_time() + record.until.checked_duration_since(now)?;
+            let unix_end = unix_time() + record.refused_until.checked_duration_since(now)?;
             Some(format!(
                 "{task} {} {}\n",
                 record.resume_offset_max,
-                end.as_secs()
+                unix_end.as_secs()
             ))
         };
         // The least recently used comes first, so that reading the file restores the order.
@@ -124,9 +126,10 @@ impl DamageLog {
             return false;
         };
         match offset {
-            Some(offset) => offset <= record.resume_offset_max && now < record.until,
-            // The record was made or last renewed at `record.until - REFUSAL_TTL`.
-            None => now + REFUSAL_TTL < record.until + CLOSED_RANGE_REFUSAL_TTL,
+            Some(offset) => offset <= record.resume_offset_max && now < record.refused_until,
+            // The record was made or last renewed at `refused_until - REFUSAL_TTL`. This tests
+            // whether that was less than `CLOSED_RANGE_REFUSAL_TTL` ago.
+            None => now + REFUSAL_TTL < record.refused_until + CLOSED_RANGE_REFUSAL_TTL,
         }
     }
 }
@@ -144,7 +147,8 @@ mod tests {
         let log = DamageLog::open(Path::new("/nonexistent"));
         let now = Instant::now();
         let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));
-        log.record(task, 9, now);
+        let resume_offset_max = 9;
+        log.record(task, resume_offset_max, now);
         assert!(!log.refuses_resumption(task, Some(10), now));
         assert!(!log.refuses_resumption(other, Some(5), now));
         assert!(log.refuses_resumption(task, None, now));

@@ -1,10 +1,12 @@
 //! The reaction to wrong bytes, and the refusal to resume downloads that may contain some.
 //!
 //! A client that verifies nothing keeps the bytes of an aborted response, and asks any node for the
-//! rest. So a task's home and the members that would replace it (its *homes*) keep a record of the
-//! damage, and such a resumption fails for a fixed time. The refusal has to be an error status
-//! other than 416. Given the whole file in a 200, wget skips as many bytes as it already has, and
-//! so keeps the wrong ones. It takes a 416 for success.
+//! rest. So a task's homes store a record that clients may have wrong bytes of it, the *damage*,
+//! and such a resumption fails for a fixed time. The refusal has to be an error status other than
+//! 416. If it gets the whole file with status 200, wget skips as many bytes as it already has, and
+//! so keeps the wrong ones. It takes a 416 to mean that its file is complete.
+//!
+//! A *copy* is the pieces of a task that one member has in its cache.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -30,10 +32,10 @@ use crate::pull::pulls::Pulls;
 use crate::pull::request::Intent;
 
 /// The limit on the pieces in one [`DamageNotice`], the message that tells a member of wrong bytes.
-/// A larger copy is represented by a sample.
+/// Of a copy with more pieces, a notice names only this many.
 const WRONG_PIECES_MAX: usize = 64;
 
-/// The `count` with which a notice goes to every member.
+/// The `member_count` with which `notify` sends a notice to every member.
 const ALL_MEMBERS: usize = usize::MAX;
 
 /// How long a member has to reply to a notice. A silent member must not hold up the client.
@@ -54,13 +56,15 @@ pub struct Evidence {
     pub(in crate::pull) resume_offset_max: Option<u64>,
     /// The copies that all members must discard.
     pub(in crate::pull) copies: Vec<WrongCopy>,
-    /// Whether a running pull will discard this node's copy itself. Until then that pull still has
-    /// its lease, which keeps other members from completing their copies.
+    /// Whether a running pull will discard this node's copy itself. Until it does, that pull still
+    /// has its lease, so other members cannot fetch the leased pieces and complete their wrong
+    /// copies.
     pub(in crate::pull) is_discarded_by_pull: bool,
 }
 
 impl Evidence {
-    /// Clients may have received wrong bytes, but none from `resume_offset_max` on.
+    /// Creates the evidence that clients may have received wrong bytes before the offset
+    /// `resume_offset_max`.
     #[must_use]
     pub fn wrong_bytes_sent_up_to(resume_offset_max: u64) -> Self {
         Self {
@@ -70,8 +74,8 @@ impl Evidence {
     }
 }
 
-/// Describes a wrong copy of a task. Another copy counts as wrong too if it has one of these pieces
-/// with the same digest. `holds_wrong` has the exceptions.
+/// Describes a wrong copy of a task. Another copy counts as wrong too if one of its pieces has the
+/// digest that `pieces` lists for that index. `has_wrong_copy` describes the exceptions.
 pub(in crate::pull) struct WrongCopy {
     pub(in crate::pull) task: TaskId,
     pub(in crate::pull) pieces: Vec<(PieceIndex, PieceDigest)>,
@@ -81,7 +85,8 @@ impl WrongCopy {
     /// Lists all pieces of a copy, since a mismatch of the whole blob's digest does not tell which
     /// piece is wrong. Blocking.
     pub(in crate::pull) fn of_blob(copy: &Blob) -> Self {
-        // A statement has the proof of one stored piece.
+        // Each statement names one stored piece and has its proof, which includes the piece's
+        // digest.
         let statements = copy.signed_piece_statements().into_iter();
         Self {
             task: *copy.task(),
@@ -91,22 +96,23 @@ impl WrongCopy {
         }
     }
 
-    /// Returns the pieces to compare with another copy. `held` is the pieces of that copy, if they
-    /// are known, and the result then has only such pieces.
-    fn sample(&self, held: Option<&Bitmap>) -> Vec<(PieceIndex, PieceDigest)> {
+    /// Returns up to `WRONG_PIECES_MAX` pieces to compare with another copy. If the pieces of that
+    /// copy are known, the result has only pieces that both copies have.
+    fn sample(&self, other_copy: Option<&Bitmap>) -> Vec<(PieceIndex, PieceDigest)> {
         let pieces = self.pieces.iter().copied();
-        let shared = pieces.filter(|(piece, _)| held.is_none_or(|held| held.contains(*piece)));
+        let shared =
+            pieces.filter(|(piece, _)| other_copy.is_none_or(|other| other.contains(*piece)));
         shared.take(WRONG_PIECES_MAX).collect()
     }
 }
 
 /// Returns the greatest offset that a client can reach in an unverified blob, and so resume at.
 pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> u64 {
-    // Until the digest has matched, a resumed download has its last bytes withheld, and a whole
-    // download its last piece. The client gets further in the case in which fewer bytes are
-    // withheld.
-    let resumed = geometry.length().saturating_sub(sizes.withheld_bytes);
-    resumed.max(geometry.offset(geometry.last()))
+    // Until the digest has matched, the agent withholds the last `withheld_bytes` of a resumed
+    // download, and the last piece of a whole download. Either may have happened, so the greater
+    // offset counts.
+    let resumed_download_reach = geometry.length().saturating_sub(sizes.withheld_bytes);
+    resumed_download_reach.max(geometry.offset(geometry.last()))
 }
 
 /// Records wrong bytes at the homes, discards them here, and has all members discard them. The
@@ -130,21 +136,22 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
         };
         // Usually only the homes record the damage. But a member that is told to discard its copy
         // can no longer find the mismatch itself, so all members then get the record.
-        let count = if copies.is_empty() {
+        let member_count = if copies.is_empty() {
             rendezvous::HOME_CANDIDATE_COUNT
         } else {
             ALL_MEMBERS
         };
-        notify(pulls, &task, count, notice).await;
+        notify(pulls, &task, member_count, notice).await;
     }
     if copies.is_empty() {
         return;
     }
     // This node discards its copies first, because a silent member delays everything below.
     discard(pulls, to_discard_here).await;
-    // A client whose own upstream sends erratic bytes must not flood the members with notices.
+    // A client may name an upstream that sends different bytes each time. That must not flood the
+    // members with notices.
     let _one_at_a_time = pulls.integrity.broadcast_lock.lock().await;
-    let holders = join_all(copies.iter().map(|copy| holders_of(pulls, copy))).await;
+    let holders = join_all(copies.iter().map(|copy| pieces_by_holder(pulls, copy))).await;
     // This node may have fetched the wrong pieces from a peer again in the meantime.
     discard(pulls, to_discard_here).await;
     let notices = copies.iter().zip(&holders).map(|(copy, holders)| {
@@ -169,30 +176,32 @@ pub async fn check_resumption(
     intent: Intent,
     range: &Range<u64>,
 ) -> Result<(), PullError> {
-    let ask_homes = |offset| {
+    let homes_refuse = |offset| {
         let notice = DamageNotice::IsResumeRefused { task, offset };
         notify(pulls, &task, rendezvous::HOME_CANDIDATE_COUNT, notice)
     };
-    let refuses = |offset| {
+    let this_node_refuses = |offset| {
         pulls
             .integrity
             .damage
             .refuses_resumption(task, offset, clock::now())
     };
-    // A range that may resume a download is `OpeningFrame` if it has no end, and `ClosedRange` if
-    // it names the file's last byte. A short range that names the last byte is usually a
-    // `ShortFinalRange` instead.
+    // A range that may resume a download is an `OpenEndedRange` if it has no end, and a
+    // `ClosedRange` if it names the file's last byte. A short range that names the last byte is
+    // usually a `ShortFinalRange` instead.
     //
-    // Without an offset, a request is refused only shortly after the damage was recorded. That is
-    // the rule for a `ClosedRange` range, which may also end a new download that goes range by
-    // range.
+    // With `None` as the offset, the two closures refuse only shortly after the damage was
+    // recorded. That is the rule for a `ClosedRange`, because it may also be the last request of a
+    // new download that goes range by range.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
-        Some(Resumption::OpenEndedRange) => ask_homes(Some(range.start)).await,
-        Some(Resumption::ClosedRange) => ask_homes(None).await,
+        Some(Resumption::OpenEndedRange) => homes_refuse(Some(range.start)).await,
+        Some(Resumption::ClosedRange) => homes_refuse(None).await,
         // Most such ranges read an archive's table of contents, and must not wait for other
-        // members. So only this node's record is consulted. `refuses(None)` requires that record to
-        // be recent, and the second call that it covers the offset.
-        Some(Resumption::ShortFinalRange) => refuses(None) && refuses(Some(range.start)),
+        // members. So only this node's record is consulted. The first call checks that the record
+        // is recent, and the second that it covers the offset.
+        Some(Resumption::ShortFinalRange) => {
+            this_node_refuses(None) && this_node_refuses(Some(range.start))
+        }
         None => false,
     };
     if is_refused {
@@ -202,38 +211,40 @@ pub async fn check_resumption(
     }
 }
 
-/// Handles a notice on this node and on the `count` other members that rank highest for `task`.
-/// Returns whether `handle_notice` has returned `true` on any of them.
+/// Handles a notice on this node, and sends it to the `member_count` other members that rank
+/// highest for `task`. Returns whether `handle_notice` has returned `true` on any of them.
 pub(in crate::pull) async fn notify(
     pulls: &Pulls,
     task: &TaskId,
-    count: usize,
+    member_count: usize,
     notice: DamageNotice,
 ) -> bool {
     // An agent that a hot restart has replaced has neither the cache nor connections to the
     // members, so its successor handles the notice.
     if pulls.successor.is_set() {
-        return Box::pin(pulls.successor.send_damage_notice(*task, count, notice)).await;
+        return Box::pin(pulls.successor.send_damage_notice(*task, member_count, notice)).await;
     }
     let own_reply = handle_notice(pulls, &notice).await;
-    notify_others(pulls, task, count, |_| notice.clone()).await || own_reply
+    notify_others(pulls, task, member_count, |_| notice.clone()).await || own_reply
 }
 
+/// Sends a notice to the `member_count` other members that rank highest for `task`. Returns whether
+/// any of them has replied `true`.
 async fn notify_others(
     pulls: &Pulls,
     task: &TaskId,
-    count: usize,
-    notice: impl Fn(NodeId) -> DamageNotice,
+    member_count: usize,
+    notice_for: impl Fn(NodeId) -> DamageNotice,
 ) -> bool {
     let (Some(gossip), Some(transport)) = (&pulls.context.gossip, &pulls.context.transport) else {
         return false;
     };
     let ranked = members::in_rendezvous_order(&gossip.current_roster().other_members, task);
-    let notices = ranked.into_iter().take(count).map(|member| {
+    let notices = ranked.into_iter().take(member_count).map(|member| {
         members::ask(
             transport,
             member,
-            OpeningFrame::WrongBytesNotice(notice(member.id)),
+            OpeningFrame::WrongBytesNotice(notice_for(member.id)),
             REPLY_TIMEOUT,
         )
     });
@@ -241,8 +252,8 @@ async fn notify_others(
     replies.contains(&MemberResponse::Replied(true))
 }
 
-/// Handles a notice on this node. Returns whether it has recorded the damage, refuses the
-/// resumption, or has discarded a copy.
+/// Handles a notice on this node. The result depends on the kind of notice: `true` once damage is
+/// recorded, whether the resumption is refused, or whether a copy was discarded.
 pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool {
     match notice {
         DamageNotice::WrongBytesServed {
@@ -270,9 +281,9 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
     }
 }
 
-/// Returns the pieces that each member holds, so that its notice can name some of those. Returns
-/// nothing if one notice can name all pieces.
-async fn holders_of(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, Bitmap> {
+/// Returns which pieces of the task each member has, so that the notice to that member can name
+/// some of those. Returns an empty map if one notice can name all pieces.
+async fn pieces_by_holder(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, Bitmap> {
     if copy.pieces.len() <= WRONG_PIECES_MAX {
         return BTreeMap::new();
     }
@@ -286,11 +297,12 @@ async fn holders_of(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, Bitmap>
     findings.filter_map(holder).collect().await
 }
 
-/// Discards this node's copies, and returns whether there were any.
+/// Discards this node's copies that match any of the wrong `copies`, and returns whether there were
+/// any.
 async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
     let mut tasks = Vec::new();
     for copy in copies {
-        if holds_wrong(pulls, copy).await {
+        if has_wrong_copy(pulls, copy).await {
             tasks.push(copy.task);
         }
     }
@@ -312,12 +324,12 @@ async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
 /// Returns whether this node's copy of the task has one of the wrong pieces. For a task with a
 /// digest, a copy does not count if it has matched that digest, or if it is being pulled whole and
 /// will soon be checked.
-async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
+async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let task = &copy.task;
     let Some(blob) = pulls.context.store.find(task) else {
         return false;
     };
-    // Without an offset, `refuses_resumption` holds only shortly after the damage was recorded.
+    // Without an offset, `refuses_resumption` is true only shortly after the damage was recorded.
     let has_recent_damage = pulls
         .integrity
         .damage
@@ -328,12 +340,12 @@ async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
     if has_recent_damage && task.content().is_none() && pulls.running.get(task).is_some() {
         return true;
     }
-    let is_checked =
+    let is_or_will_be_verified =
         || pulls.running.is_pulling_whole_blob(task) || pulls.find_complete(task).is_some();
     for (piece, digest) in copy.sample(Some(&blob.stored_pieces())) {
-        let held = blob.read_piece(piece).await;
-        if held.is_ok_and(|(proof, _)| proof.digest == digest) {
-            return task.content().is_none() || !is_checked();
+        let stored_piece = blob.read_piece(piece).await;
+        if stored_piece.is_ok_and(|(proof, _)| proof.digest == digest) {
+            return task.content().is_none() || !is_or_will_be_verified();
         }
     }
     false

@@ -1,9 +1,10 @@
 //! Streams a range of a file part by part, fetches the next parts ahead, and checks the file's
-//! digest. A *part* is a slice of a large file that is shared as a task of its own.
+//! digest. The *parts ahead* are those after the current one that are being fetched. A part's
+//! *copy* is its blob in this node's cache.
 //!
-//! Each part has a [`RangeReader`], which continues it after a hot restart or a failure of the
-//! cache. The digest covers the bytes that those readers return, whichever *supplier* has delivered
-//! them: this agent's cache, its successor or the upstream.
+//! Each part has a [`RangeReader`], which continues that part after a hot restart or a failure of
+//! the cache. The digest covers the bytes that those readers return, whichever supplier has
+//! delivered them: this agent's cache, its successor or the upstream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,15 +39,15 @@ use crate::pull::{by_digest, clients, ended, uncached};
 /// use all connections to an upstream.
 const PARTS_AHEAD_MAX: usize = 8;
 
-/// The parts ahead of one client take at most the cache's size divided by this. One part is allowed
-/// in any case.
-const AHEAD_DIVISOR: u64 = 8;
+/// The parts ahead of one client take at most the cache's size divided by this, but this limit
+/// always allows one part.
+const AHEAD_CACHE_SIZE_DIVISOR: u64 = 8;
 
 /// The parts ahead have at most this many times the bytes that the client has read, since the
-/// client may leave early. One part is allowed in any case.
-const AHEAD_FACTOR: u64 = 64;
+/// client may leave early. This limit always allows one part too.
+const AHEAD_BYTES_PER_BYTE_READ: u64 = 64;
 
-/// How long a part normally waits for cache space.
+/// How long a part waits for cache space, unless the previous part has found none.
 const SPACE_TIMEOUT: Duration = times::TIMEOUT;
 
 /// The interval at which a part that waits for cache space tries again.
@@ -59,24 +60,25 @@ const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// One client's read of a file in parts.
 pub(in crate::pull) struct PartsReader {
     file: FileInParts,
-    current: Fuse<BlobStream>,
-    /// The parts after the current one that are being fetched.
+    current_part: Fuse<BlobStream>,
+    /// The parts ahead, in order.
     pending_parts: VecDeque<PendingPart>,
     pending_parts_max: usize,
-    /// The offset of the next part.
+    /// The offset in the file of the part after the current one.
     next_offset: u64,
     /// How long the next part waits for cache space. It is zero after a part that has found none.
     space_timeout: Duration,
-    /// Verifies the whole file, if it has a digest and the client reads all of it. It is taken once
-    /// the last byte has been read.
-    digest: Option<FileDigestVerifier>,
+    /// Verifies the whole file, if it has a digest and the client reads all of it. It becomes
+    /// `None` once the last byte has been read.
+    verifier: Option<FileDigestVerifier>,
     /// The offset and the time at which the client began to read, for the summary in the log.
     start_offset: u64,
     started_at: Instant,
-    /// The bytes that have not been read yet.
+    /// The number of bytes of the range that have not been read yet.
     remaining_bytes: u64,
     /// The failure that `drop` reports.
     error: Option<PullError>,
+    /// Counts the current part among the parts that all clients use, which `fetch_ahead` limits.
     _in_use: PartInUse,
 }
 
@@ -91,7 +93,8 @@ impl PartsReader {
         Ok(Self::start(file, None, space_timeout).await?.into_stream())
     }
 
-    /// Opens the rest of the request's range, after the cache has truncated the blob (see
+    /// Opens the rest of the request's range, when the client has begun to read the file as one
+    /// blob, and the cache has truncated that blob because the disk is too slow (see
     /// [`TruncationWatch`]). The hashing and the byte counts continue from where the blob's
     /// download has stopped.
     pub(in crate::pull) async fn open_after_truncation(
@@ -99,9 +102,9 @@ impl PartsReader {
         mut request: BlobRequest,
         truncation: TruncationWatch,
     ) -> Result<BlobStream, PullError> {
-        let end = truncation.early_end.await.or(Err(PullError::Stopping))?;
+        let early_end = truncation.early_end.await.or(Err(PullError::Stopping))?;
         let start_offset = request.range.start;
-        request.range.start = end.offset;
+        request.range.start = early_end.offset;
         // The response has begun, so the client can no longer be sent an error status.
         request.is_response_committed = true;
         // This lets an operator find and remove the parts by the file's digest.
@@ -110,7 +113,7 @@ impl PartsReader {
         file.download
             .account
             .copy_from_truncated(&truncation.download.account);
-        let mut reader = Self::start(file, end.hasher, SPACE_TIMEOUT).await?;
+        let mut reader = Self::start(file, early_end.hasher, SPACE_TIMEOUT).await?;
         reader.start_offset = start_offset;
         reader.started_at = truncation.opened_at;
         Ok(reader.into_stream())
@@ -128,28 +131,28 @@ impl PartsReader {
             download,
         } = &file;
         let sees_all_bytes = hasher.is_some() || request.is_whole();
-        let expected = request.task.content().filter(|_| sees_all_bytes);
-        // If `is_hashed` is set, pieces from peers are hashed on arrival, so that
-        // `FileDigestVerifier` can skip them. With `no-cache` (`has_sent_no_cache`),
-        // `FileDigestVerifier` hashes all bytes itself.
-        let is_hashed = expected.is_some() && !request.intent.has_sent_no_cache;
+        let expected_digest = request.task.content().filter(|_| sees_all_bytes);
+        // Pieces from peers are hashed on arrival, so that the verifier can skip them. But if the
+        // client has sent `Cache-Control: no-cache`, the verifier hashes all bytes itself.
+        let hashes_on_arrival = expected_digest.is_some() && !request.intent.has_sent_no_cache;
         download
             .hashes_pieces_on_arrival
-            .store(is_hashed, Ordering::Relaxed);
+            .store(hashes_on_arrival, Ordering::Relaxed);
         let offset = request.range.start;
-        let (current, copy) = file.open_part(offset, space_timeout).await?;
-        let digest = expected.map(|expected| match hasher {
-            Some(hasher) => FileDigestVerifier::resume(expected, hasher),
-            None => FileDigestVerifier::new(expected, copy),
+        let (current_part, copy) = file.open_part(offset, space_timeout).await?;
+        let verifier = expected_digest.map(|expected_digest| match hasher {
+            Some(hasher) => FileDigestVerifier::resume(expected_digest, hasher),
+            None => FileDigestVerifier::new(expected_digest, copy),
         });
-        let fitting = pulls.context.store.max_bytes() / AHEAD_DIVISOR / pulls.sizes().part_bytes;
+        let fitting_parts =
+            pulls.context.store.max_bytes() / AHEAD_CACHE_SIZE_DIVISOR / pulls.sizes().part_bytes;
         Ok(Self {
-            current: current.fuse(),
+            current_part: current_part.fuse(),
             pending_parts: VecDeque::new(),
-            pending_parts_max: fitting.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
+            pending_parts_max: fitting_parts.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
             next_offset: part_end(offset, pulls.sizes()),
             space_timeout: SPACE_TIMEOUT,
-            digest,
+            verifier,
             start_offset: offset,
             started_at: Instant::now(),
             remaining_bytes: request.range.end - offset,
@@ -160,7 +163,7 @@ impl PartsReader {
     }
 
     fn into_stream(self) -> BlobStream {
-        let is_checked = self.digest.is_some();
+        let is_verified = self.verifier.is_some();
         let length = self.remaining_bytes;
         let withheld_bytes = self.file.pulls.sizes().withheld_bytes;
         let chunks = stream::try_unfold(self, |mut reader| async {
@@ -168,7 +171,7 @@ impl PartsReader {
             reader.error = next.as_ref().err().cloned();
             Ok(next?.map(|chunk| (chunk, reader)))
         });
-        if is_checked {
+        if is_verified {
             withhold_end(chunks.boxed(), Some(length), withheld_bytes)
         } else {
             chunks.boxed()
@@ -178,14 +181,14 @@ impl PartsReader {
     /// Returns the next chunk, or an error after the last if the file does not match its digest.
     async fn next_verified(&mut self) -> Result<Option<Bytes>, PullError> {
         if let Some(chunk) = self.next_chunk().await? {
-            if let Some(digest) = self.current_digest() {
-                digest.update(chunk.clone()).await?;
+            if let Some(verifier) = self.current_verifier() {
+                verifier.update(chunk.clone()).await?;
             }
             self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk.len() as u64);
             return Ok(Some(chunk));
         }
         if self
-            .digest
+            .verifier
             .take()
             .is_none_or(FileDigestVerifier::matches_expected)
         {
@@ -216,46 +219,47 @@ impl PartsReader {
         Err(PullError::Poisoned)
     }
 
-    /// Returns the check of the file's digest, if there is one. Bytes from the successor or the
-    /// upstream say nothing about the cache's copy of a part, so the check stops using that copy
-    /// once any part has had such bytes.
-    fn current_digest(&mut self) -> Option<&mut FileDigestVerifier> {
-        let digest = self.digest.as_mut()?;
+    /// Returns the verifier of the file's digest, if there is one. The verifier saves work by using
+    /// the hashes of a part's copy, which is valid only if the client gets that copy's bytes. So
+    /// once the successor or the upstream has supplied bytes of any part, this tells the verifier
+    /// to stop using the copy.
+    fn current_verifier(&mut self) -> Option<&mut FileDigestVerifier> {
+        let verifier = self.verifier.as_mut()?;
         if self
             .file
             .download
             .has_used_other_supplier
             .load(Ordering::SeqCst)
         {
-            digest.stop_relying_on_cached_part();
+            verifier.stop_relying_on_cached_part();
         }
-        Some(digest)
+        Some(verifier)
     }
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
-            if let Some(chunk) = self.current.next().await {
-                // Before the current part delivers, a part ahead could take the only connection
-                // that the upstream allows. So fetching ahead waits for a chunk.
+            if let Some(chunk) = self.current_part.next().await {
+                // Until the current part has delivered a chunk, a part ahead could take the only
+                // connection that the upstream allows. So fetching ahead begins only here.
                 self.fetch_ahead();
                 return chunk.map(Some);
             }
-            // Ending the part lets it be evicted, which the next part may be waiting for. Ending it
-            // also saves the part's midstates (states of the file's SHA-256) with the cache's copy,
-            // which is right only if the client has got that copy's bytes. But a chunk may reach
-            // the client straight from the upstream, and be compared with the stored piece only at
-            // the next read. If the supplier has changed after the last chunk, that comparison may
-            // be missing. `current_digest` notices the change, and no midstates are saved then.
-            if let Some(digest) = self.current_digest() {
-                digest.end_part().await?;
+            // `end_part` lets the part's copy be evicted, and the next part may be waiting for that
+            // space. It also saves midstates of the file's SHA-256 with the copy, which is right
+            // only if the client has got the copy's bytes. That is uncertain if the supplier has
+            // changed after the last chunk: a chunk may reach the client straight from the
+            // upstream, and is compared with the stored piece only at the next read.
+            // `current_verifier` notices such a change, and `end_part` then saves no midstates.
+            if let Some(verifier) = self.current_verifier() {
+                verifier.end_part().await?;
             }
             if self.next_offset >= self.file.request.range.end {
                 return Ok(None);
             }
             let (bytes, copy) = self.open_next().await?;
-            self.current = bytes.fuse();
-            if let Some(digest) = &mut self.digest {
-                digest.begin_part(copy);
+            self.current_part = bytes.fuse();
+            if let Some(verifier) = &mut self.verifier {
+                verifier.begin_part(copy);
             }
             self.next_offset += self.file.pulls.sizes().part_bytes;
         }
@@ -272,27 +276,26 @@ impl PartsReader {
         let range = &request.range;
         let part_bytes = pulls.sizes().part_bytes;
         let runs_ahead = download.runs_ahead_max.load(Ordering::Relaxed);
-        // `runs_ahead_max` is how many runs this node may open beside the current part's, and each
-        // part ahead needs one. It is zero if the upstream's rate limits leave this node only one
-        // run.
+        // `runs_ahead` is how many runs this node may open beside the current part's, and each part
+        // ahead needs one. It is zero if the upstream's rate limits leave this node only one run.
         if runs_ahead == 0 {
             self.pending_parts.clear();
             return;
         }
         let read_bytes = range.end - range.start - self.remaining_bytes;
-        let justified_parts = (read_bytes * AHEAD_FACTOR / part_bytes) as usize;
-        let count = runs_ahead
+        let justified_parts = (read_bytes * AHEAD_BYTES_PER_BYTE_READ / part_bytes) as usize;
+        let wanted_parts = runs_ahead
             .min(justified_parts)
             .clamp(1, self.pending_parts_max);
-        while self.pending_parts.len() < count {
+        while self.pending_parts.len() < wanted_parts {
             let offset = self.next_offset + self.pending_parts.len() as u64 * part_bytes;
             let bytes_in_use = (pulls.reads.parts_in_use() + 1) * part_bytes;
-            let limit = pulls.context.store.buffer_size_if_disk_is_behind();
-            // While the disk is too slow, `limit` is the memory for pieces that are not written
-            // yet, and the parts of all clients must fit in half of it. The other half is left to
-            // preheats, which download content before any client asks for it.
-            let exceeds_limit =
-                limit.is_some_and(|limit| limit >= part_bytes && bytes_in_use > limit / 2);
+            let write_buffer_bytes = pulls.context.store.buffer_size_if_disk_is_behind();
+            // While the disk is too slow, the parts of all clients must fit in half of the write
+            // buffer, the memory for pieces that are not written yet. The other half is left to
+            // preheats.
+            let exceeds_limit = write_buffer_bytes
+                .is_some_and(|limit| limit >= part_bytes && bytes_in_use > limit / 2);
             if offset >= range.end || exceeds_limit {
                 return;
             }
@@ -301,7 +304,7 @@ impl PartsReader {
         }
     }
 
-    /// Opens the next part. Slow clients may hold all cache space, so a part that finds none is
+    /// Opens the next part. Slow clients may occupy all cache space, so a part that finds none is
     /// read from the upstream without being stored.
     async fn open_next(&mut self) -> Result<OpenPart, PullError> {
         let mut opened = match self.pending_parts.pop_front() {
@@ -309,7 +312,7 @@ impl PartsReader {
             None => self.file.open_part(self.next_offset, Duration::ZERO).await,
         };
         if let Err(PullError::CacheFull { .. }) = opened {
-            // Later parts must not hold the space that this one needs.
+            // Later parts must not occupy the space that this one needs.
             self.pending_parts.clear();
             self.pending_parts_max = 1;
             opened = self
@@ -344,10 +347,13 @@ impl Drop for PartsReader {
             .summarize(names, length, self.started_at.elapsed());
         let outcome = match self.error.take() {
             Some(error) => Err(error),
-            None if self.remaining_bytes > 0 || self.digest.is_some() => Err(PullError::Abandoned),
+            None if self.remaining_bytes > 0 || self.verifier.is_some() => {
+                Err(PullError::Abandoned)
+            }
             None => Ok(()),
         };
-        // A file in parts has no pull of its own, and so no snapshot of one to report.
+        // The last argument would be a snapshot of the pull's state, but a file in parts has no
+        // pull of its own.
         ended::report(pulls, &request.task, summary, &outcome, None);
     }
 }
@@ -404,15 +410,15 @@ impl FileInParts {
         }
     }
 
-    /// Opens the part that contains `offset`. A full cache is retried for `space_timeout`, because
-    /// space frees up as clients read their parts.
+    /// Opens the part that contains `offset`. While the cache is full, it tries again for up to
+    /// `space_timeout`, because space frees up as clients read their parts.
     async fn open_part(&self, offset: u64, space_timeout: Duration) -> Result<OpenPart, PullError> {
         let part = self.part_request(offset);
-        let since = Instant::now();
+        let started_at = Instant::now();
         let bytes = loop {
             let consumer = Consumer::FileInParts(self.download.clone());
             match RangeReader::open(self.pulls.clone(), part.clone().into(), consumer).await {
-                Err(PullError::CacheFull { .. }) if since.elapsed() < space_timeout => {
+                Err(PullError::CacheFull { .. }) if started_at.elapsed() < space_timeout => {
                     sleep(SPACE_RETRY_DELAY).await
                 }
                 opened => break opened?,
@@ -443,21 +449,22 @@ impl FileInParts {
     }
 
     /// Discards all parts after the file has failed its digest, because the digest does not tell
-    /// which one is wrong. Their next pulls use only the upstream. Where `avoid_peers` gets
-    /// `Vec::new`, it has no signatures from which to find the member to blame.
+    /// which one is wrong. Their next pulls use only the upstream.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
-        // A checked range begins after the first byte only if `open_after_truncation` has opened
-        // it. The earlier bytes then came from the file's own task, and the wrong bytes may have
-        // been among them.
+        // Without a copy, there are no signed statements from which to find the member to blame.
+        let no_statements = Vec::new;
+        // A range whose digest is verified begins after the file's first byte only if
+        // `open_after_truncation` has opened it. The earlier bytes then came from the file's own
+        // task, and the wrong bytes may have been among them.
         if request.range.start > 0 {
-            pulls.integrity.avoid_peers(request.task, Vec::new);
+            pulls.integrity.avoid_peers(request.task, no_statements);
         }
         for (part, _) in parts_of(request.task, request.length, pulls.sizes()) {
             match pulls.find_complete(&part) {
                 Some(blob) => distrust::discard_poisoned(pulls, &blob),
-                // The part was evicted here, but peers may hold it.
-                None => pulls.integrity.avoid_peers(part, Vec::new),
+                // The part was evicted here, but peers may still have it.
+                None => pulls.integrity.avoid_peers(part, no_statements),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The configuration file of one agent.
+//! Generates the configuration file of one agent in the cluster that `darter demo` starts.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,16 +13,18 @@ const CLUSTER: &str = "demo";
 /// The inputs for one agent's file.
 pub(super) struct AgentConfig<'a> {
     pub(super) name: &'a str,
-    /// The absolute directory for the certificate, key and cache.
+    /// The absolute path of the agent's directory, which has its cache, and its certificate and key
+    /// for TLS interception.
     pub(super) directory: &'a Path,
+    /// The file with the cluster's secret.
     pub(super) secret_file: &'a Path,
-    /// This agent's addresses.
     pub(super) own_addresses: &'a Addresses,
     /// The addresses of all agents, including this one.
     pub(super) all_agent_addresses: &'a [Addresses],
     pub(super) registry: SocketAddr,
     /// The certificate of the registry's CA, or `None` if the registry uses plain HTTP.
     pub(super) ca_file: Option<&'a Path>,
+    /// Settings that replace the generated ones, or null. See `merge`.
     pub(super) overrides: &'a Value,
 }
 
@@ -56,7 +58,7 @@ impl AgentConfig<'_> {
             "gossip": {"listen": self.own_addresses.gossip},
             "admin": {"listen": self.own_addresses.admin},
             "discovery": discovery,
-            // The caches last only minutes, so a nearly full disk is fine as long as the demo fits.
+            // The caches last only minutes, so the agents need not leave any part of the disk free.
             "cache": {"dir": self.directory.join("cache"), "min_free": "0%"},
             "hijack": {
                 "cert": self.directory.join("hijack.crt"),
@@ -71,7 +73,8 @@ impl AgentConfig<'_> {
     }
 }
 
-/// Turns off each key whose default is a public host, unless the configuration sets it.
+/// Turns off each key whose default is a server on the internet, such as huggingface.co, unless
+/// `config` sets that key.
 pub fn disable_public_defaults(config: &mut Value) {
     for (section, key) in [
         ("endpoints", "hf"),
@@ -84,8 +87,8 @@ pub fn disable_public_defaults(config: &mut Value) {
     }
 }
 
-/// Merges `overrides` into `base`. Mappings merge recursively, null is ignored, and other values
-/// replace.
+/// Merges `overrides` into `base`. Mappings merge recursively, a null is ignored, and any other
+/// value replaces the one in `base`.
 fn merge(base: &mut Value, overrides: &Value) {
     match (base, overrides) {
         (_, Value::Null) => {}
@@ -103,8 +106,8 @@ fn merge(base: &mut Value, overrides: &Value) {
 mod tests {
     use super::*;
 
-    fn addresses(last: u8) -> Addresses {
-        let at = |port| SocketAddr::from(([127, 77, 0, last], port));
+    fn addresses(last_octet: u8) -> Addresses {
+        let at = |port| SocketAddr::from(([127, 77, 0, last_octet], port));
         Addresses {
             proxy: at(65_001),
             peer: at(15_001),
@@ -118,7 +121,7 @@ mod tests {
         ca_file: Option<&Path>,
         overrides: &Value,
     ) -> Value {
-        let rendered = AgentConfig {
+        let config = AgentConfig {
             name: "agent-1",
             directory: Path::new("/demo/a home/agent-1"),
             secret_file: Path::new("/demo/secret"),
@@ -128,10 +131,10 @@ mod tests {
             ca_file,
             overrides,
         };
-        let yaml = rendered.yaml().unwrap();
+        let yaml = config.yaml().unwrap();
         let value: Value = serde_saphyr::from_str(&yaml).unwrap();
         // Strings must not come back as numbers or booleans.
-        assert_eq!(value, rendered.value(), "{yaml}");
+        assert_eq!(value, config.value(), "{yaml}");
         value
     }
 
@@ -173,14 +176,14 @@ mod tests {
 
     #[test]
     fn no_default_leads_to_a_public_host() {
-        let over = json!({"endpoints": {"hf": "http://127.77.0.1"}});
-        let value = rendered(&[addresses(2)], None, &over);
+        let overrides = json!({"endpoints": {"hf": "http://127.77.0.1"}});
+        let value = rendered(&[addresses(2)], None, &overrides);
         assert_eq!(value["endpoints"]["hf"], "http://127.77.0.1");
         let mut config: Value = serde_saphyr::from_str(&darter_config::defaults::yaml()).unwrap();
         assert!(config.to_string().contains("https://"));
         for (section, keys) in value.as_object().unwrap() {
-            for (key, set) in keys.as_object().into_iter().flatten() {
-                config[section][key] = set.clone();
+            for (key, generated_value) in keys.as_object().into_iter().flatten() {
+                config[section][key] = generated_value.clone();
             }
         }
         assert!(!config.to_string().contains("https://"), "{config}");
@@ -188,10 +191,10 @@ mod tests {
 
     #[test]
     fn overrides_replace_what_they_name_and_nothing_else() {
-        let over = json!({
+        let overrides = json!({
             "cache": {"max_size": "64MiB"}, "hijack": {"hosts": []}, "verify": "before_stream"
         });
-        let value = rendered(&[addresses(2)], None, &over);
+        let value = rendered(&[addresses(2)], None, &overrides);
         let expected =
             json!({"dir": "/demo/a home/agent-1/cache", "min_free": "0%", "max_size": "64MiB"});
         assert_eq!(value["cache"], expected);
