@@ -1,9 +1,8 @@
-//! One pull: the [`Downloader`], its sessions with neighbours, and the progress that it gossips. A
-//! *session* is the stream on which two neighbours tell each other which pieces they have. Each
-//! side begins it with an *offer*, which lists its pieces.
+//! One pull: the [`Downloader`], its sessions with neighbours, and the progress that it gossips.
+//! Each side begins a session with an `Offer`, which lists the pieces that it has.
 //!
-//! [`crate::node::Node`] has one per task. Events that concern only the registry,
-//! clients, pieces or time go directly to [`Pull::downloader`].
+//! [`crate::node::Node`] has one `Pull` per task that it downloads. Events that concern only the
+//! upstream, clients, pieces or time go directly to [`Pull::downloader`].
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -17,7 +16,7 @@ use crate::wire::{Offer, Reply};
 
 /// Limit on sessions per peer. If both sides open a session at the same time, there are two. Both
 /// sides keep both, since neither can know which one the other would close.
-const SESSIONS_PER_PEER: usize = 2;
+const SESSIONS_PER_PEER_MAX: usize = 2;
 
 /// A download in progress.
 #[derive(Debug)]
@@ -25,55 +24,56 @@ pub struct Pull {
     /// The task's downloader.
     pub downloader: Downloader,
     /// Whether the pull refuses sessions, and uses none of the cluster's homes.
-    alone: bool,
+    avoids_peers: bool,
     /// The number of sessions with each peer.
-    sessions: BTreeMap<NodeId, usize>,
+    session_counts: BTreeMap<NodeId, usize>,
     /// Whether the home has told this node to gossip its progress.
-    advertises: bool,
+    should_gossip_progress: bool,
     /// The progress that was last gossiped, in quarters of the task's pieces.
-    advertised: Option<u8>,
+    gossiped_quarters: Option<u8>,
 }
 
 impl Pull {
-    /// Creates a pull without sessions. `alone` is for a blob that has already failed its digest
-    /// check. Such a pull uses no homes or peers.
+    /// Creates a pull without sessions. The caller sets `avoids_peers` if the blob has failed its
+    /// digest check before.
     #[must_use]
-    pub(crate) fn new(task: Downloader, alone: bool) -> Self {
+    pub(crate) fn new(downloader: Downloader, avoids_peers: bool) -> Self {
         Self {
-            downloader: task,
-            alone,
-            sessions: BTreeMap::new(),
-            advertises: false,
-            advertised: None,
+            downloader,
+            avoids_peers,
+            session_counts: BTreeMap::new(),
+            should_gossip_progress: false,
+            gossiped_quarters: None,
         }
     }
 
-    /// Whether the pull refuses sessions, and uses none of the cluster's homes.
     #[must_use]
     pub(crate) fn avoids_peers(&self) -> bool {
-        self.alone
+        self.avoids_peers
     }
 
     /// Stops offering and announcing pieces, because the disk is too slow to keep them
-    /// (`node::transient`). The pull continues with `home` as its only home, and fetches only
-    /// `window` pieces ahead of the reader.
-    pub(crate) fn make_transient(&mut self, home: NodeId, window: u32, now: Instant) {
-        self.alone = true;
-        // Progress cannot exceed this, so `poll_quarters_to_gossip` reports no more.
-        self.advertised = Some(QUARTERS_ALL);
+    /// (`node::transient`). The pull continues with a private home on this node, whose ID is `me`,
+    /// and fetches only about `window_piece_count` pieces ahead of its readers.
+    pub(crate) fn make_transient(&mut self, me: NodeId, window_piece_count: u32, now: Instant) {
+        self.avoids_peers = true;
+        // Progress cannot exceed this, so `poll_quarters_to_gossip` returns `None` from now on.
+        self.gossiped_quarters = Some(QUARTERS_ALL);
         self.downloader
-            .set_private_home_and_window(home, window, now);
+            .set_private_home_and_window(me, window_piece_count, now);
     }
 
-    /// Whether pieces can be exchanged with a member that uses this layout, or has none yet.
+    /// Whether pieces can be exchanged with a member that uses `their_geometry`. `None` means that
+    /// the member knows no geometry yet, which is compatible.
     #[must_use]
-    pub fn is_compatible(&self, layout: Option<Geometry>) -> bool {
-        layout.is_none_or(|theirs| theirs == self.downloader.geometry())
+    pub fn is_compatible(&self, their_geometry: Option<Geometry>) -> bool {
+        their_geometry.is_none_or(|theirs| theirs == self.downloader.geometry())
     }
 
     // === homes ===
 
-    /// Handles a home's reply. `lease` is the lease of the request, if that was a ReportPiece.
+    /// Handles a home's reply. If the call was a ReportPiece, `lease` is the lease that it has
+    /// reported on.
     ///
     /// If the home uses a different piece layout, the pull continues without peers, since pieces of
     /// different sizes cannot be exchanged.
@@ -91,25 +91,26 @@ impl Pull {
                     %home,
                     "peers use a different piece layout, continuing without them"
                 );
-                self.alone = true;
+                self.avoids_peers = true;
                 // Without any home, the downloader fetches everything from the upstream.
                 self.downloader.handle_homes(Vec::new(), now);
             }
             Reply::Registered(response) => {
-                self.advertises |= response.advertise;
+                self.should_gossip_progress |= response.advertise;
                 self.downloader.handle_registered(home, &response, now);
             }
             Reply::PullPiece(response) => self
                 .downloader
                 .handle_pull_piece_response(home, response, now),
             Reply::Reported(response) => {
-                self.advertises |= response.advertise;
+                self.should_gossip_progress |= response.advertise;
                 self.downloader
                     .handle_report_piece_response(home, lease, response, now);
             }
             Reply::Failed(error) => self.downloader.handle_home_failed(home, &error, now),
-            // `Done` has no content. The other two answer calls that are not a pull's: one home's
-            // comparison of its state with another's, and a question about an image's tag.
+            // `Done` only acknowledges a call. The other two answer calls that no pull makes:
+            // `HomeState` goes to a home that compares its state with another home's, and `Tag` to
+            // a node that resolves an image's tag.
             Reply::Done | Reply::HomeState(_) | Reply::Tag(_) => {}
         }
     }
@@ -122,36 +123,44 @@ impl Pull {
         is_member: impl FnOnce(NodeId) -> bool,
         now: Instant,
     ) {
-        if !self.alone {
-            let current_is_member = self.downloader.registered_home().is_some_and(is_member);
+        if !self.avoids_peers {
+            let home_is_still_member = self.downloader.registered_home().is_some_and(is_member);
             self.downloader
-                .handle_membership_change(homes, current_is_member, now);
+                .handle_membership_change(homes, home_is_still_member, now);
         }
     }
 
-    /// Tells the downloader which members are alive. `alive` receives the members that owe a
-    /// response, and returns those that have sent a packet.
-    pub(crate) fn handle_pulse<I>(&mut self, alive: impl FnOnce(Vec<NodeId>) -> I, now: Instant)
-    where
+    /// Tells the downloader which of the members that it waits for are alive. A *pulse* is this
+    /// periodic check. `filter_alive` receives those members, and returns the ones that have sent a
+    /// packet since the last check.
+    pub(crate) fn handle_pulse<I>(
+        &mut self,
+        filter_alive: impl FnOnce(Vec<NodeId>) -> I,
+        now: Instant,
+    ) where
         I: IntoIterator<Item = NodeId>,
     {
-        for peer in alive(self.downloader.awaited_members()) {
+        for peer in filter_alive(self.downloader.awaited_members()) {
             self.downloader.handle_alive(peer, now);
         }
     }
 
-    /// Returns the progress to gossip, in quarters of the task's pieces, if it has grown. The last
-    /// quarter counts only once the blob is `whole`: complete and matching its digest.
-    pub(crate) fn poll_quarters_to_gossip(&mut self, whole: bool) -> Option<u8> {
-        let quarters = if whole {
+    /// Returns the progress to gossip, in quarters of the task's pieces, if the home has asked for
+    /// that and the progress has grown. The last quarter counts only once the blob is complete and
+    /// has matched its digest (`is_verified`).
+    pub(crate) fn poll_quarters_to_gossip(&mut self, is_verified: bool) -> Option<u8> {
+        let quarters = if is_verified {
             QUARTERS_ALL
         } else {
             quarters(self.downloader.have()).min(QUARTERS_ALL - 1)
         };
-        if !self.advertises || self.advertised.is_some_and(|before| quarters <= before) {
+        let is_gossiped = self
+            .gossiped_quarters
+            .is_some_and(|gossiped| quarters <= gossiped);
+        if !self.should_gossip_progress || is_gossiped {
             return None;
         }
-        self.advertised = Some(quarters);
+        self.gossiped_quarters = Some(quarters);
         Some(quarters)
     }
 
@@ -168,33 +177,35 @@ impl Pull {
         }
     }
 
-    /// The peer of each open session, in ascending order.
+    /// The peer of each open session, in the order of IDs. A peer with two sessions appears twice.
     pub(crate) fn session_peers(&self) -> impl Iterator<Item = NodeId> {
-        let sessions = self.sessions.iter();
-        sessions.flat_map(|(peer, count)| std::iter::repeat_n(*peer, *count))
+        let session_counts = self.session_counts.iter();
+        session_counts.flat_map(|(peer, count)| std::iter::repeat_n(*peer, *count))
     }
 
     /// The number of neighbours that are still downloading. Only those keep a session open.
     pub(crate) fn pulling_neighbour_count(&self) -> usize {
-        self.sessions.len()
+        self.session_counts.len()
     }
 
     /// The neighbours that are not downloading, with the pieces that they offer.
     pub(crate) fn finished_neighbours(&self) -> impl Iterator<Item = (NodeId, &Bitmap)> {
         self.downloader
             .neighbours()
-            .filter(|(peer, _)| !self.sessions.contains_key(peer))
+            .filter(|(peer, _)| !self.session_counts.contains_key(peer))
     }
 
     /// The number of neighbours that are not downloading and offer all pieces that this node lacks.
     #[must_use]
     pub fn holder_count(&self) -> usize {
-        let has_rest = |(_, offered): &(NodeId, &Bitmap)| {
+        let offers_all_missing_pieces = |(_, offered): &(NodeId, &Bitmap)| {
             let mut together = self.downloader.have().clone();
             together.add_all(offered);
             together.is_full()
         };
-        self.finished_neighbours().filter(has_rest).count()
+        self.finished_neighbours()
+            .filter(offers_all_missing_pieces)
+            .count()
     }
 
     /// Handles a session opened by a peer and returns whether it is accepted.
@@ -204,17 +215,18 @@ impl Pull {
         offer: Offer,
         now: Instant,
     ) -> bool {
-        let known = self.sessions.get(&peer).copied().unwrap_or_default();
-        let full =
-            known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
-        if self.alone || !self.is_compatible(offer.geometry) || full {
-            if known == 0 {
-                let serving = false;
-                self.downloader.handle_session_ended(peer, serving, now);
+        let peer_session_count = self.session_counts.get(&peer).copied().unwrap_or_default();
+        let is_at_session_limit = peer_session_count >= SESSIONS_PER_PEER_MAX
+            || self.session_counts.values().sum::<usize>() >= NEIGHBOURS_MAX;
+        if self.avoids_peers || !self.is_compatible(offer.geometry) || is_at_session_limit {
+            if peer_session_count == 0 {
+                let still_serves_pieces = false;
+                self.downloader
+                    .handle_session_ended(peer, still_serves_pieces, now);
             }
             return false;
         }
-        self.sessions.insert(peer, known + 1);
+        self.session_counts.insert(peer, peer_session_count + 1);
         let have = offer
             .have
             .unwrap_or_else(|| Bitmap::new(self.downloader.geometry().pieces()));
@@ -222,7 +234,8 @@ impl Pull {
         true
     }
 
-    /// Handles a peer's response to our offer and returns whether the session is established.
+    /// Handles a peer's response to this node's offer and returns whether the session is
+    /// established.
     pub(crate) fn handle_session_accepted(
         &mut self,
         peer: NodeId,
@@ -239,30 +252,38 @@ impl Pull {
     /// Handles a peer's refusal of a session. A session that the peer has opened in the meantime
     /// continues.
     pub(crate) fn handle_session_declined(&mut self, peer: NodeId, now: Instant) {
-        if !self.sessions.contains_key(&peer) {
+        if !self.session_counts.contains_key(&peer) {
             // The pieces that the peer has offered before may still be requested.
-            let serving = true;
-            self.downloader.handle_session_ended(peer, serving, now);
+            let still_serves_pieces = true;
+            self.downloader
+                .handle_session_ended(peer, still_serves_pieces, now);
         }
     }
 
-    /// Handles the end of a session. `serving` means that the peer still serves the pieces it
+    /// Handles the end of a session. `still_serves_pieces` refers to the pieces that the peer has
     /// offered.
-    pub(crate) fn handle_session_ended(&mut self, peer: NodeId, serving: bool, now: Instant) {
-        match self.sessions.get_mut(&peer) {
-            Some(sessions) if *sessions > 1 => *sessions -= 1,
+    pub(crate) fn handle_session_ended(
+        &mut self,
+        peer: NodeId,
+        still_serves_pieces: bool,
+        now: Instant,
+    ) {
+        match self.session_counts.get_mut(&peer) {
+            Some(count) if *count > 1 => *count -= 1,
             _ => {
-                self.sessions.remove(&peer);
-                self.downloader.handle_session_ended(peer, serving, now);
+                self.session_counts.remove(&peer);
+                self.downloader
+                    .handle_session_ended(peer, still_serves_pieces, now);
             }
         }
     }
 
     /// Handles the loss of the connection to `peer`, which ends all its sessions.
     pub(crate) fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
-        if self.sessions.remove(&peer).is_some() {
-            let serving = false;
-            self.downloader.handle_session_ended(peer, serving, now);
+        if self.session_counts.remove(&peer).is_some() {
+            let still_serves_pieces = false;
+            self.downloader
+                .handle_session_ended(peer, still_serves_pieces, now);
         }
     }
 }
@@ -280,14 +301,14 @@ mod tests {
         NodeId::from_bytes([byte; 16])
     }
 
-    /// A pull of eight pieces.
+    /// A pull of eight pieces, whose home is `node(9)`.
     fn pull(now: Instant) -> Pull {
         let geometry = Geometry::new(8 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
-        Pull::new(
-            Downloader::new(id, geometry, Bitmap::new(8), vec![node(9)], 1, now),
-            false,
-        )
+        let (have, homes, random_seed) = (Bitmap::new(8), vec![node(9)], 1);
+        let downloader = Downloader::new(id, geometry, have, homes, random_seed, now);
+        let avoids_peers = false;
+        Pull::new(downloader, avoids_peers)
     }
 
     fn offer(pull: &Pull) -> Offer {
@@ -300,12 +321,12 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_stays_until_its_last_session_ends() {
+    fn a_peers_pieces_stay_offered_until_its_last_session_ends() {
         let now = Instant::now();
         let mut pull = pull(now);
         let offer = offer(&pull);
-        let used = [0; 3].map(|_| pull.handle_session_offer(node(1), offer.clone(), now));
-        assert_eq!(used, [true, true, false]);
+        let accepted = [0; 3].map(|_| pull.handle_session_offer(node(1), offer.clone(), now));
+        assert_eq!(accepted, [true, true, false]);
         pull.downloader.handle_have(
             node(1),
             &[darter_tracker::PieceRange {
@@ -314,16 +335,17 @@ mod tests {
             }],
             now,
         );
-        pull.handle_session_ended(node(1), false, now);
+        let still_serves_pieces = false;
+        pull.handle_session_ended(node(1), still_serves_pieces, now);
         assert!(pull.downloader.is_offered(PieceIndex(3)));
-        pull.handle_session_ended(node(1), false, now);
+        pull.handle_session_ended(node(1), still_serves_pieces, now);
         assert!(!pull.downloader.is_offered(PieceIndex(3)));
-        let other = Geometry::new(8 << 20, PieceSize::new(1 << 19).unwrap());
+        let other_geometry = Geometry::new(8 << 20, PieceSize::new(1 << 19).unwrap());
         assert!(
             !pull.handle_session_offer(
                 node(2),
                 Offer {
-                    geometry: other.ok(),
+                    geometry: other_geometry.ok(),
                     ..offer
                 },
                 now
@@ -336,20 +358,22 @@ mod tests {
     fn a_node_told_to_advertise_reports_completion_only_once_verified() {
         let now = Instant::now();
         let mut pull = pull(now);
-        assert_eq!(pull.poll_quarters_to_gossip(false), None);
+        let (unverified, verified) = (false, true);
+        assert_eq!(pull.poll_quarters_to_gossip(unverified), None);
         let reported = ReportPieceResponse {
             lease: LeaseState::Over,
             advertise: true,
         };
-        pull.handle_reply(node(9), None, Reply::Reported(reported), now);
-        assert_eq!(pull.poll_quarters_to_gossip(false), Some(0));
+        let no_lease = None;
+        pull.handle_reply(node(9), no_lease, Reply::Reported(reported), now);
+        assert_eq!(pull.poll_quarters_to_gossip(unverified), Some(0));
         for piece in 0..8 {
             pull.downloader
                 .handle_pieces(node(1), crate::batch::single(PieceIndex(piece)), now);
         }
-        assert_eq!(pull.poll_quarters_to_gossip(false), Some(3));
-        assert_eq!(pull.poll_quarters_to_gossip(false), None);
-        assert_eq!(pull.poll_quarters_to_gossip(true), Some(4));
-        assert_eq!(pull.poll_quarters_to_gossip(true), None);
+        assert_eq!(pull.poll_quarters_to_gossip(unverified), Some(3));
+        assert_eq!(pull.poll_quarters_to_gossip(unverified), None);
+        assert_eq!(pull.poll_quarters_to_gossip(verified), Some(4));
+        assert_eq!(pull.poll_quarters_to_gossip(verified), None);
     }
 }

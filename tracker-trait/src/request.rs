@@ -1,8 +1,8 @@
 //! Requests from a downloader to a task's home, and the home's responses.
 //!
-//! A *run* is a range of consecutive pieces. The *registry* is the task's upstream, of whatever
-//! kind. A *reader* is a response that is being streamed to a client. An [`Added`] field is
-//! optional, because the first version of its message lacks it.
+//! Here a *run* is any range of consecutive pieces, whether or not it is being fetched. The
+//! *registry* is the task's upstream, of whatever kind. An [`Added`] field is optional, because the
+//! first version of its message lacks it.
 
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use crate::task::{Geometry, TaskId};
 /// A flag on a list of runs, encoded as an empty run at the list's start. That run's `first` is the
 /// number of the variant.
 ///
-/// A member that does not know the flag sees only an empty run, so all versions interoperate. The
-/// number 3 is taken: the swarm uses it to flag a request for many scattered runs.
+/// A member that does not know the flag sees only an empty run, so all versions interoperate. No
+/// variant may get the number 3, with which the crate `swarm` flags the request of a scattered
+/// pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
@@ -32,7 +33,7 @@ pub enum Mark {
 }
 
 impl Mark {
-    const fn run(self) -> PieceRange {
+    const fn as_empty_run(self) -> PieceRange {
         PieceRange {
             first: PieceIndex(self as u32),
             count: 0,
@@ -41,7 +42,7 @@ impl Mark {
 
     /// Adds this mark to `runs`.
     pub fn put(self, runs: &mut Vec<PieceRange>) {
-        runs.insert(0, self.run());
+        runs.insert(0, self.as_empty_run());
     }
 
     /// Whether this mark is on the list `runs`.
@@ -49,12 +50,12 @@ impl Mark {
     pub fn is_on(self, runs: &[PieceRange]) -> bool {
         runs.iter()
             .take_while(|run| run.count == 0)
-            .take(Self::KINDS)
-            .any(|run| *run == self.run())
+            .take(Self::VARIANT_COUNT)
+            .any(|run| *run == self.as_empty_run())
     }
 
-    /// The number of variants, which bounds the search for a mark.
-    const KINDS: usize = 3;
+    /// Bounds the search for a mark in a list of runs.
+    const VARIANT_COUNT: usize = 3;
 }
 
 /// Registers the caller as a member that downloads a task, or already has it.
@@ -70,13 +71,13 @@ pub struct RegisterRequest {
     /// active. A home that first learns of the task this way must not assume that the caller is its
     /// only downloader.
     pub moved: bool,
-    /// The outstanding pieces that the caller is fetching from the registry, under another home's
-    /// leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
+    /// The pieces that the caller is fetching from the registry and has not received yet, under
+    /// another home's leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
     pub runs: Vec<PieceRange>,
 }
 
 impl RegisterRequest {
-    /// Limit on `runs`: the most that a downloader fetches concurrently.
+    /// Limit on `runs`: the most runs that a downloader fetches concurrently.
     pub const RUNS_MAX: usize = 16;
 
     /// The first request of a member that is not fetching yet.
@@ -108,7 +109,7 @@ pub struct RegisterResponse {
     pub leases: Vec<Lease>,
 }
 
-/// Asks the home for the next step.
+/// Asks the home where the caller should get the pieces that it lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullPieceRequest {
     /// The task.
@@ -117,17 +118,17 @@ pub struct PullPieceRequest {
     pub have: Option<Bitmap>,
     /// Wanted pieces that none of the caller's neighbours offers, in at most [`Self::LACKING_MAX`]
     /// runs. The `urgent` piece is also listed if a single neighbour offers it but does not serve
-    /// it. May carry [`Mark`]s, and other empty runs, which a tracker may ignore. A request for
-    /// scattered runs may have more runs than the limit.
+    /// it. May carry [`Mark`]s. It may also have other empty runs, which an implementation of
+    /// `Tracker` may ignore. The request of a scattered pull may have more runs than `LACKING_MAX`.
     pub lacking: Vec<PieceRange>,
     /// The piece that one of the caller's clients has been waiting for too long. The home leases it
     /// regardless of its limits on runs, unless a member can supply it.
     pub urgent: Option<PieceIndex>,
-    /// Whether the caller can fetch from the registry: it has a free request slot and valid client
-    /// credentials.
+    /// Whether the caller can fetch from the registry: it may start another run, and has a client's
+    /// valid credentials.
     pub can_fetch: bool,
-    /// The caller's registry. The home does not make the caller wait for a different registry that
-    /// has asked for a backoff or is slow to respond.
+    /// The registry that the caller fetches from. Members may fetch one task from different
+    /// registries, and the pause of another registry does not make the caller wait.
     pub registry: Added<UpstreamKey>,
 }
 
@@ -149,8 +150,8 @@ pub enum PullPieceResponse {
         retry_after: Duration,
         /// Members to exchange pieces with meanwhile.
         neighbours: Vec<NodeId>,
-        /// A registry that no member may contact until the pause ends. A caller that uses a
-        /// different registry names its own in its next request.
+        /// A pause, during which no member may contact the registry that it names. A caller that
+        /// uses a different registry says so in `PullPieceRequest::registry` of its next request.
         paused: Added<Pause>,
     },
     /// The caller holds all pieces.
@@ -183,8 +184,9 @@ pub struct Lease {
 pub struct PieceSource {
     /// The member.
     pub node: NodeId,
-    /// Its pieces. An empty range says that the member is in another zone. The caller then opens no
-    /// session with it, and imports only the ranges that the response lists for it.
+    /// The member's pieces. An empty range says that the member is an exporter in another zone. The
+    /// caller then opens no session with it, and imports only the pieces that the response's other
+    /// entries list for that member.
     pub pieces: PieceRange,
 }
 
@@ -202,9 +204,9 @@ pub struct ReportPieceRequest {
     /// insufficient.
     pub release: bool,
     /// A time for which other members should not contact the registry. If `release` is set, the
-    /// registry has asked for this backoff. Otherwise the registry has accepted the request but has
-    /// not started to respond, and other members should not send the same request. The home accepts
-    /// this only from the lease holder.
+    /// registry has asked for this backoff. Otherwise the registry has accepted the caller's
+    /// request but has not started to respond, and other members should not send the same request.
+    /// The home accepts a pause only from the member that has the lease.
     pub pause: Added<Pause>,
 }
 
@@ -228,7 +230,8 @@ pub enum LeaseState {
     Over,
 }
 
-/// Withdraws the caller from a task. The name comes from Dragonfly v1.
+/// Tells the home that the caller no longer downloads or serves a task. The name comes from
+/// Dragonfly v1, the peer-to-peer system on whose calls these are modelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDownRequest {
     /// The task.
@@ -236,26 +239,25 @@ pub struct ServiceDownRequest {
 }
 
 /// Reports a peer that has failed to deliver pieces to the caller. The name comes from Dragonfly
-/// v1, where a *client* is a member.
+/// v1, which calls a member a *client*.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientErrorRequest {
     /// The task.
     pub task: TaskId,
     /// The member that failed.
     pub peer: NodeId,
-    /// The requested pieces.
+    /// The pieces that the caller has requested from that member.
     pub pieces: Vec<PieceRange>,
     /// The kind of failure.
     pub kind: ErrorKind,
 }
 
-/// The kinds of peer failure. The first two come from Dragonfly v1, the system whose calls these
-/// follow.
+/// The kinds of peer failure. The first two come from Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ErrorKind {
-    /// The peer lacks a piece that it offered (v1: `FILE_NOT_EXIST`).
+    /// The peer lacks a piece that it offered (in Dragonfly: `FILE_NOT_EXIST`).
     NotFound,
-    /// The peer's data does not match its digest or signature (v1: `FILE_MD5_NOT_MATCH`).
+    /// The peer's data does not match its digest or signature (in Dragonfly: `FILE_MD5_NOT_MATCH`).
     Mismatch,
     /// The peer was unreachable, aborted the transfer or timed out.
     Unreachable,

@@ -1,4 +1,4 @@
-//! Passes each message to its handler, for a driver of the node that has no streams between
+//! Passes each message to its handler. This is for code that runs a `Node` without streams between
 //! members, such as the simulator.
 
 use std::time::Instant;
@@ -21,63 +21,70 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        // `first` is the first piece that `from` has chosen on its turn, or `None` if it has not
+        // Returns whether `turn` was given to `from` for `task`, and has `first_chosen_piece` as
+        // the first piece that `from` has chosen. `None` matches a turn on which `from` has not
         // chosen yet.
-        let is_requesters_turn = |turn: &UploadTurn, first| {
+        let is_matching_turn = |turn: &UploadTurn, first_chosen_piece| {
             (
                 turn.to,
                 turn.task,
                 turn.chosen_pieces.map(|pieces| pieces.first),
-            ) == (from, task, first)
+            ) == (from, task, first_chosen_piece)
         };
         match message {
-            NodeMessage::Call(number, call) => {
-                if let Some(reply) = self.handle_call(from, number, *call, view, now) {
-                    self.send(from, task, NodeMessage::Reply(number, Box::new(reply)));
+            NodeMessage::Call(request_number, call) => {
+                if let Some(reply) = self.handle_call(from, request_number, *call, view, now) {
+                    self.send(from, task, NodeMessage::Reply(request_number, Box::new(reply)));
                 }
             }
-            NodeMessage::Reply(number, reply) => self.handle_reply(number, *reply, now),
-            NodeMessage::OfferSession(number, theirs) => {
-                let answer = self.handle_session_offer(from, *theirs, view, now);
+            NodeMessage::Reply(request_number, reply) => {
+                self.handle_reply(request_number, *reply, now);
+            }
+            NodeMessage::OfferSession(request_number, their_offer) => {
+                let answer = self.handle_session_offer(from, *their_offer, view, now);
                 self.send(
                     from,
                     task,
-                    NodeMessage::OfferAnswer(number, Box::new(answer)),
+                    NodeMessage::OfferAnswer(request_number, Box::new(answer)),
                 );
             }
-            NodeMessage::OfferAnswer(number, answer) => match *answer {
-                SessionAnswer::Open(theirs) => {
-                    // `handle_session_accepted` returns whether this node has opened the session.
-                    if !self.handle_session_accepted(number, theirs, now) {
+            NodeMessage::OfferAnswer(request_number, answer) => match *answer {
+                SessionAnswer::Open(their_offer) => {
+                    let is_open = self.handle_session_accepted(request_number, their_offer, now);
+                    // The peer has opened its side, and must learn if this node has not.
+                    if !is_open {
                         self.send(from, task, NodeMessage::SessionEnded { serving: false });
                     }
                 }
-                SessionAnswer::StoredPiecesOnly(theirs) => {
-                    // The peer is not pulling the task, so the session ends with its offer. It
-                    // goes on serving any stored pieces that it has offered.
-                    let serving = theirs.have.is_some();
-                    if self.handle_session_accepted(number, theirs, now) {
-                        self.handle_session_ended(from, &task, serving, now);
+                SessionAnswer::StoredPiecesOnly(their_offer) => {
+                    // The peer is not pulling the task, so the session ends right after the peer's
+                    // offer. The peer goes on serving any stored pieces that it has offered.
+                    let still_serves_pieces = their_offer.have.is_some();
+                    let is_open = self.handle_session_accepted(request_number, their_offer, now);
+                    if is_open {
+                        self.handle_session_ended(from, &task, still_serves_pieces, now);
                     }
                 }
-                SessionAnswer::Declined => self.handle_session_declined(number, now),
+                SessionAnswer::Declined => self.handle_session_declined(request_number, now),
             },
             NodeMessage::SessionEnded { serving } => {
                 self.handle_session_ended(from, &task, serving, now);
             }
-            NodeMessage::RequestTurn(have_count) => {
-                if let Err(refusal) = self.handle_turn_request(from, task, have_count, view, now) {
+            NodeMessage::RequestTurn(stored_piece_count) => {
+                if let Err(refusal) =
+                    self.handle_turn_request(from, task, stored_piece_count, view, now)
+                {
                     self.send(from, task, NodeMessage::NoTurn(refusal));
                 }
             }
-            // The `ticket` identifies the turn. Its recipient replies with `TakeTurn`, or declines
-            // with `PassUpTurn`.
-            NodeMessage::Turn(ticket, suggested) => {
-                self.handle_turn(from, &task, ticket, suggested, now);
+            // The `ticket` identifies the turn. The turn's recipient replies with `TakeTurn`, or
+            // declines with `PassUpTurn`.
+            NodeMessage::Turn(ticket, suggested_piece) => {
+                self.handle_turn(from, &task, ticket, suggested_piece, now);
             }
             NodeMessage::NoTurn(refusal) => self.handle_no_turn(from, &task, refusal, view, now),
             NodeMessage::WithdrawTurnRequest => {
-                self.end_turns(|turn| is_requesters_turn(turn, None), view, now);
+                self.end_turns(|turn| is_matching_turn(turn, None), view, now);
             }
             NodeMessage::PassUpTurn(ticket) => self.handle_turn_passed_up(ticket, view, now),
             NodeMessage::TakeTurn(ticket, pieces) => {
@@ -87,11 +94,11 @@ impl Node {
                     self.send(from, task, NodeMessage::NoPiece(pieces.first, refusal));
                 }
             }
-            NodeMessage::CancelBatch(piece) => {
-                self.end_turns(|turn| is_requesters_turn(turn, Some(piece)), view, now);
+            NodeMessage::CancelBatch(first_piece) => {
+                self.end_turns(|turn| is_matching_turn(turn, Some(first_piece)), view, now);
             }
-            NodeMessage::NoPiece(piece, refusal) => {
-                self.handle_batch_failed(from, &task, piece, refusal, view, now);
+            NodeMessage::NoPiece(first_piece, refusal) => {
+                self.handle_batch_failed(from, &task, first_piece, refusal, view, now);
             }
         }
     }

@@ -13,13 +13,13 @@ use crate::rendezvous;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reachability {
     pub(super) silent: SilentMembers,
-    /// Whether the node has failed to reach every member that it tried.
+    /// Tracks whether the node is isolated, because it has failed to reach several members in a
+    /// row.
     pub isolation: Isolation,
 }
 
 impl Reachability {
-    /// Returns the homes for `me` to try, best first. An isolated node, which reaches no peer, has
-    /// none.
+    /// Returns the homes for this node, `me`, to try, best first. An isolated node has none.
     #[must_use]
     pub fn homes(
         &self,
@@ -34,8 +34,8 @@ impl Reachability {
         self.responsive_homes(me, task, view, now)
     }
 
-    /// Returns the homes without the members that recently failed to respond, even if this node is
-    /// isolated. The list always includes `me`.
+    /// Like `homes`, but also returns homes while this node is isolated. The members that have
+    /// recently failed to respond are left out, but the list always includes `me`.
     pub(super) fn responsive_homes(
         &self,
         me: NodeId,
@@ -43,13 +43,10 @@ impl Reachability {
         view: &dyn NodeView,
         now: Instant,
     ) -> Vec<NodeId> {
-        // `received` counts a member's packets. A new packet can show that a member which has not
-        // answered a call is slow rather than dead.
-        let responds = |node: &NodeId| {
-            !self
-                .silent
-                .is_silent(*node, |node| view.received(node), now)
-        };
+        // A new packet can show that a member which has not answered a call is slow rather than
+        // dead.
+        let packets_received_from = |node: NodeId| view.received(node);
+        let responds = |node: &NodeId| !self.silent.is_silent(*node, packets_received_from, now);
         rendezvous::homes(me, view.ranked(task).into_iter().filter(responds))
     }
 }

@@ -1,5 +1,5 @@
-//! The downloader's part in *imports*: the pieces that it takes from another zone, for all of its
-//! own zone. The home assigns them. The member that sends them is their *exporter*.
+//! The downloader's side of imports into its zone. The home decides which pieces this node imports,
+//! and from which exporters.
 
 use std::time::Instant;
 
@@ -9,8 +9,8 @@ use super::Downloader;
 
 impl Downloader {
     /// Sets whether the cluster has several zones.
-    pub(crate) fn set_has_several_zones(&mut self, has_zones: bool) {
-        self.has_zones = has_zones;
+    pub(crate) fn set_has_several_zones(&mut self, has_several_zones: bool) {
+        self.has_zones = has_several_zones;
     }
 
     /// Whether this node imports pieces from `peer`.
@@ -21,7 +21,7 @@ impl Downloader {
     }
 
     /// Whether the home has named an exporter. This node normally has no session with an exporter,
-    /// and so does not know all the pieces that it can get from there.
+    /// and so does not know all the pieces that the exporter has.
     #[must_use]
     pub fn has_exporters(&self) -> bool {
         self.neighbours
@@ -29,9 +29,9 @@ impl Downloader {
             .any(|neighbour| neighbour.is_exporter)
     }
 
-    /// Opens sessions with the exporters while the home is silent and assigns no imports. This node
-    /// thus learns all their pieces, and can take any of them. Such traffic between zones costs
-    /// less than every node fetching from the upstream.
+    /// Opens sessions with the exporters while the pull has no home or a silent one, and so is
+    /// assigned no imports. This node thus learns all their pieces, and can take any of them. Such
+    /// traffic between zones costs less than every node fetching from the upstream.
     pub(super) fn drive_exporter_sessions(&mut self, now: Instant) {
         if !self.has_zones || !self.link.is_silent_or_homeless(&self.timeouts, now) {
             return;
@@ -44,14 +44,14 @@ impl Downloader {
         self.connect_to(&exporters, now);
     }
 
-    /// Records that `pieces` have arrived, if they are imports from `peer`.
+    /// Records that `pieces` have arrived from `peer`. Does nothing unless `peer` is an exporter.
     pub(super) fn record_imports_arrived(&mut self, peer: NodeId, pieces: PieceRange) {
         if !self.imports_from(peer) {
             return;
         }
-        // An import is new to this zone, like a piece from the upstream. Such a piece is
-        // *unshared* until a peer has it, and this node suggests it to the peers that it uploads
-        // to.
+        // An imported piece is new to this zone, like a piece from the upstream, so `self.upstream`
+        // tracks both. Such a piece is *unshared* until a peer has it. When this node gives a peer
+        // a turn, it may suggest that the peer take an unshared piece.
         for piece in pieces.iter() {
             self.upstream.mark_unshared(piece);
         }

@@ -11,7 +11,7 @@ use http::Uri;
 
 use crate::host::{HostPattern, HostPort};
 
-/// Longest DNS name in text form (RFC 1035, section 2.3.4, less the root).
+/// Longest DNS name in text form (RFC 1035, section 2.3.4, without the final dot).
 const HOST_BYTES_MAX: usize = 253;
 
 const HTTPS_PORT: u16 = 443;
@@ -28,7 +28,7 @@ pub struct Server {
     port: u16,
 }
 
-/// The text names no server.
+/// Why a text or a URL names no server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ServerError {
     /// Not a URL with scheme http or https.
@@ -55,11 +55,13 @@ impl Server {
             url.scheme_str(),
             url.authority().map(|authority| authority.as_str()),
         ) {
-            (Some("http" | "https"), Some(text)) if text.contains('@') => {
+            (Some("http" | "https"), Some(authority)) if authority.contains('@') => {
                 Err(ServerError::ExtraComponents)
             }
-            (Some("http"), Some(text)) => Self::new(false, text),
-            (Some("https"), Some(text)) => Self::new(true, text),
+            (Some(scheme @ ("http" | "https")), Some(authority)) => {
+                let is_https = scheme == "https";
+                Self::new(is_https, authority)
+            }
             _ => Err(ServerError::Url),
         }
     }
@@ -69,7 +71,8 @@ impl Server {
     /// # Errors
     /// If the text is none of these.
     pub fn https(authority: &str) -> Result<Self, ServerError> {
-        Self::new(true, authority)
+        let is_https = true;
+        Self::new(is_https, authority)
     }
 
     fn new(is_https: bool, authority: &str) -> Result<Self, ServerError> {
@@ -87,7 +90,7 @@ impl Server {
         self.is_https
     }
 
-    /// The host, in lower case, an IPv6 address without brackets.
+    /// The host, in lower case. An IPv6 address has no brackets.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -115,8 +118,8 @@ impl Server {
     }
 
     /// Returns whether `pattern` allows access to this server. Unlike in [`Self::matches`], a
-    /// pattern without a port covers only 443 and 80, so naming a registry does not open its SSH
-    /// port.
+    /// pattern without a port covers only 443 and 80, so naming a registry in the configuration
+    /// does not let clients reach its other ports, such as SSH.
     #[must_use]
     pub fn is_allowed_by(&self, pattern: &HostPattern) -> bool {
         self.matches(pattern)
@@ -133,11 +136,13 @@ impl Server {
         address
     }
 
-    /// Returns the URL of a path, with any query, on this server.
+    /// Returns the URL of `path_and_query` on this server, or `None` if that URL is invalid.
     #[must_use]
-    pub fn url(&self, path: &str) -> Option<Uri> {
+    pub fn url(&self, path_and_query: &str) -> Option<Uri> {
         let url = Uri::builder().scheme(self.scheme());
-        let url = url.authority(self.authority()).path_and_query(path);
+        let url = url
+            .authority(self.authority())
+            .path_and_query(path_and_query);
         url.build().ok()
     }
 
@@ -234,9 +239,9 @@ mod tests {
             ("[0:0::1]:5000", "::1", 5000, "[::1]:5000"),
             ("[::1]:443", "::1", 443, "[::1]"),
         ] {
-            let address = server(text);
-            assert_eq!((address.host(), address.port()), (host, port), "{text}");
-            assert_eq!(address.authority(), authority, "{text}");
+            let parsed = server(text);
+            assert_eq!((parsed.host(), parsed.port()), (host, port), "{text}");
+            assert_eq!(parsed.authority(), authority, "{text}");
         }
         for (text, error) in [
             ("", ServerError::Host),

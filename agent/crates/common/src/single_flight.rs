@@ -1,7 +1,7 @@
 //! Request coalescing: the first of several identical requests is sent, and the others share its
 //! response.
 //!
-//! Responses are not cached. A request that arrives after the response is sent again.
+//! Responses are not cached. Once the response has arrived, the next caller sends a new request.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -15,10 +15,11 @@ use crate::lock::lock;
 
 /// How long a caller waits for another caller's request by default. This is longer than a healthy
 /// upstream takes.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// A pending request accepts new waiters until its age reaches `wait_max` divided by this. An older
-/// request may hang although its upstream has recovered, so later arrivals send a new one.
+/// A pending request accepts new waiters until its age reaches `SingleFlight::wait_max` divided by
+/// this. An older request may hang although its upstream has recovered, so later arrivals send a
+/// new one.
 const JOIN_WINDOW_DIVISOR: u32 = 5;
 
 /// The result of a request, and whether it may be shared.
@@ -39,8 +40,9 @@ pub struct SingleFlight<K, T> {
 /// A pending request. The caller that holds the lock on `state` sends it and stores the result.
 struct SharedRequest<T> {
     started_at: Instant,
-    /// The number of its [`JoinGuard`]s. It changes only under the lock of the map of requests.
-    callers: AtomicUsize,
+    /// The number of [`JoinGuard`]s for this request. It changes only under the lock of
+    /// `SingleFlight::requests`.
+    caller_count: AtomicUsize,
     state: tokio::sync::Mutex<SharedState<T>>,
 }
 
@@ -57,12 +59,12 @@ enum SharedState<T> {
 
 impl<K: Clone + Eq + Hash, T: Clone> Default for SingleFlight<K, T> {
     fn default() -> Self {
-        Self::new(JOIN_TIMEOUT)
+        Self::new(DEFAULT_WAIT_MAX)
     }
 }
 
 impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
-    /// Creates an empty set. A waiter sends its own request after `wait_max`.
+    /// Starts without pending requests. A waiter sends its own request after `wait_max`.
     #[must_use]
     pub fn new(wait_max: Duration) -> Self {
         Self {
@@ -76,10 +78,10 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         lock(&self.requests).is_empty()
     }
 
-    /// Stops later arrivals from joining the pending requests whose keys are `outdated`. Those who
-    /// are already waiting still get the response.
-    pub fn close_to_new_waiters(&self, outdated: impl Fn(&K) -> bool) {
-        lock(&self.requests).retain(|key, _| !outdated(key));
+    /// Stops later arrivals from joining the pending requests for whose keys `is_outdated` is true.
+    /// Those who are already waiting still get the response.
+    pub fn close_to_new_waiters(&self, is_outdated: impl Fn(&K) -> bool) {
+        lock(&self.requests).retain(|key, _| !is_outdated(key));
     }
 
     /// Like [`Self::run_or_join`], for a result that every waiter may have.
@@ -97,9 +99,9 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         key: K,
         send: impl Future<Output = JoinOutcome<T, R>>,
     ) -> JoinOutcome<T, R> {
-        let guard = self.guard(key);
+        let guard = self.join_or_create(key);
         // Whoever gets the lock while the state is still pending sends the request.
-        let Ok(mut state) = timeout(self.wait_max, guard.shared.state.lock()).await else {
+        let Ok(mut state) = timeout(self.wait_max, guard.request.state.lock()).await else {
             return send.await;
         };
         match &*state {
@@ -122,24 +124,24 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
     }
 
     /// Returns a handle on the pending request for `key`, or on a new one if none accepts waiters.
-    fn guard(&self, key: K) -> JoinGuard<'_, K, T> {
+    fn join_or_create(&self, key: K) -> JoinGuard<'_, K, T> {
         let mut requests = lock(&self.requests);
-        let shared = match requests.get(&key) {
+        let request = match requests.get(&key) {
             Some(pending) if pending.started_at.elapsed() < self.wait_max / JOIN_WINDOW_DIVISOR => {
                 pending.clone()
             }
             _ => Arc::new(SharedRequest {
                 started_at: Instant::now(),
-                callers: AtomicUsize::new(0),
+                caller_count: AtomicUsize::new(0),
                 state: Default::default(),
             }),
         };
-        shared.callers.fetch_add(1, Ordering::Relaxed);
-        requests.insert(key.clone(), shared.clone());
+        request.caller_count.fetch_add(1, Ordering::Relaxed);
+        requests.insert(key.clone(), request.clone());
         JoinGuard {
-            flights: self,
+            single_flight: self,
             key,
-            shared,
+            request,
         }
     }
 }
@@ -147,16 +149,16 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
 /// A caller's handle on a pending request. The request is removed once it completes or its last
 /// caller leaves.
 struct JoinGuard<'a, K: Eq + Hash, T> {
-    flights: &'a SingleFlight<K, T>,
+    single_flight: &'a SingleFlight<K, T>,
     key: K,
-    shared: Arc<SharedRequest<T>>,
+    request: Arc<SharedRequest<T>>,
 }
 
 impl<K: Eq + Hash, T> JoinGuard<'_, K, T> {
     /// Removes this request from `requests`. A newer request for the same key stays.
     fn remove_from(&self, requests: &mut HashMap<K, Arc<SharedRequest<T>>>) {
         let listed = requests.get(&self.key);
-        if listed.is_some_and(|shared| Arc::ptr_eq(shared, &self.shared)) {
+        if listed.is_some_and(|request| Arc::ptr_eq(request, &self.request)) {
             requests.remove(&self.key);
         }
     }
@@ -164,8 +166,8 @@ impl<K: Eq + Hash, T> JoinGuard<'_, K, T> {
 
 impl<K: Eq + Hash, T> Drop for JoinGuard<'_, K, T> {
     fn drop(&mut self) {
-        let mut requests = lock(&self.flights.requests);
-        let was_last_caller = self.shared.callers.fetch_sub(1, Ordering::Relaxed) == 1;
+        let mut requests = lock(&self.single_flight.requests);
+        let was_last_caller = self.request.caller_count.fetch_sub(1, Ordering::Relaxed) == 1;
         if was_last_caller {
             self.remove_from(&mut requests);
         }
@@ -182,56 +184,57 @@ mod tests {
 
     const WAIT_MAX: Duration = Duration::from_secs(10);
 
-    /// Joins the request `name`. If this caller sends it, that is counted in `sent`, and `outcome`
-    /// arrives after a second.
-    async fn joined(
-        joins: &SingleFlight<&'static str, usize>,
-        name: &'static str,
+    /// Requests `key`, and returns the response. If this caller sends the request, that is counted
+    /// in `sent_count`, and `outcome` arrives after a second.
+    async fn request(
+        flight: &SingleFlight<&'static str, usize>,
+        key: &'static str,
         outcome: JoinOutcome<usize, usize>,
-        sent: &AtomicUsize,
+        sent_count: &AtomicUsize,
     ) -> usize {
         let send = async {
-            sent.fetch_add(1, Ordering::Relaxed);
+            sent_count.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_secs(1)).await;
             outcome
         };
-        match joins.run_or_join(name, send).await {
+        match flight.run_or_join(key, send).await {
             JoinOutcome::Shared(response) | JoinOutcome::Private(response) => response,
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn identical_requests_are_coalesced_but_not_cached() {
-        let joins = SingleFlight::new(WAIT_MAX);
-        let sent = AtomicUsize::new(0);
+        let flight = SingleFlight::new(WAIT_MAX);
+        let sent_count = AtomicUsize::new(0);
         for round in 1..=2 {
-            let outcome =
-                join_all((0..100).map(|n| joined(&joins, "/a", JoinOutcome::Shared(n), &sent)))
-                    .await;
+            let requests = (0..100)
+                .map(|caller| request(&flight, "/a", JoinOutcome::Shared(caller), &sent_count));
+            let responses = join_all(requests).await;
             assert_eq!(
-                (outcome, sent.load(Ordering::Relaxed)),
+                (responses, sent_count.load(Ordering::Relaxed)),
                 (vec![0; 100], round)
             );
-            assert!(joins.is_empty());
+            assert!(flight.is_empty());
         }
-        join_all(["/a", "/b"].map(|name| joined(&joins, name, JoinOutcome::Shared(0), &sent)))
+        join_all(["/a", "/b"].map(|key| request(&flight, key, JoinOutcome::Shared(0), &sent_count)))
             .await;
-        assert_eq!(sent.load(Ordering::Relaxed), 4);
+        assert_eq!(sent_count.load(Ordering::Relaxed), 4);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_private_response_releases_all_waiters_at_once() {
-        let joins = SingleFlight::new(WAIT_MAX);
-        let sent = AtomicUsize::new(0);
-        let begin = tokio::time::Instant::now();
-        let outcome =
-            join_all((0..10).map(|n| joined(&joins, "/a", JoinOutcome::Private(n), &sent))).await;
+        let flight = SingleFlight::new(WAIT_MAX);
+        let sent_count = AtomicUsize::new(0);
+        let started_at = tokio::time::Instant::now();
+        let requests =
+            (0..10).map(|caller| request(&flight, "/a", JoinOutcome::Private(caller), &sent_count));
+        let responses = join_all(requests).await;
         assert_eq!(
-            (outcome, sent.load(Ordering::Relaxed)),
+            (responses, sent_count.load(Ordering::Relaxed)),
             ((0..10).collect(), 10)
         );
         assert_eq!(
-            begin.elapsed(),
+            started_at.elapsed(),
             Duration::from_secs(2),
             "one after the first, not one after the other"
         );
@@ -239,48 +242,51 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_request_does_not_block_the_next_caller() {
-        let joins = SingleFlight::new(WAIT_MAX);
-        let sent = AtomicUsize::new(0);
-        let never = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
+        let flight = SingleFlight::new(WAIT_MAX);
+        let sent_count = AtomicUsize::new(0);
+        let hanging_send = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
         tokio::select! {
             biased;
-            _ = joins.run_or_join("/a", never) => panic!("it never ends"),
+            _ = flight.run_or_join("/a", hanging_send) => panic!("it never ends"),
             response = async {
+                // The second caller gives up after a second, with the response 0. That ends the
+                // outer `select!`, which cancels the first caller's request.
+                let second_caller = request(&flight, "/a", JoinOutcome::Shared(7), &sent_count);
                 tokio::select! {
-                    response = joined(&joins, "/a", JoinOutcome::Shared(7), &sent) => response,
+                    response = second_caller => response,
                     () = tokio::time::sleep(Duration::from_secs(1)) => 0,
                 }
             } => assert_eq!(response, 0, "it waits for the first"),
         }
-        assert_eq!(joined(&joins, "/a", JoinOutcome::Shared(7), &sent).await, 7);
-        assert!(joins.is_empty());
+        assert_eq!(request(&flight, "/a", JoinOutcome::Shared(7), &sent_count).await, 7);
+        assert!(flight.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_hangs_takes_no_new_waiter() {
-        let joins = SingleFlight::new(WAIT_MAX);
-        let mut hung = Box::pin(joins.run_or_join_shared("/a", std::future::pending()));
+        let flight = SingleFlight::new(WAIT_MAX);
+        let mut hung = Box::pin(flight.run_or_join_shared("/a", std::future::pending()));
         assert!(
             timeout(WAIT_MAX / JOIN_WINDOW_DIVISOR, &mut hung)
                 .await
                 .is_err()
         );
-        let own = timeout(Duration::ZERO, joins.run_or_join_shared("/a", async { 2 }));
-        assert_eq!(own.await, Ok(2));
+        let second_caller = timeout(Duration::ZERO, flight.run_or_join_shared("/a", async { 2 }));
+        assert_eq!(second_caller.await, Ok(2));
     }
 
     #[tokio::test(start_paused = true)]
     async fn waiting_for_another_request_times_out() {
-        let joins = SingleFlight::new(WAIT_MAX);
-        let sent = AtomicUsize::new(0);
-        let stop = Notify::new();
+        let flight = SingleFlight::new(WAIT_MAX);
+        let sent_count = AtomicUsize::new(0);
+        let end_stall = Notify::new();
         let stalled = async {
-            stop.notified().await;
+            end_stall.notified().await;
             JoinOutcome::<usize, usize>::Shared(1)
         };
-        let (first, second) = tokio::join!(joins.run_or_join("/a", stalled), async {
-            let response = joined(&joins, "/a", JoinOutcome::Shared(2), &sent).await;
-            stop.notify_one();
+        let (first, second) = tokio::join!(flight.run_or_join("/a", stalled), async {
+            let response = request(&flight, "/a", JoinOutcome::Shared(2), &sent_count).await;
+            end_stall.notify_one();
             response
         });
         assert!(matches!(first, JoinOutcome::Shared(1)) && second == 2);

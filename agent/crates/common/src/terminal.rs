@@ -9,7 +9,8 @@ pub const EXIT_FAILED: u8 = 1;
 /// Exit code for a usage error: bad arguments (as in clap) or an invalid configuration.
 pub const EXIT_USAGE: u8 = 2;
 
-/// Prints `text` and a newline. A closed pipe, as with `head`, is not an error.
+/// Prints `text` and a newline. Returns the exit code for the command. A closed pipe, as after
+/// `| head`, is not an error.
 #[must_use]
 pub fn print(text: &str) -> ExitCode {
     match write(&format!("{text}\n")) {
@@ -30,14 +31,14 @@ pub fn write(text: &str) -> io::Result<()> {
     out.write_all(text.as_bytes()).and_then(|()| out.flush())
 }
 
-/// Prints a failure and returns its exit code.
+/// Prints `message` to stderr, and returns `EXIT_FAILED`.
 #[must_use]
 pub fn fail(message: &str) -> ExitCode {
     print_error(message);
     ExitCode::from(EXIT_FAILED)
 }
 
-/// Prints `message` and returns [`EXIT_USAGE`]. No help text is printed.
+/// Prints `message` to stderr, and returns [`EXIT_USAGE`]. No help text is printed.
 #[must_use]
 pub fn fail_as_usage_error(message: &str) -> ExitCode {
     print_error(message);

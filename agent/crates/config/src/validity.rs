@@ -1,12 +1,11 @@
-//! The validity period of a certificate file, and when its expiry calls for a warning or for urgent
-//! action.
+//! The validity period of a certificate file, and when its expiry calls for a warning or makes its
+//! replacement overdue.
 
 use std::path::{Path, PathBuf};
 
 use rustls_pki_types::CertificateDer;
 use x509_parser::time::ASN1Time;
 
-/// The length of a day.
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
 /// How long before the expiry the warnings begin.
@@ -15,9 +14,9 @@ const WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 /// How long before the expiry a replacement is overdue, unless the certificate is short-lived.
 const OVERDUE_SECONDS: i64 = 14 * DAY_SECONDS;
 
-/// Divides a certificate's lifetime: its replacement is overdue at most for the last quarter,
-/// because automatic issuers replace it when a third remains.
-const OVERDUE_DIVISOR: i64 = 4;
+/// A replacement is not overdue before the last quarter of a certificate's lifetime, because
+/// automatic issuers replace a certificate when a third remains.
+const OVERDUE_LIFETIME_DIVISOR: i64 = 4;
 
 /// The period in which the certificates of one file are valid.
 #[derive(Clone, Debug)]
@@ -32,8 +31,8 @@ pub struct CertificateValidity {
 
 impl CertificateValidity {
     /// Returns the validity of a chain, which ends as soon as any of its certificates expires. A
-    /// root among the issuers is ignored, because clients use their own copy of it. Returns `None`
-    /// if no certificate parses.
+    /// root among the issuers is ignored, because clients verify the chain with the root in their
+    /// own trust store. Returns `None` if no certificate parses.
     pub(super) fn of_chain(
         setting: &str,
         file: &Path,
@@ -44,11 +43,12 @@ impl CertificateValidity {
                 .is_ok_and(|(_, certificate)| certificate.subject() == certificate.issuer())
         };
         let (leaf, issuers) = chain.split_first()?;
-        let used = issuers
+        let chain_without_root = issuers
             .iter()
             .filter(|certificate| !is_root(certificate))
             .chain([leaf]);
-        used.filter_map(|certificate| Self::of_certificate(setting, file, certificate))
+        chain_without_root
+            .filter_map(|certificate| Self::of_certificate(setting, file, certificate))
             .min_by_key(Self::expires_at_unix_seconds)
     }
 
@@ -76,7 +76,7 @@ impl CertificateValidity {
         })
     }
 
-    /// Returns the expiry as Unix time.
+    /// Returns the time at which the validity ends.
     #[must_use]
     pub fn expires_at_unix_seconds(&self) -> i64 {
         self.not_after.timestamp()
@@ -87,9 +87,9 @@ impl CertificateValidity {
     #[must_use]
     pub fn is_invalid_or_overdue(&self, now: i64) -> bool {
         let start = self.not_before.timestamp();
-        let margin =
-            OVERDUE_SECONDS.min((self.expires_at_unix_seconds() - start) / OVERDUE_DIVISOR);
-        !(start..self.expires_at_unix_seconds() - margin).contains(&now)
+        let lifetime_seconds = self.expires_at_unix_seconds() - start;
+        let overdue_seconds = OVERDUE_SECONDS.min(lifetime_seconds / OVERDUE_LIFETIME_DIVISOR);
+        !(start..self.expires_at_unix_seconds() - overdue_seconds).contains(&now)
     }
 
     /// Returns a warning if the certificates are not valid at the Unix time `now`, or expire soon.
@@ -116,7 +116,7 @@ impl CertificateValidity {
     }
 }
 
-/// Returns the Unix time.
+/// Returns the current time, in the form that `CertificateValidity` takes as `now`.
 #[must_use]
 pub fn unix_seconds_now() -> i64 {
     ASN1Time::now().timestamp()
@@ -138,8 +138,9 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_gets_a_warning_then_becomes_urgent_before_it_expires() {
-        for (lifetimes_in_days, day, says, is_urgent) in [
+    fn a_certificate_gets_a_warning_and_then_becomes_overdue_before_it_expires() {
+        // All certificates become valid on day 0, and `day` is the present.
+        for (lifetimes_in_days, day, expected_text, is_invalid_or_overdue) in [
             (&[365][..], -1, Some("not valid before"), true),
             (&[365], 300, None, false),
             (&[365], 340, Some("expires"), false),
@@ -156,15 +157,15 @@ mod tests {
                 .collect();
             let period = CertificateValidity::of_bundle("s", Path::new("f"), &cas).unwrap();
             let warning = period.warning(day * DAY_SECONDS);
-            assert_eq!(warning.is_some(), says.is_some(), "{day}");
+            assert_eq!(warning.is_some(), expected_text.is_some(), "{day}");
             assert!(
                 warning
-                    .zip(says)
-                    .is_none_or(|(warning, says)| warning.contains(says))
+                    .zip(expected_text)
+                    .is_none_or(|(warning, expected_text)| warning.contains(expected_text))
             );
             assert_eq!(
                 period.is_invalid_or_overdue(day * DAY_SECONDS),
-                is_urgent,
+                is_invalid_or_overdue,
                 "{day}"
             );
         }

@@ -1,8 +1,8 @@
 //! Facts, and the messages in which members exchange them.
 //!
 //! A fact is the last authoritative response of a registry or a model hub about one [`Subject`] in
-//! one [`Scope`]. Members save these types and send them to each other as postcard, so the order of
-//! fields never changes, and variants are only ever added at the end.
+//! one [`Scope`]. Members save these types and send them to each other in the postcard format, so
+//! the order of fields never changes, and variants are only ever added at the end.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use serde::{Deserialize, Serialize};
 /// from a message's travel time.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// How long a grant to credentials covers a whole repository, unless the operator sets `login_ttl`.
+/// How long the grant for a whole repository lets a client with credentials be served in an outage,
+/// unless the operator sets `login_ttl`.
 pub const DEFAULT_REPOSITORY_GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The class in [`Subject::NarrowAccess`] of a grant that covers a repository's manifests, but not
+/// The text in [`Subject::NarrowAccess`] for a grant that covers a repository's manifests, but not
 /// its blobs.
 pub const MANIFESTS_ONLY_CLASS: &str = "/manifests";
 
@@ -26,23 +27,23 @@ pub const MANIFESTS_ONLY_CLASS: &str = "/manifests";
 /// short-lived password. Each node gets its own password, so a new node cannot use the grant.
 pub const SHORT_LIVED_PASSWORD_MARK: &str = "short-lived";
 
-/// The start of the text in [`Subject::possession`]. No other document's name begins with a
-/// parenthesis.
+/// The start of the text in [`Subject::possession`]. The text of no other `Subject::Document`
+/// begins with a parenthesis.
 const POSSESSION: &str = "(possession) ";
 
-/// The starts of the texts in [`Subject::Document`] for a hub's listing of files, and for its
-/// description of a revision.
+/// The start of the text in [`Subject::Document`] for a hub's listing of files.
 const HUB_LISTING: &str = "tree ";
+/// The start of the text in [`Subject::Document`] for a hub's description of a revision.
 const HUB_DESCRIPTION: &str = "revision ";
 
-/// The start of the text in [`Subject::manifest_get`], which the manifest's digest follows.
+/// The start of the text in [`Subject::manifest_get`], before the manifest's digest.
 pub(crate) const MANIFEST_GET_PREFIX: &str = "GET ";
 
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
-    /// `scheme://host:port`. It is empty for images that no registry has served, and for the texts
-    /// that this node keeps for itself without a server.
+    /// `scheme://host:port`. It is empty for images that no registry has served, and for this
+    /// node's own records that concern no server (see `Subject::Document`).
     pub server: String,
     /// The repository's name there. It is empty for the server itself.
     pub repository: String,
@@ -57,7 +58,7 @@ impl Scope {
         }
     }
 
-    /// Returns the scope of the server itself.
+    /// Returns the scope of this scope's server, without the repository.
     #[must_use]
     pub fn server_scope(&self) -> Self {
         Self::for_server(&self.server)
@@ -69,11 +70,12 @@ impl Scope {
 pub enum Grantee {
     /// Any client without credentials.
     NoCredentials,
-    /// Any client with the token that anybody gets.
+    /// Any client with a token that the token service has issued without credentials.
     AnonymousToken,
-    /// The clients with the password or other lasting credentials that have this slow, keyed hash.
+    /// The clients with one password or other long-lived credentials. The bytes are a keyed hash of
+    /// the credentials, which is deliberately slow to compute.
     Credentials([u8; 32]),
-    /// The clients with the short-lived token that has this keyed hash.
+    /// The clients with one short-lived token. The bytes are a keyed hash of the token.
     Token([u8; 32]),
 }
 
@@ -81,14 +83,15 @@ impl Grantee {
     /// The grantees whose grants any client can use.
     pub const ANONYMOUS: [Self; 2] = [Self::NoCredentials, Self::AnonymousToken];
 
-    /// Returns the value to store in a grant for an image. `self` must be the grantee that stands
-    /// for the password in the server's scope, which differs from its grantee in each repository.
-    /// The value links the two, and so lets a member end the grant when the password is rejected,
-    /// without knowing that password. Returns `None` unless `self` is a [`Self::Credentials`].
+    /// Returns the value to store in a grant for an image. A password has one grantee in the
+    /// server's scope, and a different one in each repository. `self` must be the one in the
+    /// server's scope. The value links the grant to that grantee, so a member can end the grant
+    /// when the server rejects the password, without knowing the password. Returns `None` unless
+    /// `self` is a [`Self::Credentials`].
     #[must_use]
     pub fn as_image_grant_value(self) -> Option<FactValue> {
         match self {
-            Self::Credentials(name) => Some(FactValue::Text(blake3::Hash::from(name).to_string())),
+            Self::Credentials(hash) => Some(FactValue::Text(blake3::Hash::from(hash).to_string())),
             _ => None,
         }
     }
@@ -100,8 +103,8 @@ pub fn credentials_key(secret: &[u8]) -> [u8; 32] {
     blake3::derive_key("darter login v1", secret)
 }
 
-/// A result of [`credentials_key`], with a time at which a member started with its secret. The time
-/// decides which key is the oldest.
+/// A result of [`credentials_key`], with a time at which some member has started with the secret
+/// that the key is derived from. The time decides which key is the oldest.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedCredentialsKey {
     pub(crate) key: [u8; 32],
@@ -114,42 +117,43 @@ impl std::fmt::Debug for UsedCredentialsKey {
     }
 }
 
-/// An authentication scheme with which clients sign in.
+/// The authentication scheme with which a client signs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SignInScheme {
-    /// They do not sign in. In a server's scope, this also stands for clients that have fetched
-    /// their token without the agent.
+    /// The client does not sign in. In a server's scope, this also stands for a client that has
+    /// fetched its token without going through the agent.
     NoSignIn,
-    /// They send their password.
+    /// The client sends its password.
     Basic,
-    /// They fetch a token.
+    /// The client fetches a token.
     Bearer,
 }
 
 /// The thing that a fact is about, within its scope.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
-    /// A grant for the repository. In a server's scope: whether the server accepts the password.
+    /// A grant for the repository. In a server's scope: whether the server accepts the grantee's
+    /// password.
     Access(Grantee),
-    /// A narrower grant, which ends whenever [`Self::Access`] is withdrawn. The text is one of:
+    /// A grant for less than the whole repository, which ends whenever the grantee's
+    /// [`Self::Access`] is withdrawn. The text is one of:
     ///
-    /// - a *class* of a hub's files, which is a group that one grant covers;
-    /// - the path of one such file, which begins with a slash;
+    /// - the name of a *class*, which is a group of a hub's files that one grant covers;
+    /// - the path of one of a hub's files, which begins with a slash;
     /// - [`MANIFESTS_ONLY_CLASS`];
     /// - the digest of an image's manifest.
     NarrowAccess(Grantee, String),
-    /// Whether a client has been served after signing in this way.
+    /// Whether the upstream has served a client that has signed in with this scheme.
     SignIn(SignInScheme),
     /// The repository as image names spell it, such as `docker.io/library/alpine`. It is recorded
-    /// only for *trusted* registries, which are those that the operator has listed in the
-    /// configuration.
+    /// only for trusted registries.
     TrustedRepositoryName,
-    /// A blob that the repository has, with which a client's access can be tested.
+    /// The repository's witness. The fact's value names the blob.
     Witness,
     /// A tag.
     Tag(String),
-    /// A tag, for clients whose `Accept` header is *narrow*: it has no type of index. They may get
-    /// the image of one platform instead.
+    /// A tag, for clients whose `Accept` header lists no media type of a multi-platform index. The
+    /// registry may give them the manifest of one platform instead.
     TagForNoIndexClients(String),
     /// Content that the registry has served as a manifest.
     Manifest(Digest),
@@ -157,10 +161,10 @@ pub enum Subject {
     Blob(Digest),
     /// A hub's branch, tag or commit.
     Revision(String),
-    /// A hub's description of the file with this revision and path.
+    /// A hub's description of one file. The text has the file's revision and path.
     File(String),
-    /// A small response whose body is a blob in the cache, or a text that this node keeps for
-    /// itself, such as the list of outages for its successor. See also [`Self::possession`].
+    /// A small response whose body is a blob in the cache, or one of this node's own records, such
+    /// as the list of outages for its successor. See also [`Self::possession`].
     Document(String),
     /// The text decides the meaning. With a URL, the fact says whether an agent has reached that
     /// token service. With a path, the fact is the *baseline* for probes: the response that a probe
@@ -182,8 +186,8 @@ impl Subject {
     }
 
     /// Returns the subject of the proof that the repository has the bytes of a blob (see
-    /// [`crate::possession`]). It is a [`Self::Document`], because release 0.4.0 could not read a
-    /// message or a file with a further variant.
+    /// [`crate::possession`]). It is a [`Self::Document`], because release 0.4.0 cannot decode a
+    /// message or a file with a new variant of `Subject`.
     #[must_use]
     pub fn possession(blob: Digest) -> Self {
         Self::Document(format!("{POSSESSION}{blob}"))
@@ -197,13 +201,15 @@ impl Subject {
         }
     }
 
-    /// Returns the subject of one page of a hub's listing of the folder `path`.
+    /// Returns the subject of one page of a hub's listing of the folder `path`. `query` comes from
+    /// the query string of the request.
     #[must_use]
     pub fn hub_listing(query: &str, revision: &str, path: &str) -> Self {
         Self::Document(format!("{HUB_LISTING}{query} {revision} {path}"))
     }
 
-    /// Returns the subject of a hub's description of a revision.
+    /// Returns the subject of a hub's description of a revision. `query` comes from the query
+    /// string of the request.
     #[must_use]
     pub fn hub_description(query: &str, revision: &str) -> Self {
         Self::Document(format!("{HUB_DESCRIPTION}{query} {revision}"))
@@ -216,9 +222,9 @@ impl Subject {
     }
 
     /// Returns the subject of the registry's response to a GET of a manifest. A registry's
-    /// vulnerability scanner may refuse the GET while a HEAD still confirms [`Self::Manifest`]. It
-    /// has no variant of its own, because release 0.4.0 could not read a message or a file with
-    /// one.
+    /// vulnerability scanner may refuse the GET while a HEAD still confirms [`Self::Manifest`].
+    /// This subject has no variant of its own, because release 0.4.0 cannot decode a message or a
+    /// file with a new variant.
     #[must_use]
     pub fn manifest_get(manifest: Digest) -> Self {
         Self::RealmOrBaselineOrManifestGet(format!("{MANIFEST_GET_PREFIX}{manifest}"))
@@ -242,7 +248,7 @@ impl Subject {
         }
     }
 
-    /// Returns the credentials, if this subject in `scope` is about a password at a whole server.
+    /// Returns the grantee, if this subject in `scope` says whether a server accepts a password.
     pub fn server_password_grantee(&self, scope: &Scope) -> Option<Grantee> {
         match self {
             Self::Access(grantee @ Grantee::Credentials(_)) if scope.repository.is_empty() => {
@@ -260,16 +266,15 @@ impl Subject {
         }
     }
 
-    /// Returns whether such a fact is copied to the scope's *homes*, the members that rank first
-    /// for the scope by rendezvous hashing. The other facts never change, or are of no use without
-    /// the node that has them.
+    /// Returns whether a fact about this subject is copied to the homes of its scope. The other
+    /// facts never change, or are of no use without the node that has them.
     pub fn is_replicated(&self) -> bool {
         match self {
             Self::TrustedRepositoryName | Self::File(_) => false,
-            // Nodes look for a hub's listing or description while another node is still fetching
-            // it. The scope's first home then asks all members, finds nothing, and reuses that
-            // result for a while. Unless the home is sent the fact, it would go on answering that
-            // nobody has the fact.
+            // A node may look for a hub's listing or description while another node is still
+            // fetching it. The scope's first home then asks all members, finds nothing, and reuses
+            // that result for a while. Unless the home is sent the fact, it would go on answering
+            // that nobody has the fact.
             Self::Document(_) if self.is_hub_metadata() => true,
             Self::Document(_) => self.possessed_blob().is_some(),
             _ => !matches!(self.grantee(), Some(Grantee::Token(_))),
@@ -322,18 +327,17 @@ pub struct SavedResponse {
 
 /// The newest value of a subject, and its newest withdrawal. The later of the two is in force.
 ///
-/// A *withdrawal* says that the upstream no longer serves the subject: it has refused the client,
-/// deleted the content, or blocked a manifest. Facts merge in any order to the same value, unless
-/// two values have the same time. So members need no coordination.
+/// Merging facts gives the same value in any order, unless two different values have the same time.
+/// So members need no coordination.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fact {
     /// The last value, even if it has been withdrawn.
     pub last_value: Option<FactValue>,
-    /// When the upstream first confirmed that value. If the value has changed from A to B and back,
-    /// a member that has merged B before the second A dates A from its return. Other members keep
-    /// the first date.
+    /// When the upstream first confirmed that value. Members may differ here if the value has
+    /// changed from A to B and back to A. A member that has merged B in between has the time of the
+    /// return to A, and the others have the time of the first A.
     pub first_confirmed_at: WallTime,
-    /// When the upstream last confirmed it.
+    /// When the upstream last confirmed that value.
     pub confirmed_at: WallTime,
     /// When the upstream last withdrew a value. The default time means never.
     pub withdrawn_at: WallTime,
@@ -402,7 +406,8 @@ impl Fact {
     }
 
     /// Merges another fact about the same subject. Of two different values, the newer one stays.
-    /// `other` wins a tie, because a node records its own responses in the order of their arrival.
+    /// `other` wins a tie, because a node records the responses that it gets from the upstream in
+    /// the order of their arrival.
     pub(crate) fn merge(&mut self, other: Self) {
         self.withdrawn_at = self.withdrawn_at.max(other.withdrawn_at);
         if self.last_value == other.last_value {
@@ -465,7 +470,7 @@ impl SentFacts {
         self.facts.iter().any(|(_, fact)| !fact.is_empty())
     }
 
-    /// Returns the offset of the sender's clock, given that the sender has sent the facts between
+    /// Returns the offset of the sender's clock. The facts were sent at some time between
     /// `earliest` and `latest` on the receiver's clock. A delay in transit must not count as an
     /// offset, because that would make old facts look new.
     pub(crate) fn sender_clock_offset(&self, earliest: WallTime, latest: WallTime) -> ClockOffset {
@@ -478,9 +483,9 @@ impl SentFacts {
         ClockOffset { behind, ahead }
     }
 
-    /// Moves each withdrawal that is in force forward by the message's apparent age. This is for a
-    /// sender whose clock could not be measured, and assumes that its clock is behind. If that is
-    /// wrong, a withdrawal looks too new, which grants no access.
+    /// Makes each withdrawal that is in force later, by the time from `sent_at` to `now`. This is
+    /// for a sender whose clock could not be measured, and assumes that its clock is behind. If
+    /// that is wrong, a withdrawal looks too new, which is safe because it can only deny access.
     pub(crate) fn favour_withdrawals(&mut self, now: WallTime) {
         for (_, fact) in &mut self.facts {
             if fact.withdrawn_at > fact.confirmed_at {
@@ -513,10 +518,10 @@ pub(crate) struct ClockOffset {
 pub(crate) enum FactPurpose {
     /// It stores them, and replies with what it knew before.
     Store,
-    /// It stores only those that could override a fact which it already has, and rejections of
-    /// passwords. It replies with what it knew before.
+    /// It stores the rejections of passwords, and of the other facts only those that could override
+    /// a fact which it already has. It replies with what it knew before.
     Compare,
-    /// It stores them, compares them with all members, and replies with the result.
+    /// It stores them, sends a `Compare` request to all members, and replies with the merged facts.
     Survey,
 }
 
@@ -548,18 +553,18 @@ mod tests {
         WallTime::default().plus(Duration::from_secs(seconds))
     }
 
-    fn text(text: &str, seconds: u64) -> Fact {
-        Fact::confirmed(FactValue::Text(text.into()), at(seconds))
+    fn fact(text: &str, confirmed_at_seconds: u64) -> Fact {
+        Fact::confirmed(FactValue::Text(text.into()), at(confirmed_at_seconds))
     }
 
     #[test]
     fn the_newest_fact_wins_in_any_order() {
-        let gone = Fact::withdrawn(at(15));
+        let withdrawal = Fact::withdrawn(at(15));
         let cases = [
-            ([text("a", 10), text("b", 20), gone.clone()], Some("b")),
-            ([text("a", 10), text("b", 12), gone.clone()], None),
-            ([text("a", 10), text("a", 15), gone], None),
-            ([text("a", 10), text("b", 20), text("a", 30)], Some("a")),
+            ([fact("a", 10), fact("b", 20), withdrawal.clone()], Some("b")),
+            ([fact("a", 10), fact("b", 12), withdrawal.clone()], None),
+            ([fact("a", 10), fact("a", 15), withdrawal], None),
+            ([fact("a", 10), fact("b", 20), fact("a", 30)], Some("a")),
         ];
         for (facts, expected) in cases {
             for order in [
@@ -582,15 +587,17 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_makes_no_fact_newer_or_older() {
-        for (sent_at, confirmed_at, expected) in
+        // The first two times are seconds on the sender's clock, and the third on the receiver's.
+        let receiver_now = at(1000);
+        for (sent_at, confirmed_at, expected_confirmed_at) in
             [(5000, 4990, 990), (100, 90, 990), (1000, 9000, 999)]
         {
-            let facts = vec![(Subject::TrustedRepositoryName, text("a", confirmed_at))];
+            let facts = vec![(Subject::TrustedRepositoryName, fact("a", confirmed_at))];
             let sent = SentFacts::new(facts, at(sent_at));
-            let offset = sent.sender_clock_offset(at(1000), at(1000));
+            let offset = sent.sender_clock_offset(receiver_now, receiver_now);
             assert_eq!(
-                sent.into_receiver_time(offset, at(1000))[0].1,
-                text("a", expected)
+                sent.into_receiver_time(offset, receiver_now)[0].1,
+                fact("a", expected_confirmed_at)
             );
         }
     }
@@ -598,13 +605,14 @@ mod tests {
     #[test]
     fn a_late_reply_makes_no_fact_newer() {
         let sent = SentFacts::new(
-            vec![(Subject::TrustedRepositoryName, text("a", 990))],
+            vec![(Subject::TrustedRepositoryName, fact("a", 990))],
             at(1000),
         );
-        let offset = sent.sender_clock_offset(at(1000), at(1004));
+        let (asked_at, received_at) = (at(1000), at(1004));
+        let offset = sent.sender_clock_offset(asked_at, received_at);
         assert_eq!(
-            sent.into_receiver_time(offset, at(1004))[0].1,
-            text("a", 990)
+            sent.into_receiver_time(offset, received_at)[0].1,
+            fact("a", 990)
         );
     }
 }

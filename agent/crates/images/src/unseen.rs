@@ -1,11 +1,11 @@
-//! The image names in containerd whose pull the agent has not seen, and when it last asked the
-//! registry to confirm each (see `confirm`). A name's *target* is the digest of the manifest or
-//! index that it points to.
+//! The *unseen* names: those of containerd's images that were pulled without the agent seeing it.
+//! For each, this module records when the agent last asked the registry to confirm the name (see
+//! `confirm`). A name's *target* is the digest of the manifest or index that it points to.
 //!
 //! The names are saved on disk, so that a restart of the agent does not repeat a request that the
-//! registry has refused. Each also has the time at which containerd named the image. If the time of
-//! the confirmation counted instead, an old image would look newly pulled, and would displace the
-//! latest ones that the `keep` setting retains.
+//! registry has refused. Each name also has the time at which containerd assigned it. If the time
+//! of the confirmation counted instead, an old image would look newly pulled, and would displace
+//! newer images where the `keep` setting retains only the latest ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,8 +30,9 @@ const FILE: SavedFile = SavedFile {
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 struct UnseenName {
     target: Digest,
+    /// When containerd gave the name this target.
     named_at: SystemTime,
-    /// The default time means that the registry has never been asked.
+    /// When the registry was last asked to confirm the name. The default time means never.
     asked_at: WallTime,
 }
 
@@ -39,7 +40,7 @@ struct UnseenName {
 pub(crate) struct UnseenPulls {
     directory: PathBuf,
     names: Mutex<BTreeMap<ImageName, UnseenName>>,
-    has_changed: AtomicBool,
+    has_unsaved_changes: AtomicBool,
 }
 
 impl UnseenPulls {
@@ -47,13 +48,13 @@ impl UnseenPulls {
         Self {
             names: Mutex::new(saved::read(FILE, &directory)),
             directory,
-            has_changed: AtomicBool::new(false),
+            has_unsaved_changes: AtomicBool::new(false),
         }
     }
 
-    /// Updates the names from containerd's `images`, which must be sorted latest first. `confirmed`
-    /// has the names for which the facts record a registry's manifest. Such a name is not added,
-    /// but stays if it is already tracked with the same target.
+    /// Updates the names from containerd's `images`, which must be sorted by `named_at`, newest
+    /// first. `confirmed` has the names that a registry has confirmed, according to the facts. Such
+    /// a name is not added, but stays if it is already tracked with the same target.
     pub(crate) fn update(&self, images: &[Image], confirmed: &BTreeSet<ImageName>) {
         let mut names = lock(&self.names);
         let before = std::mem::take(&mut *names);
@@ -71,7 +72,7 @@ impl UnseenPulls {
                 });
             }
         }
-        self.has_changed
+        self.has_unsaved_changes
             .fetch_or(*names != before, Ordering::Relaxed);
     }
 
@@ -81,7 +82,7 @@ impl UnseenPulls {
         (unseen.target == target).then_some(unseen.named_at)
     }
 
-    /// Returns when the registry was last asked for the name. The default time means never.
+    /// Returns when the registry was last asked to confirm the name. The default time means never.
     pub(crate) fn registry_asked_at(&self, name: &ImageName) -> WallTime {
         let asked_at = lock(&self.names).get(name).map(|unseen| unseen.asked_at);
         asked_at.unwrap_or_default()
@@ -90,12 +91,12 @@ impl UnseenPulls {
     pub(crate) fn set_registry_asked_at(&self, name: &ImageName, at: WallTime) {
         if let Some(unseen) = lock(&self.names).get_mut(name) {
             unseen.asked_at = at;
-            self.has_changed.store(true, Ordering::Relaxed);
+            self.has_unsaved_changes.store(true, Ordering::Relaxed);
         }
     }
 
     pub(crate) async fn save(&self) {
-        if !self.has_changed.swap(false, Ordering::Relaxed) {
+        if !self.has_unsaved_changes.swap(false, Ordering::Relaxed) {
             return;
         }
         let names = lock(&self.names).clone();
@@ -108,11 +109,11 @@ impl UnseenPulls {
 /// Returns an image's own name, and a name by digest for each of its manifests, each with its
 /// target.
 pub(crate) fn names_with_digests(image: &Image) -> Vec<(ImageName, Digest)> {
-    let own = image.root().map(|root| (image.name.clone(), root.digest));
+    let by_own_name = image.root().map(|root| (image.name.clone(), root.digest));
     let manifests = image
         .contents
         .iter()
         .filter(|item| item.manifest_type.is_some());
     let manifests = manifests.map(|item| (image.name.with_digest(item.digest), item.digest));
-    own.into_iter().chain(manifests).collect()
+    by_own_name.into_iter().chain(manifests).collect()
 }

@@ -20,26 +20,28 @@ pub struct CredentialProviders {
     config_problem: Option<String>,
 }
 
-/// What a registry's refusal of a provider's password means.
+/// The result of asking the providers for a new password, after a registry has refused one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// The password may have expired, and the provider has this one now.
+    /// The refused password may have expired. The value is the new password, as an `Authorization`.
     Renewed(HeaderValue),
-    /// The password is only seconds old, or the provider returns it again. So the password has not
-    /// expired, and the registry has refused the cloud role behind it.
+    /// The refused password is only seconds old, or the provider returns it again. So the password
+    /// has not expired, and the registry has refused the cloud role behind it.
     NotExpired,
-    /// The provider fails or returns no password, so nothing is known.
+    /// The provider fails or returns no password, so it is unknown whether the refused one has
+    /// expired.
     Unavailable,
 }
 
 impl CredentialProviders {
-    /// Reads the configuration at `config`, a file or a directory. If that fails, the result has no
-    /// providers and a [`Self::problem`]. Blocking.
+    /// Reads the configuration at `config_path`, a file or a directory. `bin_dir` has the
+    /// providers' programs. If the configuration is unusable, the result has no providers and a
+    /// [`Self::problem`]. Blocking.
     #[must_use]
-    pub fn load(config: &Path, bin_dir: &Path) -> Self {
-        match config::read(config, bin_dir) {
-            Ok(plugins) => Self {
-                providers: plugins.into_iter().map(Provider::new).collect(),
+    pub fn load(config_path: &Path, bin_dir: &Path) -> Self {
+        match config::read(config_path, bin_dir) {
+            Ok(provider_configs) => Self {
+                providers: provider_configs.into_iter().map(Provider::new).collect(),
                 config_problem: None,
             },
             Err(error) => {
@@ -63,10 +65,12 @@ impl CredentialProviders {
         self.matching(repository).next().is_some()
     }
 
-    /// Returns a sensitive Basic `Authorization`, which is cached as the provider says. Returns
-    /// `None` if no provider has one, or if the provider fails. A provider may take a minute.
+    /// Returns the password for `repository`, as a Basic `Authorization` that is marked as
+    /// sensitive. It is cached for the duration that the provider has specified. Returns `None` if
+    /// all matching providers fail or have no password. A provider may run for up to a minute.
     pub async fn password(&self, repository: &str) -> Option<HeaderValue> {
-        self.first_password(repository, None).await
+        let refused = None;
+        self.first_password(repository, refused).await
     }
 
     /// Finds out whether `refused`, a password that the registry has just refused, may have
@@ -82,8 +86,9 @@ impl CredentialProviders {
                 None => Renewal::Unavailable,
             }
         };
-        // Each provider then reuses its response briefly, even beyond its cache duration. Otherwise
-        // a registry that goes on refusing could make it run for every request.
+        // After `note_refusal`, a provider's response is reused while it is only seconds old, even
+        // beyond its cache duration. Otherwise a registry that goes on refusing could make the
+        // provider run for every request.
         for provider in self.matching(repository) {
             provider.note_refusal(repository);
         }
@@ -94,8 +99,8 @@ impl CredentialProviders {
     /// next success clears its problem.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let of_provider = || self.providers.iter().find_map(Provider::problem);
-        self.config_problem.clone().or_else(of_provider)
+        let first_provider_problem = || self.providers.iter().find_map(Provider::problem);
+        self.config_problem.clone().or_else(first_provider_problem)
     }
 
     fn matching(&self, repository: &str) -> impl Iterator<Item = &Provider> {
@@ -104,7 +109,7 @@ impl CredentialProviders {
     }
 
     /// Returns the password that the kubelet would try first. A provider whose cached response has
-    /// the password `refused` is run again, unless that response is recent.
+    /// the password `refused` is run again, unless that response is only seconds old.
     async fn first_password(
         &self,
         repository: &str,

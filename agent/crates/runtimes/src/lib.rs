@@ -1,47 +1,64 @@
 //! `darter node configure`: writes the files that make a container runtime pull through the agent.
 //!
-//! There are four steps. `containerd`, `docker` or `crio` plans the files, and refuses if existing
-//! settings would be lost. `probe` checks that the agent works. `record` saves the old contents and
-//! writes the files, so that the change can be undone exactly. `connection` tests whether the
-//! running runtime now uses the agent.
+//! There are four steps. The module `containerd`, `docker` or `crio` plans the files, and refuses
+//! if existing settings would be lost. `probe` checks that the agent works. `record` saves the old
+//! contents and writes the files, so that the change can be undone exactly. `connection` tests
+//! whether the running runtime now uses the agent.
 //!
-//! [`problem`] tells the agent why pulls still bypass it, and `tls` gives the agent the runtime's
-//! CAs. [`pod`] and `unattended` configure the runtime from an init container. They skip the probe,
-//! and when one registry cannot be configured, they still configure the others.
+//! [`problem`] saves the reasons why pulls still do not go through the agent, for the agent's
+//! health checks. `tls` gives the agent the runtime's CAs. [`pod`] and `unattended` configure the
+//! runtime from an init container. They skip the probe, and when one registry cannot be configured,
+//! they still configure the others.
 //!
-//! A *run* is one invocation of this command.
+//! In this crate, a *run* is one invocation of this command.
 //!
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
 pub mod args;
+// Replacements for `print` and `print_error`, whose output the test harness captures.
 #[cfg(test)]
 mod captured;
+// Finds the outbound HTTP proxy through which the runtime reaches registries.
 mod company_proxy;
 mod connection;
 mod containerd;
 mod crio;
+// The content that a plan wants a file to have.
 mod desired;
 mod docker;
+// The paths and the restart command of each kind of containerd installation.
 mod flavour;
+// Finds and reads containerd's `hosts.toml` files.
 mod hosts;
+// The names of registries and the agent's address, as a runtime's files spell them.
 mod names;
 pub mod pod;
 mod probe;
 pub mod problem;
+// Makes the agent the HTTPS proxy of docker or CRI-O.
 mod proxy;
+// Configures the containerd of k3s and RKE2.
 mod rancher;
+// Reads files, with errors that name the file.
 mod read;
 mod record;
+// The instructions for making a runtime reload its files.
 mod restart;
+// Access to the host's file system, which may be mounted at `--root`.
 mod root;
+// Finds the version of the running containerd.
 mod running;
+// The input and the result of planning a runtime's files.
 mod setup;
+// The real pull that `--pull` asks for.
 mod test_pull;
 #[cfg(test)]
 mod tests;
 mod tls;
 mod unattended;
+// Reads a runtime's systemd unit.
 mod unit;
+// Finds the host from which containerd would pull without the agent.
 mod upstream;
 
 use std::collections::BTreeSet;
@@ -65,7 +82,7 @@ pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
 /// Printed when containerd's files have changed and its connection to the agent has been tested.
-/// Only the operator can change the settings that it names, because they need a restart of
+/// This command leaves the tip's settings to the operator, because they need a restart of
 /// containerd.
 const UNPACKING_TIP: &str = "Tip: igzip and containerd's max_concurrent_unpacks shorten pulls \
     further. See \"Faster unpacking\" in docs/runtimes.md.";
@@ -83,7 +100,7 @@ impl<'a> RuntimeSetup<'a> {
             config,
             registries: Vec::new(),
         };
-        setup.registries = registries(&setup)?;
+        setup.registries = registries_to_configure(&setup)?;
         setup.includes_unnamed_registries =
             setup.registries.is_empty() || args.selects_all_registries();
         Ok(setup)
@@ -110,7 +127,7 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let result = match config {
         // An invalid configuration must not prevent an undo.
         config if args.undo => undo(args, config.ok().as_ref()),
-        Ok(config) => connect(args, config).await,
+        Ok(config) => connect_runtime(args, config).await,
         // The configuration may be valid, but refer to files that only root can read.
         Err(problems) if lacks_root_rights => Err(anyhow!("{problems}")),
         Err(problems) => Err(anyhow!("the agent's configuration is invalid\n{problems}")),
@@ -124,22 +141,24 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
 
 fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()> {
     let root = FsRoot::new(&args.root);
-    let done = record::undo(&root, args.runtime)?;
+    let file_outcomes = record::undo(&root, args.runtime)?;
     if let Some(cas_file) = imported_ca_file(args, config) {
         tls::save_imported_cas(&cas_file, args.runtime, Vec::new())?;
     }
     if let Some(config) = config {
         forget_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
     }
-    let _ = print(&report_lines(&root, args.runtime, &done, None).join("\n"));
+    let next_steps = None;
+    let lines = report_lines(&root, args.runtime, &file_outcomes, next_steps);
+    let _ = print(&lines.join("\n"));
     Ok(())
 }
 
-/// Returns the path of the file with the runtime's CAs that the agent trusts too (see `tls`). The
-/// agent looks for that file beside its configuration and in its cache. The cache is chosen if the
-/// configuration lies outside `--root`, because files there may belong to this host's own agent.
-/// Returns `None` if the working directory is unknown, or if the cache is chosen and `config` is
-/// `None`.
+/// Returns the path of the file that lists the imported CAs (see `tls`). The agent looks for that
+/// file beside its configuration file and in its cache directory. The cache is chosen if the
+/// configuration file lies outside `--root`, because the files beside it may then belong to the
+/// agent of the machine on which this command runs. Returns `None` if the working directory is
+/// unknown, or if the cache is chosen and `config` is `None`.
 fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
     let root = FsRoot::new(&args.root);
     let absolute = |path| std::path::absolute(path).ok();
@@ -153,7 +172,7 @@ fn imported_ca_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option
 }
 
 /// Makes the runtime pull through the agent, in the four steps of this crate's overview.
-async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {
+async fn connect_runtime(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {
     let cas_file =
         imported_ca_file(args, Some(&config)).context("the working directory is unknown")?;
     let mut setup = RuntimeSetup::new(args, config)?;
@@ -164,12 +183,12 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
         print_error(&format!("WARNING: {problem}"));
     }
     setup.query_runtime_version().await;
-    let (mut plan, mut record) = prepare(&mut setup).map_err(|error| {
+    let (mut plan, mut record) = plan_changes(&mut setup).map_err(|error| {
         let Some(problem) = error.downcast_ref::<Problem>() else {
             return error;
         };
-        // With `--registry`, this run covers only some registries. Its problem must not replace the
-        // saved problems of the others.
+        // The problem is saved only if this run covers all registries. With `--registry`, it must
+        // not replace the saved problems of the other registries.
         if args.registries.is_empty() || args.selects_all_registries() {
             setup.save_problems(vec![problem.clone()]);
         }
@@ -187,73 +206,77 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     let cas = plan
         .tls
         .cas_to_import(&setup.root, args.runtime, &setup.config);
-    // This is `Some` only if the list of imported CAs has changed.
+    // `earlier_cas` is `Some` only if the list of imported CAs has changed.
     let earlier_cas = tls::import_cas(&cas_file, args.runtime, cas, &mut notes);
-    let changes_runtime = plan.files.iter().any(|file| file.needs_writing);
-    let changes_anything = earlier_cas.is_some() || changes_runtime;
+    let changes_runtime_files = plan.files.iter().any(|file| file.needs_writing);
+    let changes_anything = earlier_cas.is_some() || changes_runtime_files;
     let may_lack_client_certificate = !certificate_warnings.is_empty() && !args.force;
     if changes_anything && args.force {
         print_error("WARNING: --force skips the probe; pulls may fail if the agent does not work");
     } else if changes_anything || args.probe.is_some() || may_lack_client_certificate {
         setup.config = setup.config.reload_files()?;
-        let mut probed = probe::run(&setup, earlier_cas.is_some()).await;
-        if let (Err(error), Some(earlier)) = (&probed, earlier_cas) {
-            if changes_runtime || args.probe.is_some() {
+        let has_new_cas = earlier_cas.is_some();
+        let mut probe_result = probe::run(&setup, has_new_cas).await;
+        if let (Err(error), Some(earlier)) = (&probe_result, earlier_cas) {
+            if changes_runtime_files || args.probe.is_some() {
                 // The command is about to fail, so it puts the earlier CAs back.
                 tls::save_imported_cas(&cas_file, args.runtime, earlier)?;
             } else {
-                // The runtime already uses the agent, so failing here would protect no pull.
+                // The runtime's files already name the agent, so failing here would not keep any
+                // pull away from it.
                 print_error(&format!("WARNING: the probe failed: {error:#}"));
-                probed = Ok(Vec::new());
+                probe_result = Ok(Vec::new());
             }
         }
-        // The runtime reaches registries through an outbound HTTP proxy. The probe may have failed
-        // because the agent lacks that proxy.
-        if let (Err(_), Some(proxy)) = (&probed, company_proxy::find(&setup)) {
+        // If the runtime reaches registries through an outbound HTTP proxy, the probe may have
+        // failed because the agent does not use that proxy.
+        if let (Err(_), Some(proxy)) = (&probe_result, company_proxy::find(&setup)) {
             print_error(&proxy.to_string());
         }
-        let file_servers =
-            probed.context("the probe failed, so nothing was written (--force writes anyway)")?;
-        if !file_servers.is_empty() {
-            // Hosts that are not registries get no files, so the plan is made again without them.
+        let non_registries = probe_result
+            .context("the probe failed, so nothing was written (--force writes anyway)")?;
+        if !non_registries.is_empty() {
+            // The probe has found that these hosts are not registries. They get no files, so the
+            // plan is made again without them.
             setup
                 .registries
-                .retain(|host| !file_servers.iter().any(|(server, _)| server == host));
-            (plan, record) = prepare(&mut setup)?;
+                .retain(|host| !non_registries.iter().any(|(server, _)| server == host));
+            (plan, record) = plan_changes(&mut setup)?;
             plan.notes
-                .extend(file_servers.into_iter().map(|(_, note)| note));
+                .extend(non_registries.into_iter().map(|(_, note)| note));
         }
     }
-    let done = write(&setup, &mut plan, record)?;
+    let file_outcomes = write_files(&setup, &mut plan, record)?;
     for note in notes.iter().chain(&plan.notes) {
         print_error(note);
     }
-    let connection = connection::test(&setup, &plan).await;
-    // After a test, `connection.problems` has all steps that remain. An empty text keeps
-    // `report_lines` from adding the usual one.
-    let next_steps = if connection.is_tested {
+    let connection_test = connection::test(&setup, &plan).await;
+    // If the test has run, the remedies of its problems are all the steps that remain. An empty
+    // text keeps `report_lines` from adding the runtime's usual next step.
+    let next_steps = if connection_test.is_tested {
         Some(String::new())
     } else {
         plan.next_steps
     };
-    let mut lines = report_lines(&setup.root, args.runtime, &done, next_steps);
-    lines.extend(connection.summary);
-    if changes_runtime && connection.is_tested && args.runtime == RuntimeKind::Containerd {
+    let mut lines = report_lines(&setup.root, args.runtime, &file_outcomes, next_steps);
+    lines.extend(connection_test.summary);
+    if changes_runtime_files && connection_test.is_tested && args.runtime == RuntimeKind::Containerd
+    {
         lines.push(UNPACKING_TIP.to_owned());
     }
-    if setup.removes_proxy_drop_in() && connection.is_tested {
+    if setup.removes_proxy_drop_in() && connection_test.is_tested {
         let step = restart::CRIO_RESTART_STEP;
         lines.push(format!(
             "CRI-O keeps the agent as its proxy, and cannot pull private images, until you {step}"
         ));
     }
-    let mut problems = [plan.problems, connection.problems].concat();
-    // The next steps may already give a problem's remedy.
-    let steps = lines.join("\n");
-    let unsaid = problems
+    let mut problems = [plan.problems, connection_test.problems].concat();
+    // A problem is left out if the report already has its remedy.
+    let report = lines.join("\n");
+    let unreported = problems
         .iter()
-        .filter(|problem| !steps.contains(&problem.remedy));
-    lines.extend(unsaid.map(ToString::to_string));
+        .filter(|problem| !report.contains(&problem.remedy));
+    lines.extend(unreported.map(ToString::to_string));
     if !problems.is_empty() {
         lines.push("Afterwards, run this command again to check the result.".to_owned());
     }
@@ -263,10 +286,11 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     test_pull::run(&setup).await
 }
 
-/// Plans the files, and marks those that differ from the disk. Returns the plan with the updated
-/// record of changes. Removes from `setup` the *skipped* registries, which the plan leaves to the
-/// operator with a note. Fails if any other registry cannot be configured to use the agent.
-fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
+/// Plans the files, and sets `needs_writing` for those that differ from the disk. Returns the plan
+/// with the updated record of changes. Removes from `setup` the *skipped* registries, which the
+/// plan leaves to the operator with a note. Fails if any other registry cannot be configured to use
+/// the agent.
+fn plan_changes(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
     let mut plan = plan(setup)?.fail_on_refusal()?;
     setup.registries.retain(|host| !plan.skipped.contains(host));
     let mut record = setup.record.clone();
@@ -276,37 +300,37 @@ fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeR
 
 /// Writes the files of `plan`, and returns the outcome for each of them, and for each file that was
 /// removed.
-fn write(
+fn write_files(
     setup: &RuntimeSetup<'_>,
     plan: &mut RuntimePlan,
     mut record: ChangeRecord,
 ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
     let root = &setup.root;
     let runtime = setup.args.runtime;
-    let mut done = Vec::new();
+    let mut file_outcomes = Vec::new();
     if setup.removes_proxy_drop_in() {
         // An earlier run has made the agent CRI-O's proxy with a systemd drop-in, and
         // `--mirrors-only` now removes it. If that file has been edited, it cannot be removed, and
-        // this fails without restoring any file. A partial undo would leave CRI-O with the proxy
-        // but without the agent's CA, and its pulls would fail.
-        done = record::undo_except(root, runtime, &plan.files)?;
+        // `undo_except` fails without restoring any file. A partial undo would leave CRI-O with the
+        // proxy but without the agent's CA, and its pulls would fail.
+        file_outcomes = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
         record.mark_and_record_changes(root, &mut plan.files)?;
     }
-    // The next run learns from the record that CRI-O is to use only mirrors, so a record is needed
-    // even if no file changes.
+    // A record without the drop-in tells the next run that CRI-O is to use the agent only as a
+    // mirror, and not as its proxy. So a record is saved even if no file changes.
     if setup.args.mirrors_only && !record.exists() {
         record.save(root, runtime)?;
     }
-    done.extend(record.write_changed_files(root, runtime, &plan.files)?);
-    Ok(done)
+    file_outcomes.extend(record.write_changed_files(root, runtime, &plan.files)?);
+    Ok(file_outcomes)
 }
 
 /// Rejects options that belong to another runtime, and then has the runtime's module plan its
 /// files.
 fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let args = setup.args;
-    for (option, given, runtime) in [
+    for (option, is_given, required_runtime) in [
         (
             "--containerd",
             args.containerd.is_some(),
@@ -325,10 +349,10 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         ("--mirrors-only", args.mirrors_only, RuntimeKind::Crio),
         ("--as-proxy", args.as_proxy, RuntimeKind::Crio),
     ] {
-        if given && args.runtime != runtime {
+        if is_given && args.runtime != required_runtime {
             bail!(
                 "{option} requires --runtime {}",
-                args::command_line_name(&runtime)
+                args::command_line_name(&required_runtime)
             );
         }
     }
@@ -342,35 +366,38 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
 }
 
-/// Returns a line for each file in `done` with its outcome, and a last one with `next_steps`.
-/// `None` stands for the runtime's usual next step, and an empty text for no such line.
+/// Returns a line for each file in `file_outcomes` with its outcome, and a last line with
+/// `next_steps`. `None` stands for the runtime's usual next step, and an empty text for no such
+/// line.
 fn report_lines(
     root: &FsRoot,
     runtime: RuntimeKind,
-    done: &[(PathBuf, &str)],
+    file_outcomes: &[(PathBuf, &str)],
     next_steps: Option<String>,
 ) -> Vec<String> {
-    let files: Vec<&Path> = done.iter().map(|(path, _)| path.as_path()).collect();
+    let files: Vec<&Path> = file_outcomes.iter().map(|(path, _)| path.as_path()).collect();
     let mut instructions = match next_steps {
         Some(steps) => steps,
         None => restart::instructions(root, runtime, &files),
     };
     // A runtime reads its certificates at every pull, so a change to them needs no restart.
-    let needs_no_new_restart = done.iter().all(|(path, result)| {
-        *result == "unchanged"
+    let needs_no_new_restart = file_outcomes.iter().all(|(path, outcome)| {
+        *outcome == "unchanged"
             || path.starts_with(docker::CERTS_DIR)
             || path.ends_with(hosts::AGENT_CERT_FILE)
     });
     if needs_no_new_restart && let Some(how) = instructions.strip_prefix(restart::NEXT_STEP_PREFIX)
     {
-        let has_new_certificates = done.iter().any(|(_, result)| *result != "unchanged");
+        let has_new_certificates = file_outcomes
+            .iter()
+            .any(|(_, outcome)| *outcome != "unchanged");
         instructions = if has_new_certificates {
             "new certificates need no restart".to_owned()
         } else {
             format!("if you have not done so already: {how}")
         };
     }
-    let mut lines: Vec<String> = done
+    let mut lines: Vec<String> = file_outcomes
         .iter()
         .map(|(path, result)| format!("{result} {}", path.display()))
         .collect();
@@ -382,7 +409,7 @@ fn report_lines(
 
 /// Returns the registries to configure, without duplicates. They come from the arguments, or else
 /// from the agent's configuration. With `--registry '*'` they come from both.
-fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
+fn registries_to_configure(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
     let RuntimeSetup {
         args, root, config, ..
     } = setup;
@@ -397,16 +424,16 @@ fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
             .ok()
     };
     let intercepted = proxy::intercepted_hosts(config).into_iter();
-    let given = args.registries.iter().filter_map(|choice| match choice {
+    let from_arguments = args.registries.iter().filter_map(|choice| match choice {
         RegistryChoice::One(host) => Some(host.clone()),
         RegistryChoice::All => None,
     });
     let configured: Vec<HostPort> = match args.runtime {
         _ if !args.registries.is_empty() && !args.selects_all_registries() => Vec::new(),
         RuntimeKind::Docker => {
-            let plain = docker::plain_http_registries(root, config, &args.no_proxy)?;
+            let plain_http_hosts = docker::plain_http_registries(root, config, &args.no_proxy)?;
             intercepted
-                .chain(plain.iter().filter_map(|entry| entry.parse().ok()))
+                .chain(plain_http_hosts.iter().filter_map(|entry| entry.parse().ok()))
                 .collect()
         }
         RuntimeKind::Crio => crio::mirrors(config)
@@ -429,7 +456,7 @@ fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
         }
     };
     let mut seen = BTreeSet::new();
-    let found: Vec<_> = given
+    let found: Vec<_> = from_arguments
         .chain(configured)
         .filter(|host| seen.insert(registry_name(host)))
         .collect();

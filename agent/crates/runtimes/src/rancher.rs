@@ -1,14 +1,14 @@
-//! Configures the containerd of k3s and RKE2.
+//! Configures the containerd of k3s and RKE2, which are Rancher's *distributions* of Kubernetes.
 //!
-//! At each start, they regenerate the `hosts.toml` of each registry in `registries.yaml`, and leave
-//! the directories of other registries alone. So a listed registry is configured in
-//! `registries.yaml`, and any other one in its own `hosts.toml` if possible (see
-//! `plan_hosts_file`). See `cleanContainerdHosts` in
+//! At each start, a distribution regenerates the `hosts.toml` of each registry in
+//! `registries.yaml`, and leaves the directories of other registries alone. So a listed registry is
+//! configured in `registries.yaml`, and any other one in its own `hosts.toml` if possible (see
+//! `plan_hosts_file`). For the behaviour of k3s, see `cleanContainerdHosts` in
 //! <https://github.com/k3s-io/k3s/blob/06ea261ce3f10517abfdc3532f5a1c56db06adc2/pkg/agent/containerd/config.go>
 //!
-//! `registries.yaml` belongs to the operator and may have comments, so this module only inserts
-//! lines. The result is parsed again. If it is wrong, the operator is asked to add the lines by
-//! hand.
+//! `registries.yaml` belongs to the operator and may have comments, so this module edits its lines
+//! and does not serialise it anew. The result is parsed again. If it does not have the intended
+//! settings, the operator is asked to add the lines by hand.
 //!
 //! In `registries.yaml`, `mirrors` has an entry per registry, whose *endpoints* are the URLs that
 //! containerd tries in order. `configs` has the TLS settings and credentials of each server.
@@ -37,7 +37,10 @@ use super::upstream::agent_entry;
 const WILDCARD: &str = "*";
 
 /// The default ports at which k3s and RKE2 serve their embedded mirror.
-const SUPERVISOR_PORTS: [u16; 2] = [6443, 9345];
+const EMBEDDED_MIRROR_PORTS: [u16; 2] = [6443, 9345];
+
+/// `HostsConfig::find` searches only the distribution's `certs.d`, and no further directory.
+const NO_FALLBACKS: &[PathBuf] = &[];
 
 /// Returns the path of the `registries.yaml` of a distribution, which is k3s or RKE2.
 pub(super) fn registries_yaml_path(kind: ContainerdFlavour) -> PathBuf {
@@ -54,16 +57,16 @@ pub(super) fn generated_folder(kind: ContainerdFlavour) -> PathBuf {
 }
 
 /// Fails if a registry's generated settings list the distribution's embedded peer-to-peer mirror,
-/// which it always puts first. That mirror is on loopback, and requires the node's client
-/// certificate. k3s has had it since 1.26.13:
+/// which the distribution always puts before all other hosts. That mirror is on loopback, and
+/// requires the node's client certificate. k3s has had such a mirror since 1.26.13:
 /// <https://github.com/k3s-io/docs/blob/116507ceb37fcbd1812c8c12734390d186bbc134/docs/installation/registry-mirror.md>
 pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Problem> {
-    let has_generated =
+    let has_generated_hosts =
         |kind: &ContainerdFlavour| hosts.folder.starts_with(generated_folder(*kind));
     let kinds = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2];
     let Some(kind) = kinds
         .into_iter()
-        .find(has_generated)
+        .find(has_generated_hosts)
         .map(|kind| command_line_name(&kind))
     else {
         return Ok(());
@@ -73,17 +76,17 @@ pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Proble
         else {
             return false;
         };
-        let Some(client) = table.get("client") else {
+        let Some(client_certificate) = table.get("client") else {
             return false;
         };
-        let is_local = server
+        let is_loopback = server
             .host()
             .parse()
             .is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let has_node_certificate = client
+        let has_node_certificate = client_certificate
             .to_string()
             .contains(&format!("client-{kind}-controller"));
-        is_local && (has_node_certificate || SUPERVISOR_PORTS.contains(&server.port()))
+        is_loopback && (has_node_certificate || EMBEDDED_MIRROR_PORTS.contains(&server.port()))
     };
     if !hosts_in_order(&hosts.document).iter().any(is_embedded) {
         return Ok(());
@@ -122,23 +125,24 @@ pub(super) fn plan(
     let mut text = setup.root.read(&path)?.unwrap_or_default();
     let mut plan = RuntimePlan::default();
     let mut listed_in_yaml = Vec::new();
-    let existing = parse_yaml(&path, &text)?;
-    for (host, settings) in existing["configs"].as_object().into_iter().flatten() {
+    let yaml_settings = parse_yaml(&path, &text)?;
+    for (host, server_settings) in yaml_settings["configs"].as_object().into_iter().flatten() {
         plan.tls
-            .add_from_tls_table(host, |key| settings["tls"][key].as_str());
+            .add_from_tls_table(host, |key| server_settings["tls"][key].as_str());
     }
-    let certs = generated_folder(kind).join("certs.d");
+    let certs_folder = generated_folder(kind).join("certs.d");
     for host in registries {
         plan.add_or_refuse(setup, host, |plan| {
-            if let Ok(hosts) = HostsConfig::find(&setup.root, &certs, &[], &registry_name(host)) {
+            let name = registry_name(host);
+            if let Ok(hosts) = HostsConfig::find(&setup.root, &certs_folder, NO_FALLBACKS, &name) {
                 check_no_embedded_mirror(&hosts)?;
             }
-            if let Some(file) = plan_hosts_file(setup, kind, &existing, host)? {
+            if let Some(file) = plan_hosts_file(setup, kind, &yaml_settings, host)? {
                 plan.files.push(file);
                 return Ok(());
             }
-            let changed = with_agent(setup, &path, &text, host, plan)?;
-            let file = DesiredFile::merged(&path, changed, PUBLIC_MODE);
+            let changed_text = with_agent(setup, &path, &text, host, plan)?;
+            let file = DesiredFile::merged(&path, changed_text, PUBLIC_MODE);
             // This fails if the file may not be written, for example because it is a link.
             setup.record.check_may_write(&setup.root, &file)?;
             text = file.text;
@@ -159,7 +163,8 @@ pub(super) fn plan(
         ),
         format!("run {}", kind.restart_command(&setup.root)),
     );
-    // The problem is reported only for those of these registries whose test pull then fails.
+    // The problem is reported only for those registries in `not_in_effect` that later fail the test
+    // of the module `connection`.
     plan.likely_test_failure_causes
         .push(LikelyCause::for_registries(&not_in_effect, problem));
     plan.files
@@ -167,8 +172,8 @@ pub(super) fn plan(
     Ok(plan)
 }
 
-/// Returns the `text` of `registries.yaml` with the agent as a registry's first endpoint. Adds to
-/// `plan` the notes about settings that the agent does not support.
+/// Returns the `text` of `registries.yaml` with the agent as the first endpoint of the registry
+/// `host`. Adds to `plan` the notes about settings that the agent does not support.
 fn with_agent(
     setup: &RuntimeSetup<'_>,
     path: &Path,
@@ -176,7 +181,7 @@ fn with_agent(
     host: &HostPort,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<String> {
-    let url = setup.agent_url();
+    let agent_url = setup.agent_url();
     if let Some(cert) = setup.tls_cert() {
         let at = setup.proxy_address();
         let cert = cert.display();
@@ -194,20 +199,21 @@ fn with_agent(
     let name = registry_name(host);
     let mirrors = mapping(path, settings.get("mirrors"))?;
     let registry_entry = mapping(path, mirrors.get(&name))?;
-    // A new entry replaces the wildcard entry `*` for this registry, so it starts as a copy of the
-    // wildcard's settings.
-    let effective = if registry_entry.is_empty() {
+    // Once this registry has an entry, the wildcard entry `*` no longer applies to it. So a new
+    // entry starts as a copy of the wildcard's settings.
+    let effective_entry = if registry_entry.is_empty() {
         mapping(path, mirrors.get(WILDCARD))?
     } else {
         registry_entry.clone()
     };
     // This is the host that containerd would ask without the agent: the registry, or a mirror of
     // the operator's.
-    let upstream = upstream::find(setup, path, &generated_hosts(&settings, &effective), host)?;
+    let hosts_document = generated_hosts(&settings, &effective_entry);
+    let upstream = upstream::find(setup, path, &hosts_document, host)?;
     // `rewrite` changes the repository names in the requests to all endpoints, including the agent.
     // Those names suit the operator's mirror, but not the registry itself.
     if !upstream.is_operator_mirror
-        && effective
+        && effective_entry
             .get("rewrite")
             .is_some_and(|rewrite| !rewrite.is_null())
     {
@@ -218,27 +224,27 @@ fn with_agent(
         );
     }
     plan.notes.extend(upstream.notes);
-    let mut endpoints = endpoint_urls(&effective);
-    if endpoint_urls(&registry_entry).contains(&url) {
+    let mut endpoints = endpoint_urls(&effective_entry);
+    if endpoint_urls(&registry_entry).contains(&agent_url) {
         return Ok(text.to_owned());
     }
-    endpoints.insert(0, url.clone());
-    let mut entry = effective;
+    endpoints.insert(0, agent_url.clone());
+    let mut entry = effective_entry;
     entry.insert("endpoint".to_owned(), json!(endpoints));
-    let changed = if registry_entry.is_empty() {
-        with_mirror(text, &name, &entry)
+    let changed_text = if registry_entry.is_empty() {
+        with_mirrors_entry(text, &name, &entry)
     } else {
-        with_endpoint(text, &name, &url)
+        with_endpoint(text, &name, &agent_url)
     };
     let lines = render_entry("  ", &name, &entry);
     // The edit of the text is only accepted if it parses to exactly the intended settings.
-    let mut wanted = mapping(path, Some(&settings))?;
+    let mut intended_settings = mapping(path, Some(&settings))?;
     let mut mirrors = mirrors;
     mirrors.insert(name, entry.into());
-    wanted.insert("mirrors".to_owned(), mirrors.into());
-    let wanted = Value::from(wanted);
-    changed
-        .filter(|text| parse_yaml(path, text).is_ok_and(|settings| settings == wanted))
+    intended_settings.insert("mirrors".to_owned(), mirrors.into());
+    let intended_settings = Value::from(intended_settings);
+    changed_text
+        .filter(|text| parse_yaml(path, text).is_ok_and(|settings| settings == intended_settings))
         .with_context(|| {
             format!(
                 "{} cannot be edited automatically. Add the agent there by hand, before other \
@@ -248,31 +254,33 @@ fn with_agent(
         })
 }
 
-/// Returns whether the generated files name the agent for a registry.
+/// Returns whether the distribution has already generated containerd's files with the agent for the
+/// registry `host`.
 fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPort) -> bool {
     let root = &setup.root;
     let folder = generated_folder(kind);
-    let url = setup.agent_url();
-    let hosts = HostsConfig::find(root, &folder.join("certs.d"), &[], &registry_name(host));
+    let agent_url = setup.agent_url();
+    let certs_folder = folder.join("certs.d");
+    let hosts = HostsConfig::find(root, &certs_folder, NO_FALLBACKS, &registry_name(host));
     let config = root.read(&folder.join("config.toml")).ok().flatten();
-    hosts.is_ok_and(|hosts| hosts.document.to_string().contains(&url))
-        || config.is_some_and(|text| text.contains(&url))
+    hosts.is_ok_and(|hosts| hosts.document.to_string().contains(&agent_url))
+        || config.is_some_and(|text| text.contains(&agent_url))
 }
 
-/// Plans the `hosts.toml` of a registry that is not in `registries.yaml`, whose contents are
-/// `settings`. Returns `None` if the registry has to be configured in `registries.yaml` instead: if
-/// it or `*` is listed there, if containerd reads no `hosts.toml`, or if that file exists with
-/// other contents.
+/// Plans a registry's own `hosts.toml`. `settings` is the parsed `registries.yaml`. Returns `None`
+/// if the registry has to be configured in `registries.yaml` instead: if the registry or `*` is
+/// listed there, if containerd reads no `hosts.toml`, or if the `hosts.toml` exists with other
+/// contents.
 fn plan_hosts_file(
     setup: &RuntimeSetup<'_>,
     kind: ContainerdFlavour,
     settings: &Value,
     host: &HostPort,
 ) -> anyhow::Result<Option<DesiredFile>> {
-    let containerd = generated_folder(kind);
+    let folder = generated_folder(kind);
     let has_config_path = setup
         .root
-        .read(&containerd.join("config.toml"))?
+        .read(&folder.join("config.toml"))?
         .is_some_and(|text| text.contains("config_path"));
     let registry_name = registry_name(host);
     let is_listed_under = |key: &str| {
@@ -283,7 +291,7 @@ fn plan_hosts_file(
     if !has_config_path || is_listed_under("mirrors") || is_listed_under("configs") {
         return Ok(None);
     }
-    let path = containerd
+    let path = folder
         .join("certs.d")
         .join(&registry_name)
         .join(HOSTS_FILE);
@@ -308,7 +316,8 @@ fn plan_hosts_file(
     Ok(Some(DesiredFile::wholly_owned(path, text)))
 }
 
-/// Returns a value as a mapping. A missing value counts as empty.
+/// Returns a value as a YAML mapping. A missing value counts as empty. `path` names the file in the
+/// error.
 fn mapping(path: &Path, value: Option<&Value>) -> anyhow::Result<Map<String, Value>> {
     match value {
         None | Some(Value::Null) => Ok(Map::new()),
@@ -332,19 +341,19 @@ fn endpoint_urls(entry: &Map<String, Value>) -> Vec<String> {
         .collect()
 }
 
-/// Returns the `hosts.toml` that k3s generates from an entry of `mirrors`. `config` is the whole
+/// Returns the `hosts.toml` that k3s generates from an entry of `mirrors`. `settings` is the whole
 /// `registries.yaml`.
-fn generated_hosts(config: &Value, entry: &Map<String, Value>) -> DocumentMut {
+fn generated_hosts(settings: &Value, entry: &Map<String, Value>) -> DocumentMut {
     let mut hosts = Table::new();
     for endpoint in endpoint_urls(entry) {
         let mut host = Table::new();
-        let rest = endpoint
+        let without_scheme = endpoint
             .split_once("://")
-            .map_or(endpoint.as_str(), |(_, rest)| rest);
-        let (name, path) = rest.split_once('/').unwrap_or((rest, ""));
+            .map_or(endpoint.as_str(), |(_, without_scheme)| without_scheme);
+        let (authority, path) = without_scheme.split_once('/').unwrap_or((without_scheme, ""));
         // k3s uses a non-standard path verbatim; see its `normalizeEndpointAddress`.
         host.insert("override_path", value(!matches!(path, "" | "v2")));
-        if config["configs"][name]["tls"]["insecure_skip_verify"] == true {
+        if settings["configs"][authority]["tls"]["insecure_skip_verify"] == true {
             host.insert("skip_verify", value(true));
         }
         hosts.insert(&endpoint, Item::Table(host));
@@ -354,7 +363,8 @@ fn generated_hosts(config: &Value, entry: &Map<String, Value>) -> DocumentMut {
     document
 }
 
-/// Renders an entry of `mirrors`. JSON is valid YAML, including its quotes.
+/// Renders an entry of `mirrors`. Settings other than `endpoint` are written as JSON, which is
+/// valid YAML.
 fn render_entry(indent: &str, name: &str, entry: &Map<String, Value>) -> String {
     let mut lines = format!("{indent}\"{name}\":\n{indent}  endpoint:\n");
     for endpoint in endpoint_urls(entry) {
@@ -366,10 +376,10 @@ fn render_entry(indent: &str, name: &str, entry: &Map<String, Value>) -> String 
     lines
 }
 
-/// Inserts a registry at the start of `mirrors`.
-fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
-    let mut existing: Vec<&str> = text.split_inclusive('\n').collect();
-    let Some(mirrors) = existing
+/// Returns `text` with `entry` for the registry `name` at the start of `mirrors`.
+fn with_mirrors_entry(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
+    let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
+    let Some(mirrors_index) = lines
         .iter()
         .position(|line| line.starts_with("mirrors:"))
     else {
@@ -383,41 +393,44 @@ fn with_mirror(text: &str, name: &str, entry: &Map<String, Value>) -> Option<Str
             render_entry("  ", name, entry)
         ));
     };
-    let first = existing
+    let first_entry_line = lines
         .iter()
-        .skip(mirrors + 1)
+        .skip(mirrors_index + 1)
         .find(|line| has_content(line));
-    let indent = match first.map_or("", |line| indentation(line)) {
+    let indent = match first_entry_line.map_or("", |line| indentation(line)) {
         "" => "  ",
         indent => indent,
     };
     let added = render_entry(indent, name, entry);
-    // A key without settings may exist already. It is removed, so that it does not appear twice.
-    let below = existing.iter().skip(mirrors + 1);
-    let mut below = below.take_while(|line| line.starts_with(' ') || !has_content(line));
-    if let Some(at) = below.position(|line| is_key(line, name)) {
-        existing.remove(mirrors + 1 + at);
+    // The registry's key may exist already, without any settings. It is removed, so that it does
+    // not appear twice.
+    let section = lines.iter().skip(mirrors_index + 1);
+    let mut section = section.take_while(|line| line.starts_with(' ') || !has_content(line));
+    if let Some(offset) = section.position(|line| is_key(line, name)) {
+        lines.remove(mirrors_index + 1 + offset);
     }
-    existing.insert(mirrors + 1, &added);
-    Some(existing.concat())
+    lines.insert(mirrors_index + 1, &added);
+    Some(lines.concat())
 }
 
-/// Inserts an endpoint at the start of a registry's list.
+/// Returns `text` with `url` as the first endpoint of the registry `name`, or `None` if the lines
+/// of its `endpoint` list are not found.
 fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
-    let mut existing: Vec<&str> = text.split_inclusive('\n').collect();
+    let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
     // Returns the index of the first line after `start` that has `key`.
     let key_after = |start: usize, key: &str| {
-        (start + 1..existing.len()).find(|index| is_key(existing[*index], key))
+        (start + 1..lines.len()).find(|index| is_key(lines[*index], key))
     };
-    let mirrors = existing
+    let mirrors_index = lines
         .iter()
         .position(|line| line.starts_with("mirrors:"))?;
-    let registry = key_after(mirrors, name)?;
-    let endpoints = key_after(registry, "endpoint")?;
-    let first = (endpoints + 1..existing.len()).find(|index| has_content(existing[*index]))?;
-    let added = format!("{}- \"{url}\"\n", indentation(existing.get(first)?));
-    existing.insert(first, &added);
-    Some(existing.concat())
+    let registry_index = key_after(mirrors_index, name)?;
+    let endpoint_key_index = key_after(registry_index, "endpoint")?;
+    let first_url_index =
+        (endpoint_key_index + 1..lines.len()).find(|index| has_content(lines[*index]))?;
+    let added = format!("{}- \"{url}\"\n", indentation(lines.get(first_url_index)?));
+    lines.insert(first_url_index, &added);
+    Some(lines.concat())
 }
 
 /// Returns whether a line is `key:`, with or without quotes, and has no value.

@@ -1,6 +1,6 @@
-//! Reads and writes the records of midstates in a blob's journal. `midstates` defines their format.
-//! A record has the states of SHA-256 within one piece, and its *slot* is its fixed place in the
-//! journal. A record is *unsaved* while it is only in memory.
+//! Reads and writes the records of midstates in a blob's journal. The module `midstates` defines
+//! their format. A *record* has the encoded midstates of one piece, and its *slot* is its fixed
+//! place in the journal. A record is *unsaved* while it is only in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,27 +22,28 @@ struct WouldBlock;
 impl BlobFiles {
     /// Returns the midstates of a piece. Blocking.
     pub(super) fn midstates(&self, piece: PieceIndex) -> Option<PieceMidstates> {
-        let record = match self.unsaved(piece) {
+        let record = match self.record_in_memory(piece) {
             Some(record) => record,
             None => {
                 let mut record = vec![0; RECORD_BYTES];
                 self.journal
-                    .read_exact_at(&mut record, self.slot(piece))
+                    .read_exact_at(&mut record, self.slot_offset(piece))
                     .ok()?;
                 record
             }
         };
         let proof = self.proof(piece).ok().flatten()?;
-        self.decode(piece, &record, &proof.digest)
+        self.decode_record(piece, &record, &proof.digest)
     }
 
-    /// Returns the midstates of a piece with this digest, if they are in memory.
+    /// Returns the midstates of a piece, if its record is unsaved and was made for a piece with
+    /// `digest`.
     pub(super) fn unsaved_midstates(
         &self,
         piece: PieceIndex,
         digest: &PieceDigest,
     ) -> Option<PieceMidstates> {
-        self.decode(piece, &self.unsaved(piece)?, digest)
+        self.decode_record(piece, &self.record_in_memory(piece)?, digest)
     }
 
     /// Like [`Self::midstates`], but never waits for the disk. `proof` is the piece's proof, if the
@@ -52,27 +53,28 @@ impl BlobFiles {
         piece: PieceIndex,
         proof: Option<PieceProof>,
     ) -> Result<Option<PieceMidstates>, WouldBlock> {
-        let record = self.unsaved(piece).or_else(|| {
+        let record = self.record_in_memory(piece).or_else(|| {
             let mut record = vec![0; RECORD_BYTES];
-            let count = read_without_waiting(&self.journal, &mut record, self.slot(piece))?;
-            // A count of 0 means that the journal ends before the slot, and the zeros then decode
-            // as a missing record. After any other short read, the rest may still be on the disk.
-            [0, RECORD_BYTES].contains(&count).then_some(record)
+            let offset = self.slot_offset(piece);
+            let bytes_read = read_without_waiting(&self.journal, &mut record, offset)?;
+            // If no byte was read, the journal ends before the slot, and the zeros then decode as a
+            // missing record. After any other short read, the rest may still be on the disk.
+            [0, RECORD_BYTES].contains(&bytes_read).then_some(record)
         });
         let proof = proof.or_else(|| self.proof_from_page_cache(piece));
         let (record, proof) = record.zip(proof).ok_or(WouldBlock)?;
-        Ok(self.decode(piece, &record, &proof.digest))
+        Ok(self.decode_record(piece, &record, &proof.digest))
     }
 
-    /// Returns a piece's record from memory, or `None` if the journal has to be read. A piece in
-    /// the write buffer is not on disk yet, so the journal cannot have its record. If memory has
-    /// none either, the result is an empty record, which decodes as missing.
-    fn unsaved(&self, piece: PieceIndex) -> Option<Vec<u8>> {
+    /// Returns a piece's record from memory, or `None` if the journal has to be read. For a piece
+    /// that is still in the write buffer, the journal cannot have a record. If such a piece has no
+    /// unsaved record either, the result is an empty record, which decodes as missing.
+    fn record_in_memory(&self, piece: PieceIndex) -> Option<Vec<u8>> {
         let record = lock(&self.midstates).by_piece.get(&piece).cloned();
         record.or_else(|| self.buffered(piece).map(|_| Vec::new()))
     }
 
-    fn decode(
+    fn decode_record(
         &self,
         piece: PieceIndex,
         record: &[u8],
@@ -82,20 +84,21 @@ impl BlobFiles {
     }
 
     /// Returns the offset of a piece's record in the journal.
-    fn slot(&self, piece: PieceIndex) -> u64 {
+    fn slot_offset(&self, piece: PieceIndex) -> u64 {
         journal::proofs_end(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
     }
 
-    /// Returns all records, in the layout that they have in a journal. Blocking.
+    /// Returns all records, saved or unsaved, in the layout that they have in a journal. Blocking.
     pub(super) fn midstate_slots(&self) -> Vec<u8> {
-        let mut saved = vec![0; self.geometry.pieces() as usize * RECORD_BYTES];
-        let read = self.journal.read_at(&mut saved, self.slot(PieceIndex(0)));
-        saved.truncate(read.unwrap_or(0));
-        lock(&self.midstates).write_into(saved)
+        let mut slots = vec![0; self.geometry.pieces() as usize * RECORD_BYTES];
+        let first_slot_offset = self.slot_offset(PieceIndex(0));
+        let bytes_read = self.journal.read_at(&mut slots, first_slot_offset);
+        slots.truncate(bytes_read.unwrap_or(0));
+        lock(&self.midstates).write_into(slots)
     }
 
-    /// Writes all records to the journal of `copy`, which is a new pair of files for the same blob.
-    /// Blocking.
+    /// Writes all records to the journal of `copy`, which is a new data file and journal for the
+    /// same blob. Blocking.
     pub(super) fn copy_midstates_to(&self, copy: &Self) {
         copy.write_slots(PieceIndex(0), &self.midstate_slots());
     }
@@ -111,8 +114,8 @@ impl BlobFiles {
 
     /// Writes a piece's unsaved record, if it has one, over its slot in the journal. Blocking.
     pub(super) fn save_midstates_of(&self, piece: PieceIndex) -> io::Result<()> {
-        let record = self.unsaved(piece).unwrap_or_default();
-        self.journal.write_all_at(&record, self.slot(piece))
+        let record = self.record_in_memory(piece).unwrap_or_default();
+        self.journal.write_all_at(&record, self.slot_offset(piece))
     }
 
     /// Erases the record of a piece that is about to be dropped. Blocking.
@@ -126,7 +129,7 @@ impl BlobFiles {
     /// Writes consecutive records. A failure is only logged, because a missing record only means
     /// that its piece is hashed again.
     fn write_slots(&self, first: PieceIndex, records: &[u8]) {
-        if let Err(error) = self.journal.write_all_at(records, self.slot(first)) {
+        if let Err(error) = self.journal.write_all_at(records, self.slot_offset(first)) {
             tracing::debug!(task = %self.task, %error, "midstates were not saved");
         }
     }
@@ -138,13 +141,15 @@ impl Blob {
     pub async fn midstates(self: &Arc<Self>, piece: PieceIndex) -> Option<PieceMidstates> {
         self.with_state(|state| state.check_servable_and_touch(piece))
             .ok()?;
-        let in_memory = self.piece_in_memory(piece).map(|cached| *cached.proof());
+        let proof_in_memory = self.piece_in_memory(piece).map(|cached| *cached.proof());
         match self
             .files_if_open()
-            .map(|files| files.try_midstates(piece, in_memory))
+            .map(|files| files.try_midstates(piece, proof_in_memory))
         {
-            Some(Ok(known)) => known,
-            _ if in_memory.is_some() || self.context.disk_latency.hangs() => None,
+            Some(Ok(midstates)) => midstates,
+            // A piece that is in memory can be served without the disk, so its midstates are not
+            // worth a wait.
+            _ if proof_in_memory.is_some() || self.context.disk_latency.hangs() => None,
             _ => {
                 let blob = Arc::clone(self);
                 let read = self
@@ -155,14 +160,13 @@ impl Blob {
         }
     }
 
-    /// Adds the midstates that a reader has computed from this blob, which is a *part* (a slice of
-    /// a large file that is shared as a task of its own), and saves all midstates in the
-    /// background. Does nothing if the blob has changed since `version`, the disk hangs, or the
-    /// store is stopping.
+    /// Adds the midstates that a reader has computed while it hashed this blob, which is a part of
+    /// a large file. Then saves all unsaved records in the background. Does nothing if the blob has
+    /// changed since `version`, the disk hangs, or the store is stopping.
     pub fn add_midstates(
         self: Arc<Self>,
         version: BlobVersion,
-        mut new: BTreeMap<PieceIndex, PieceMidstates>,
+        mut computed: BTreeMap<PieceIndex, PieceMidstates>,
     ) {
         if self.context.disk_latency.hangs() || self.context.stopping.load(Ordering::Relaxed) {
             return;
@@ -171,9 +175,10 @@ impl Blob {
         drop(jobs.spawn_blocking(move || {
             let files = self.files().ok()?;
             // An *unconfirmed* piece has been checked only against the midstates that it arrived
-            // with (see `guarantees`). It keeps them, because its guarantor has signed only those.
-            new.retain(|piece, _| !self.is_digest_unconfirmed(*piece));
-            let proofs = if new.is_empty() {
+            // with (see `guarantees`). Those midstates are not replaced, because the piece's
+            // guarantor has signed only them.
+            computed.retain(|piece, _| !self.is_digest_unconfirmed(*piece));
+            let proofs = if computed.is_empty() {
                 Ok(Vec::new())
             } else {
                 files.proofs()
@@ -182,12 +187,12 @@ impl Blob {
             // Release the blob, so that a slow disk does not keep it from being evicted.
             drop(self);
             for (piece, proof) in proofs {
-                if let Some(midstates) = new.remove(&piece) {
+                if let Some(midstates) = computed.remove(&piece) {
                     lock(&files.midstates).insert(piece, &proof.digest, &midstates);
                 }
             }
-            // A blob with buffered pieces saves its midstates when it is written to the disk and
-            // moved among the complete blobs (see `publish`).
+            // If pieces are still in the write buffer, the records are saved later, when the blob
+            // is written to the disk and stored as complete (see the module `publish`).
             if files.buffered_piece_count() == 0 {
                 files.save_midstates();
             }

@@ -3,7 +3,8 @@
 //! A connection that carried one client's credentials is not reused for another's (security rule
 //! S29), because an upstream or its proxy may tie state to the connection. In the registry
 //! protocol, a token and the password that fetches it authenticate only the request that carries
-//! them, and never its connection. So they do not count as credentials here.
+//! them, and never its connection. So requests that differ only in such a token or password may
+//! share a connection.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,46 +31,47 @@ use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
 
-/// How long a registry may acknowledge nothing during a response that is forwarded to a client
-/// (`Purpose::ReadWithoutFailover`). The client loses the response after that, so the timeout is
-/// long enough for the failover of a network switch. Fetches for the swarm can resume elsewhere, so
-/// they have the shorter [`PULL_ACK_TIMEOUT`].
-const ACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long TCP packets may go unacknowledged on a connection for `Purpose::ReadWithoutFailover`.
+/// The client loses the response after that, so the timeout is long enough for a standby network
+/// switch to take over. Fetches for the swarm can resume elsewhere, so they have
+/// [`SHORT_ACK_TIMEOUT`].
+const LONG_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
 const POOLS_MAX: usize = 64;
 
-/// Idle connections kept per credential and host. It allows for the range requests of a pull that
+/// Idle connections kept per pool and host. The number allows for the range requests of a pull that
 /// end at about the same time.
-const IDLE_MAX: usize = 16;
+const IDLE_CONNECTIONS_MAX: usize = 16;
 
-/// Idle connections kept per credential and host for [`crate::VerbatimHeaders`] requests. S3
-/// clients read many ranges at a time and share a pool.
-const VERBATIM_IDLE_MAX: usize = 128;
+/// Idle connections kept per pool and host for requests with signed headers
+/// (`PoolKey::is_verbatim`). S3 clients read many ranges at a time and share a pool.
+const VERBATIM_IDLE_CONNECTIONS_MAX: usize = 128;
 
 /// Idle timeout of a pooled connection. It covers the gap between two range requests of a pull.
-/// Registries wait 60 s or more, so the agent closes first.
+/// Registries keep an idle connection open for 60 s or more, so the agent closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Read buffer per connection, which also bounds a response's head (security rule S26). Registries
 /// send heads of 1 to 4 KiB.
-const READ_BYTES_MAX: usize = 64 * 1024;
+const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// The most header fields that a response may have (security rule S26).
 const HEADERS_MAX: usize = 100;
 
-/// How long packets for a manifest or a blob may go unacknowledged. A pull can soon try again.
-const PULL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long TCP packets may go unacknowledged on a connection for manifests, tokens, probes, access
+/// checks or pieces. It is short, because such a request can be retried or answered elsewhere.
+const SHORT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The kind of a request, which decides the timeouts of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
-    /// A `GET` or `HEAD` that is forwarded or that a command sends, of any other kind than
-    /// [`Self::ReadWithFailover`].
+    /// A forwarded `GET` or `HEAD` that is not a [`Self::ReadWithFailover`], or one that a `darter`
+    /// command sends.
     ReadWithoutFailover,
-    /// A forwarded request for a manifest, a token or the API root. The cluster can answer these
-    /// during an outage, so the agent must notice the outage before the client gives up; containerd
-    /// waits 30 s.
+    /// A forwarded request for a manifest, a token or the API root (`/v2/`). During an outage,
+    /// these *fail over* to a stale response, so the agent must notice the outage before the client
+    /// gives up; containerd waits 30 s.
     ReadWithFailover,
     /// A request that the module `realm` sends. It goes to a token service, or is the agent's own
     /// request to the upstream, such as a probe of `/v2/`.
@@ -91,7 +93,7 @@ impl Purpose {
             Some(path) if path.is_manifest() || path.resource == Resource::Root => {
                 Self::ReadWithFailover
             }
-            // This parameter marks a request for a token.
+            // A `scope` that names a repository marks a request for a token.
             _ if parameters.any(|parameter| parameter.starts_with("scope=repository")) => {
                 Self::ReadWithFailover
             }
@@ -99,23 +101,25 @@ impl Purpose {
         }
     }
 
-    /// Returns the credentials of a request that its server could tie to the connection.
+    /// Returns the hash of those credentials in `headers` that the server could tie to the
+    /// connection.
     pub(super) fn connection_credentials(
         self,
         url: &Uri,
         mut headers: HeaderMap,
     ) -> CredentialHash {
-        let has_only = |scheme: &str| {
+        let has_only_auth_scheme = |scheme: &str| {
             list_elements(&headers, &AUTHORIZATION).all(|value| value.starts_with(scheme))
         };
         let path = RegistryPath::parse(url.path());
         let is_root = path
             .as_ref()
             .is_some_and(|path| path.resource == Resource::Root);
-        let is_content = path.as_ref().is_some_and(RegistryPath::is_content);
+        let is_manifest_or_blob = path.as_ref().is_some_and(RegistryPath::is_content);
         // A password at the API root (`/v2/`) goes to the registry itself, and fetches no token.
-        let requests_token = self == Self::TokenOrProbe && !is_root && has_only("basic ");
-        let uses_token = is_content && has_only("bearer ");
+        let requests_token =
+            self == Self::TokenOrProbe && !is_root && has_only_auth_scheme("basic ");
+        let uses_token = is_manifest_or_blob && has_only_auth_scheme("bearer ");
         if requests_token || uses_token {
             headers.remove(AUTHORIZATION);
         }
@@ -128,8 +132,9 @@ impl Purpose {
 pub(super) struct PoolKey {
     pub(super) credentials: CredentialHash,
     pub(super) purpose: Purpose,
-    /// The private CA of the registry that redirected here, or else that of the server itself.
-    /// Connections verified with it are not shared with other registries.
+    /// The private CA of the registry that has sent the request on to this server, by a redirect or
+    /// a challenge, or else that of the server itself. Connections verified with it are not shared
+    /// with other registries.
     pub(super) ca: Option<PrivateCa>,
     /// Set if the connections may present a client certificate.
     pub(super) certificate: Option<CertificateId>,
@@ -152,8 +157,9 @@ impl ClientPool {
         egress: &Arc<Egress>,
         mut key: PoolKey,
     ) -> Client<Connector, UpstreamRequestBody> {
-        // An image pull requests its token, manifest and blobs in turn, so these share a pool and
-        // can reuse one connection. The three purposes have the same timeout.
+        // An image pull requests its token, manifest and blobs one after the other. These requests
+        // have three different purposes with the same timeout, so they are put in one pool and can
+        // reuse one connection.
         if matches!(
             key.purpose,
             Purpose::ReadWithFailover | Purpose::TokenOrProbe
@@ -166,11 +172,11 @@ impl ClientPool {
                 .pool_timer(TokioTimer::new())
                 .pool_idle_timeout(IDLE_TIMEOUT)
                 .pool_max_idle_per_host(if key.is_verbatim {
-                    VERBATIM_IDLE_MAX
+                    VERBATIM_IDLE_CONNECTIONS_MAX
                 } else {
-                    IDLE_MAX
+                    IDLE_CONNECTIONS_MAX
                 })
-                .http1_max_buf_size(READ_BYTES_MAX)
+                .http1_max_buf_size(READ_BUFFER_BYTES_MAX)
                 .http1_max_headers(HEADERS_MAX)
                 .build(Connector {
                     egress: egress.clone(),
@@ -181,7 +187,8 @@ impl ClientPool {
     }
 }
 
-/// Runs connections in the pool's own set, so that none outlives the pool.
+/// Spawns each connection's Tokio task in `ClientPool::connections`, so that none outlives the
+/// `ClientPool`.
 #[derive(Clone)]
 struct PoolExecutor(Weak<Mutex<JoinSet<()>>>);
 
@@ -191,12 +198,12 @@ where
     F::Output: Send,
 {
     fn execute(&self, connection: F) {
-        // If the pool is gone, drop the connection and fail its request.
+        // If the `ClientPool` is gone, the connection is dropped, which fails its request.
         let Some(connections) = self.0.upgrade() else {
             return;
         };
         let mut connections = lock(&connections);
-        // The set keeps finished tasks until they are joined.
+        // The set keeps finished Tokio tasks until they are joined.
         while connections.try_join_next().is_some() {}
         connections.spawn(async {
             connection.await;
@@ -224,17 +231,19 @@ impl tower_service::Service<Uri> for Connector {
         let Self { egress, key } = self.clone();
         Box::pin(async move {
             let ack_timeout = match key.purpose {
-                Purpose::ReadWithoutFailover => Some(ACK_TIMEOUT),
+                Purpose::ReadWithoutFailover => Some(LONG_ACK_TIMEOUT),
                 Purpose::Upload => None,
                 Purpose::ReadWithFailover
                 | Purpose::TokenOrProbe
-                | Purpose::ContentOrAccessCheck => Some(PULL_ACK_TIMEOUT),
+                | Purpose::ContentOrAccessCheck => Some(SHORT_ACK_TIMEOUT),
             };
+            let may_present_certificate = key.certificate.is_some();
             let stream = egress
-                .connect(&uri, key.ca, key.certificate.is_some())
+                .connect(&uri, key.ca, may_present_certificate)
                 .await?;
-            if let Some(Err(error)) = ack_timeout.map(|max| stream.set_ack_timeout(max)) {
-                // The response's own timeout still applies.
+            if let Some(Err(error)) = ack_timeout.map(|timeout| stream.set_ack_timeout(timeout)) {
+                // The connection is used anyway, because the wait for a response has a separate
+                // timeout.
                 tracing::debug!(
                     %error,
                     "cannot set TCP timeouts; a lost registry will be detected late"
@@ -250,10 +259,11 @@ mod tests {
     use super::Purpose;
 
     #[test]
-    fn only_requests_that_the_cluster_can_answer_give_up_early() {
+    fn only_reads_of_the_api_root_manifests_and_tokens_can_fail_over() {
         for (path, purpose) in [
             ("/v2/", Purpose::ReadWithFailover),
             ("/v2/team/app/manifests/1.2", Purpose::ReadWithFailover),
+            // This is a blob in a repository with the name `manifests`.
             (
                 "/v2/manifests/blobs/sha256:ab",
                 Purpose::ReadWithoutFailover,

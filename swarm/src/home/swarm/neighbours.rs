@@ -1,4 +1,4 @@
-//! Chooses a member's neighbours and decides when to resend the full list.
+//! Chooses a member's neighbours and decides when to send it the full list of them.
 
 use std::time::Instant;
 
@@ -10,48 +10,52 @@ use crate::home::introductions::{DEGREE, DEGREE_MAX, NEWCOMER_DEGREE};
 use crate::times;
 
 impl Swarm {
-    /// Introduces `from` to more members and returns them. Once per `times::TIMEOUT`, returns all
-    /// its neighbours, in case it has lost one. A member is left out if `from` or several others
-    /// have complained about it (`blame`). Otherwise `from` would request pieces from that member.
+    /// Introduces `caller` to more members and returns them. Once per `times::TIMEOUT`, returns all
+    /// its neighbours instead, in case it has forgotten one. A member is left out if `caller` or
+    /// enough other members have complained about it (see the module `blame`), so that `caller`
+    /// requests no pieces from it.
     pub(super) fn introduce(
         &mut self,
-        from: NodeId,
+        caller: NodeId,
         now: Instant,
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
-        let distrusted = self.members_hidden_from(from, now);
+        let hidden = self.members_hidden_from(caller, now);
         // A member that has only just registered with a large swarm gets fewer neighbours. Members
         // that start at the same time will register soon, and are then introduced to this member.
-        // `SILENCE` is used only for its length.
+        // `SILENCE` merely has a suitable duration here, and no member needs to be silent.
         let registered_at = self
             .members
-            .get(&from)
+            .get(&caller)
             .and_then(|member| member.registered_at);
         let is_newcomer = registered_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
         let degree = if is_newcomer { NEWCOMER_DEGREE } else { DEGREE };
-        let mut neighbours = self.introductions.introduce(from, degree, &distrusted, rng);
+        let mut neighbours = self.introductions.introduce(caller, degree, &hidden, rng);
         // The full list is sent only now and then, because neighbour ids make up most of the
         // traffic of a home with thousands of members.
-        if let Some(member) = self.members.get_mut(&from)
+        if let Some(member) = self.members.get_mut(&caller)
             && member
                 .neighbours_sent_at
                 .is_none_or(|at| now.saturating_duration_since(at) >= times::TIMEOUT)
         {
             member.neighbours_sent_at = Some(now);
-            neighbours = self.introductions.neighbours_of(from, &distrusted);
+            neighbours = self.introductions.neighbours_of(caller, &hidden);
         }
-        // While members disagree about the membership, a task has several homes (`bridge`). `from`
-        // also gets some members of the other homes, so that pieces pass between the groups.
-        let registered = |node: &NodeId| {
+        // While members disagree about the membership, several of them act as the task's home at
+        // once (see the module `bridge`). `caller` also gets some members that have registered with
+        // the other homes, so that pieces pass between the groups. A registration from before this
+        // process last stalled does not count, because the member may have moved to another home
+        // during the stall.
+        let has_registered_here = |node: &NodeId| {
             self.members
                 .get(node)
                 .is_some_and(|member| member.has_registered_since_stall)
         };
         neighbours
-            .extend(self.other_homes.members_to_introduce(from, |node| {
-                !registered(node) && !distrusted.contains(node)
+            .extend(self.other_homes.members_to_introduce(caller, |node| {
+                !has_registered_here(node) && !hidden.contains(node)
             }));
         neighbours
     }

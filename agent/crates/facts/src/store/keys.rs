@@ -3,7 +3,7 @@
 //! Facts identify credentials by a hash under a *credentials key*, which is derived from the
 //! secret. That hash cannot be recomputed under a new key without the password. Members therefore
 //! remember the credentials keys of former secrets, and pass them on to members that are new or
-//! were away. Such a key only finds facts, and authenticates nobody.
+//! were away. Such a key only serves to look facts up, and authenticates nobody.
 //!
 //! The file `keys` in the cache directory has the credentials keys, encrypted under each of the
 //! configured secrets, so that the directory alone does not let anybody test a guessed password.
@@ -37,16 +37,16 @@ const FILE: SavedFile = SavedFile {
 };
 
 /// The keys of the present secret and of twelve former ones are kept. The number is limited because
-/// an outage looks a client's credentials up under every key, and so fetches more facts with each.
-/// Beyond the limit the oldest key is forgotten, and the grants that are recorded only under that
-/// key can no longer be found.
+/// during an outage the agent looks a client's credentials up under every key, so each key means
+/// more facts to fetch. Beyond the limit the oldest key is forgotten, and the grants that are
+/// recorded only under that key can no longer be found.
 const CREDENTIALS_KEYS_MAX: usize = 13;
 
-/// The number of *followers* to which each member sends the keys. They are the members that come
-/// after it in the order of IDs.
-const FOLLOWERS: usize = 4;
+/// The number of a member's *followers*: the members that come after it in the order of IDs. It
+/// sends them the credentials keys of former secrets.
+const FOLLOWER_COUNT: usize = 4;
 
-/// How long a follower has to confirm the keys, and the delay before they are sent again.
+/// How long a follower has to acknowledge the keys, and the delay before they are sent again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A nonce and a ciphertext.
@@ -54,42 +54,45 @@ type SealedKeys = ([u8; NONCE_LEN], Vec<u8>);
 
 #[derive(Serialize, Deserialize)]
 struct KeyFile {
+    /// The node's own key, which is not encrypted.
     own: [u8; 32],
+    /// The whole list of credentials keys, encrypted once under each configured secret.
     credentials_keys: Vec<SealedKeys>,
 }
 
 /// This node's own key, and the credentials keys of the secrets that its cluster has used.
 pub struct KeysOutlastingRotation {
-    own: [u8; 32],
-    /// The credentials keys: that of the present secret first, and then the others, newest first.
-    used: watch::Sender<Vec<UsedCredentialsKey>>,
+    own_key: [u8; 32],
+    /// The key of the present secret comes first, and then the others, newest first.
+    credentials_keys: watch::Sender<Vec<UsedCredentialsKey>>,
     secrets: Vec<Redacted<Vec<u8>>>,
     /// `None` keeps the keys in memory only.
     directory: Option<PathBuf>,
 }
 
 impl KeysOutlastingRotation {
-    /// Returns a random own key and no credentials keys, which are never saved.
+    /// Returns keys that are never saved: a random own key, and at first no credentials keys.
     pub(super) fn unsaved() -> Self {
         Self {
-            own: rand::random(),
-            used: watch::Sender::default(),
+            own_key: rand::random(),
+            credentials_keys: watch::Sender::default(),
             secrets: Vec::new(),
             directory: None,
         }
     }
 
-    /// Reads the file in `directory`, and writes it again for `secrets`. Blocking.
+    /// Reads the file in `directory`, and writes it back encrypted under `secrets`. Blocking.
     pub fn open(directory: &Path, secrets: &[Redacted<Vec<u8>>]) -> Self {
         let file: Option<KeyFile> = saved::read(FILE, directory);
         let keys = Self {
-            own: file.as_ref().map_or_else(rand::random, |file| file.own),
-            used: watch::Sender::default(),
+            own_key: file.as_ref().map_or_else(rand::random, |file| file.own),
+            credentials_keys: watch::Sender::default(),
             secrets: secrets.to_vec(),
             directory: Some(directory.to_owned()),
         };
-        let mut copies = file.iter().flat_map(|file| &file.credentials_keys);
-        let stored = copies.find_map(|copy| secrets.iter().find_map(|secret| unseal(secret, copy)));
+        let mut sealed_lists = file.iter().flat_map(|file| &file.credentials_keys);
+        let stored = sealed_lists
+            .find_map(|sealed| secrets.iter().find_map(|secret| unseal(secret, sealed)));
         // Only the first secret's key is added. A further secret may be the one that the rotation
         // is about to introduce. Keys are passed on to other members, and that secret's key must
         // not reach a member that has only the present secret.
@@ -110,42 +113,44 @@ impl KeysOutlastingRotation {
     /// Returns the key that only this node has.
     #[must_use]
     pub fn own_key(&self) -> &[u8; 32] {
-        &self.own
+        &self.own_key
     }
 
     /// Returns the keys under which credentials may have been recorded.
     #[must_use]
     pub fn credentials_keys(&self) -> Vec<[u8; 32]> {
-        self.used.borrow().iter().map(|used| used.key).collect()
+        let keys = self.credentials_keys.borrow();
+        keys.iter().map(|used| used.key).collect()
     }
 
     /// Adds the keys that are new to this node.
     pub fn learn(&self, keys: Vec<UsedCredentialsKey>) {
-        self.used.send_if_modified(|used| {
-            let before = used.clone();
-            // `open` passes the key of the present secret besides a full list of stored keys.
-            for mut new in keys.into_iter().take(CREDENTIALS_KEYS_MAX + 1) {
-                if used.iter().all(|known| known.key != new.key) {
-                    new.used_at = new.used_at.min(WallTime::now());
-                    used.push(new);
+        self.credentials_keys.send_if_modified(|known_keys| {
+            let before = known_keys.clone();
+            // The limit is one higher, because `Self::open` passes the key of the present secret in
+            // addition to a full list of stored keys.
+            for mut candidate in keys.into_iter().take(CREDENTIALS_KEYS_MAX + 1) {
+                if known_keys.iter().all(|known| known.key != candidate.key) {
+                    candidate.used_at = candidate.used_at.min(WallTime::now());
+                    known_keys.push(candidate);
                 }
             }
             // The key of the present secret sorts first, so it is never forgotten.
-            used.sort_by_key(|key| (!self.is_of_present_secret(key), Reverse(key.used_at)));
-            used.truncate(CREDENTIALS_KEYS_MAX);
-            *used != before
+            known_keys.sort_by_key(|key| (!self.is_of_present_secret(key), Reverse(key.used_at)));
+            known_keys.truncate(CREDENTIALS_KEYS_MAX);
+            *known_keys != before
         });
     }
 
     /// Saves the keys that this node learns, and passes those of former secrets on to its
     /// followers. Never returns.
     pub async fn save_and_share_former_keys(&self, members: &MemberClient) {
-        let mut changes = self.used.subscribe();
+        let mut changes = self.credentials_keys.subscribe();
         loop {
             let mut former = changes.borrow_and_update().clone();
             former.retain(|key| !self.is_of_present_secret(key));
             if former.is_empty() {
-                // The sender lives as long as `self`.
+                // This cannot fail, because `self` owns the sending end of the channel.
                 let _ = changes.changed().await;
                 continue;
             }
@@ -159,39 +164,39 @@ impl KeysOutlastingRotation {
         }
     }
 
-    fn is_of_present_secret(&self, used: &UsedCredentialsKey) -> bool {
+    fn is_of_present_secret(&self, candidate: &UsedCredentialsKey) -> bool {
         self.secrets
             .first()
             .map(|secret| credentials_key(secret.expose()))
-            == Some(used.key)
+            == Some(candidate.key)
     }
 
-    /// Returns the file's content, with one encrypted copy of the credentials keys for each
-    /// configured secret.
+    /// Returns the content of the file.
     fn encode(&self) -> Vec<u8> {
-        let used = self.used.borrow();
-        let copies = self.secrets.iter().filter_map(|secret| seal(secret, &used));
+        let keys = self.credentials_keys.borrow();
+        let sealed_lists = self.secrets.iter().filter_map(|secret| seal(secret, &keys));
         let file = KeyFile {
-            own: self.own,
-            credentials_keys: copies.collect(),
+            own: self.own_key,
+            credentials_keys: sealed_lists.collect(),
         };
-        // `open` decodes an `Option`. Encoding plain data into a `Vec` cannot fail.
+        // `Self::open` reads the file as an `Option<KeyFile>`. Encoding plain data into a `Vec`
+        // cannot fail.
         postcard::to_stdvec(&Some(file)).unwrap_or_default()
     }
 }
 
-/// Sends `keys` to each follower until it has confirmed them. Never returns.
+/// Sends `keys` to each follower until it has acknowledged them. Never returns.
 async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>) {
     let mut informed = BTreeSet::new();
     loop {
-        let known = members
+        let current_followers = members
             .roster()
             .map(|roster| followers(&roster))
             .unwrap_or_default();
-        informed.retain(|id| known.iter().any(|member| member.id == *id));
-        let mut due = known.clone();
-        due.retain(|member| !informed.contains(&member.id));
-        let requests = due.into_iter().map(|member| {
+        informed.retain(|id| current_followers.iter().any(|member| member.id == *id));
+        let mut uninformed = current_followers.clone();
+        uninformed.retain(|member| !informed.contains(&member.id));
+        let requests = uninformed.into_iter().map(|member| {
             let reply = members.ask_yes_or_no(member, MemberRequest::LoginKeys(keys.clone()));
             async move {
                 timeout(RETRY_INTERVAL, reply)
@@ -202,17 +207,17 @@ async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>)
         });
         informed.extend(join_all(requests).await.into_iter().flatten());
         tokio::select! {
-            () = members.wait_until(|roster| followers(roster) != known) => {}
-            () = sleep(RETRY_INTERVAL), if informed.len() < known.len() => {}
+            () = members.wait_until(|roster| followers(roster) != current_followers) => {}
+            () = sleep(RETRY_INTERVAL), if informed.len() < current_followers.len() => {}
         }
     }
 }
 
-/// Returns the [`FOLLOWERS`] members after this node in the order of IDs, which wraps around.
+/// Returns the [`FOLLOWER_COUNT`] members after this node in the order of IDs, which wraps around.
 fn followers(roster: &Roster) -> Vec<Member> {
-    let after = roster.other_members.range(roster.me.id..);
-    let around = after.chain(roster.other_members.range(..roster.me.id));
-    around.take(FOLLOWERS).map(|(_, member)| *member).collect()
+    let higher_ids = roster.other_members.range(roster.me.id..);
+    let ring = higher_ids.chain(roster.other_members.range(..roster.me.id));
+    ring.take(FOLLOWER_COUNT).map(|(_, member)| *member).collect()
 }
 
 fn warn_if_unsaved(result: std::io::Result<()>) {
@@ -222,16 +227,16 @@ fn warn_if_unsaved(result: std::io::Result<()>) {
 }
 
 fn seal(secret: &Redacted<Vec<u8>>, keys: &[UsedCredentialsKey]) -> Option<SealedKeys> {
-    let mut text = postcard::to_stdvec(keys).ok()?;
-    let nonce = file_key(secret)?.seal_in_place_append_tag(Aad::empty(), &mut text);
-    Some((*nonce.ok()?.as_ref(), text))
+    let mut buffer = postcard::to_stdvec(keys).ok()?;
+    let nonce = file_key(secret)?.seal_in_place_append_tag(Aad::empty(), &mut buffer);
+    Some((*nonce.ok()?.as_ref(), buffer))
 }
 
 fn unseal(secret: &Redacted<Vec<u8>>, sealed: &SealedKeys) -> Option<Vec<UsedCredentialsKey>> {
-    let (nonce, mut text) = sealed.clone();
+    let (nonce, mut ciphertext) = sealed.clone();
     let nonce = Nonce::assume_unique_for_key(nonce);
-    let text = file_key(secret)?.open_in_place(nonce, Aad::empty(), &mut text);
-    postcard::from_bytes(text.ok()?).ok()
+    let plaintext = file_key(secret)?.open_in_place(nonce, Aad::empty(), &mut ciphertext);
+    postcard::from_bytes(plaintext.ok()?).ok()
 }
 
 fn file_key(secret: &Redacted<Vec<u8>>) -> Option<RandomizedNonceKey> {
@@ -247,11 +252,12 @@ mod tests {
     #[test]
     fn the_newest_keys_are_kept_and_only_a_configured_secret_opens_them() {
         let directory = tempfile::tempdir().unwrap();
+        // Each byte stands for one secret.
         let open = |secrets: &[u8]| {
             let secrets = Vec::from_iter(secrets.iter().map(|byte| Redacted::new(vec![*byte])));
             KeysOutlastingRotation::open(directory.path(), &secrets)
         };
-        let own = *open(&[0]).own_key();
+        let own_key = *open(&[0]).own_key();
         assert_eq!(open(&[0, 1]).credentials_keys(), [credentials_key(&[0])]);
         for old in 0..13 {
             open(&[old + 1, old]);
@@ -259,8 +265,9 @@ mod tests {
         let newest = Vec::from_iter((1..=13).rev().map(|byte| credentials_key(&[byte])));
         assert_eq!(open(&[13]).credentials_keys(), newest);
 
-        let outdated = open(&[12]);
-        assert_eq!(outdated.credentials_keys(), [credentials_key(&[12])]);
-        assert_eq!(*outdated.own_key(), own);
+        // The file is now encrypted only under secret 13.
+        let with_former_secret = open(&[12]);
+        assert_eq!(with_former_secret.credentials_keys(), [credentials_key(&[12])]);
+        assert_eq!(*with_former_secret.own_key(), own_key);
     }
 }

@@ -1,9 +1,8 @@
-//! The node's own credentials: its client certificate, its identity at a cloud, and the password
-//! that containerd has as a header in a `hosts.toml`.
+//! The node's own credentials: its client certificate, the node identity, and a registry's password
+//! that a `hosts.toml` makes containerd send as a header.
 //!
 //! containerd sends that header to whoever listens on the agent's port, and to token services too.
-//! So the password is *sealed*: it is encrypted so that only an agent can read it, and is valid
-//! only for the one server that it belongs to.
+//! So the password is sealed, and an agent uses it only for the one server that it was sealed for.
 
 use std::sync::Arc;
 
@@ -27,7 +26,7 @@ use crate::settings::ProxySettings;
 /// The start of an `Authorization` that holds a sealed password.
 pub const SEALED_PASSWORD_PREFIX: &str = "DarterSealed ";
 
-/// Seals a node's passwords for the agents that have these settings.
+/// Seals a node's passwords for the agents whose `ProxySettings` it was created from.
 pub struct PasswordSealer {
     mirror: Mirror,
     /// The keys with which an agent seals URLs, tokens and passwords.
@@ -38,7 +37,7 @@ impl PasswordSealer {
     /// Returns a sealer that uses the first of the cluster's secrets.
     ///
     /// # Errors
-    /// If a registry of the mirror is invalid.
+    /// If `settings.mirror` has an invalid address of a registry.
     pub fn new(settings: &ProxySettings) -> Result<Self, ServerError> {
         Ok(Self {
             mirror: Mirror::new(&settings.mirror)?,
@@ -57,12 +56,16 @@ impl PasswordSealer {
         let uri = format!("/v2/?{NS_PARAMETER_PREFIX}{registry}")
             .parse()
             .ok()?;
-        let request = self.mirror.resolve(&uri, Quirks::default(), None).ok()?;
+        let mirror_port_registry = None;
+        let request = self
+            .mirror
+            .resolve(&uri, Quirks::default(), mirror_port_registry)
+            .ok()?;
         Server::from_url(&request.contacted_url).ok()
     }
 
-    /// Returns the `Authorization` that stands for a Basic `password` at `server`, and nowhere
-    /// else.
+    /// Returns the `Authorization` that has `password` sealed for `server`. `password` is itself a
+    /// Basic `Authorization`.
     #[must_use]
     pub fn seal(&self, server: &Server, password: &HeaderValue) -> Option<String> {
         let sealed = self.keys.seal_node_password(server, password)?;
@@ -78,18 +81,18 @@ pub(super) fn take_sealed_password(headers: &mut HeaderMap) -> Option<String> {
             .starts_with(SEALED_PASSWORD_PREFIX.as_bytes())
     };
     let values = headers.get_all(AUTHORIZATION);
-    let first = values.iter().find(|value| is_sealed(value))?.clone();
-    let others: Vec<_> = values
+    let first_sealed = values.iter().find(|value| is_sealed(value))?.clone();
+    let unsealed_values: Vec<_> = values
         .iter()
         .filter(|value| !is_sealed(value))
         .cloned()
         .collect();
     headers.remove(AUTHORIZATION);
-    for value in others {
+    for value in unsealed_values {
         headers.append(AUTHORIZATION, value);
     }
     Some(
-        first
+        first_sealed
             .to_str()
             .ok()?
             .strip_prefix(SEALED_PASSWORD_PREFIX)?
@@ -129,29 +132,31 @@ pub(super) fn identity(
         return None;
     };
     // The password goes only to the registry in the image's name, and never to a pull-through
-    // cache. A client cannot have it sent without TLS; only the operator's setting `insecure_http`
-    // can. `is_same_server` applies that setting to both URLs.
+    // cache. It is sent without TLS only if the operator has set `insecure_http`, and not because a
+    // client asks for `http://`. So the request must go to the same server as the registry's
+    // `https://` URL does, once `is_same_server` has applied that setting to both.
     let registry = &client_request.contacted_server;
-    let with_tls = Server::https(&registry.authority()).ok()?.url("/")?;
-    let is_safe = *registry == client_request.named_server
-        && upstream.is_same_server(client_request.url(), &with_tls)
+    let https_url = Server::https(&registry.authority()).ok()?.url("/")?;
+    let may_receive_password = *registry == client_request.named_server
+        && upstream.is_same_server(client_request.url(), &https_url)
         && client_request.url().query().is_none();
     // A request is *anonymized* if the agent has removed the client's credentials from it, because
     // they are meant for another server.
-    if !is_safe || !client_request.is_read() || client_request.is_anonymized() {
+    if !may_receive_password || !client_request.is_read() || client_request.is_anonymized() {
         return None;
     }
     let name = ImageName::from_registry_path(&registry.authority(), path)?;
     NodeIdentity::for_repository(providers, name.qualified_repository())
 }
 
-/// Returns whether a request may use the node's client certificate and its identity. Only a client
-/// on the node may, or the agent itself. A request to an endpoint, such as `/hf`, never may,
-/// because pods share the endpoints. Nor may a request that has passed a gateway, which is a
-/// reverse proxy in front of the agent.
+/// Returns whether a request may use the node's client certificate and the node identity. Only a
+/// client on the node may, or the agent itself. A request to an endpoint, such as `/hf`, never may,
+/// because pods share the endpoints. The same holds for any request to the port that serves only
+/// endpoints. Nor may a request that has passed a gateway, which is a reverse proxy in front of the
+/// agent.
 pub(super) fn may_act_as_node(
     inbound: &Inbound,
-    has_gateway: bool,
+    came_through_gateway: bool,
     client_request: &ClientRequest,
 ) -> bool {
     // A *trusted client* is known to be on this machine, as the agent's own preheat is. A
@@ -160,5 +165,5 @@ pub(super) fn may_act_as_node(
         inbound.is_loopback_client || inbound.is_trusted_client || inbound.is_image_confirmation;
     let is_endpoint =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
-    is_on_node && !has_gateway && !inbound.endpoints_only && !is_endpoint
+    is_on_node && !came_through_gateway && !inbound.endpoints_only && !is_endpoint
 }

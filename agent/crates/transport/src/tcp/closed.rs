@@ -2,8 +2,8 @@
 //! which the health check `tcp` reads.
 //!
 //! A dial also fails if a member has crashed, stopped or frozen. So its port counts as closed only
-//! if the member then shows that it is alive, usually with QUIC packets, and still accepts no
-//! connection.
+//! if the member then shows that it is alive, usually with QUIC packets, and still accepts no TCP
+//! connection. A *watch* is one call of `report_until_port_opens`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,39 +15,39 @@ use crate::link::LiveConnections;
 use crate::peer::Peer;
 use crate::quic::Timing;
 
-/// Limit on the members that are watched at a time, which is enough for a diagnosis. Further ones
-/// are not reported.
+/// Limit on the members that are watched at a time. Further ones are not reported, because this
+/// many are enough for a diagnosis.
 pub(super) const WATCHED_MAX: usize = 64;
 /// How long a closed port is reported. If this agent still needs the member after that, its next
 /// failed dial starts a new watch.
 const WATCH_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Probes the TCP port of `peer`, and reports it in the metrics for as long as it is closed.
-/// Returns `true` if the port was closed and has opened since. `listen` is this agent's own
-/// address.
+/// Returns `true` if the port was closed and has opened since.
 pub(super) async fn report_until_port_opens(
-    listen: SocketAddr,
+    own_listen_address: SocketAddr,
     peer: Peer,
     live_connections: Arc<LiveConnections>,
     metrics: Arc<Metrics>,
     timing: Timing,
 ) -> bool {
-    let since = Instant::now();
-    let before = live_connections.packets_received(peer.id);
+    let started_at = Instant::now();
+    let initial_packet_count = live_connections.packets_received(peer.id);
     // First wait for a sign of life. A peer that sends nothing is dead, and its port is not the
-    // problem. A live one sends keep-alives, so the wait uses the timers of a connection.
-    while live_connections.packets_received(peer.id) <= before {
-        if since.elapsed() > timing.silence_timeout {
+    // problem. A live one sends keep-alives, so this checks once per keep-alive interval, and gives
+    // up when a connection would count as dead.
+    while live_connections.packets_received(peer.id) <= initial_packet_count {
+        if started_at.elapsed() > timing.silence_timeout {
             return false;
         }
         sleep(timing.keep_alive).await;
     }
     let mut was_closed = false;
     let mut is_open = false;
-    while since.elapsed() < WATCH_TIME_MAX {
+    while started_at.elapsed() < WATCH_TIME_MAX {
         let connected = timeout(
             timing.handshake_timeout,
-            super::socket::connect(listen, peer.addr, &timing),
+            super::socket::connect(own_listen_address, peer.addr, &timing),
         )
         .await;
         is_open = matches!(connected, Ok(Ok(_)));
@@ -55,12 +55,15 @@ pub(super) async fn report_until_port_opens(
             break;
         }
         was_closed = true;
-        metrics.tcp_unreachable.record_attempt(peer.addr, false);
-        // Here this timeout only serves as the interval between two probes.
+        metrics.tcp_unreachable.record_attempt(peer.addr, is_open);
+        // Here `silence_timeout` only serves as the interval between two probes.
         sleep(timing.silence_timeout).await;
     }
     // Recording a success takes the port off the list of closed ones, even if the watch has merely
     // timed out.
-    metrics.tcp_unreachable.record_attempt(peer.addr, true);
+    let has_connected = true;
+    metrics
+        .tcp_unreachable
+        .record_attempt(peer.addr, has_connected);
     was_closed && is_open
 }

@@ -23,12 +23,12 @@ const LOOPBACK_NAMES: [&str; 4] = [
     "ip6-loopback",
 ];
 
-/// An agent's proxies. Most agents have none.
+/// The outbound HTTP proxies through which an agent reaches upstreams. Most agents have none.
 #[derive(Debug)]
 pub struct Proxies {
     matcher: Matcher,
-    /// The `no_proxy` entries with a port, which the matcher does not support.
-    direct: Vec<HostPattern>,
+    /// `matcher` has the other `no_proxy` entries, but does not support those with a port.
+    no_proxy_with_port: Vec<HostPattern>,
 }
 
 /// The reason a proxy from the environment is ignored. The agent then connects directly.
@@ -55,13 +55,17 @@ impl Proxies {
         Self::read(|name| std::env::var(name).ok(), listeners)
     }
 
-    /// Reads the proxy settings through `variable`.
-    pub fn read(variable: impl Fn(&str) -> Option<String>, listeners: &[SocketAddr]) -> Self {
-        let value =
-            |names: &[&'static str]| names.iter().find_map(|name| Some((*name, variable(name)?)));
-        let proxy = |names: &[&'static str]| {
+    /// Like `from_environment`, but gets the value of each variable from `read_variable`.
+    pub fn read(read_variable: impl Fn(&str) -> Option<String>, listeners: &[SocketAddr]) -> Self {
+        let first_set_variable = |names: &[&'static str]| {
+            names
+                .iter()
+                .find_map(|name| Some((*name, read_variable(name)?)))
+        };
+        let usable_proxy_url = |names: &[&'static str]| {
             // An empty value disables the proxy, even if `all_proxy` is set.
-            let (name, value) = value(names).or_else(|| value(&["all_proxy", "ALL_PROXY"]))?;
+            let (name, value) = first_set_variable(names)
+                .or_else(|| first_set_variable(&["all_proxy", "ALL_PROXY"]))?;
             match parse_proxy(&value, listeners) {
                 Ok(None) => None,
                 Ok(Some(proxy)) => {
@@ -79,50 +83,51 @@ impl Proxies {
                 }
             }
         };
-        let http = proxy(&["http_proxy"]);
-        let https = proxy(&["https_proxy", "HTTPS_PROXY"]);
-        let (_, no_proxy) = value(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
-        let mut without_port = Vec::new();
-        let mut direct = Vec::new();
-        for name in no_proxy.split([',', ' ']).filter(|name| !name.is_empty()) {
+        let http_proxy = usable_proxy_url(&["http_proxy"]);
+        let https_proxy = usable_proxy_url(&["https_proxy", "HTTPS_PROXY"]);
+        let (_, no_proxy) = first_set_variable(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
+        let mut no_proxy_without_port = Vec::new();
+        let mut no_proxy_with_port = Vec::new();
+        for entry in no_proxy.split([',', ' ']).filter(|entry| !entry.is_empty()) {
             // An entry covers a domain and its subdomains, with or without a leading `*.` or dot.
-            let name = name
+            let entry = entry
                 .strip_prefix('*')
                 .filter(|rest| rest.starts_with('.'))
-                .unwrap_or(name);
-            match name.trim_start_matches('.').parse::<HostPort>() {
+                .unwrap_or(entry);
+            match entry.trim_start_matches('.').parse::<HostPort>() {
                 Ok(host) if host.port.is_some() => {
-                    direct.extend([false, true].map(|matches_subdomains| HostPattern {
+                    no_proxy_with_port.extend([false, true].map(|matches_subdomains| HostPattern {
                         host: host.clone(),
                         matches_subdomains,
                     }));
                 }
-                // The matcher compares `*` only with names, so all addresses are added.
-                _ if name == "*" => without_port.extend(["*", "0.0.0.0/0", "::/0"]),
-                _ => without_port.push(name),
+                // To the matcher, `*` covers only host names. The two networks cover all IP
+                // addresses.
+                _ if entry == "*" => no_proxy_without_port.extend(["*", "0.0.0.0/0", "::/0"]),
+                _ => no_proxy_without_port.push(entry),
             }
         }
         let matcher = Matcher::builder()
-            .http(http.unwrap_or_default())
-            .https(https.unwrap_or_default());
+            .http(http_proxy.unwrap_or_default())
+            .https(https_proxy.unwrap_or_default());
         Self {
-            matcher: matcher.no(without_port.join(",")).build(),
-            direct,
+            matcher: matcher.no(no_proxy_without_port.join(",")).build(),
+            no_proxy_with_port,
         }
     }
 
-    /// Returns the proxy for a canonical `host` over HTTP or HTTPS. Loopback hosts are never
-    /// proxied.
-    pub(super) fn select(&self, https: bool, host: &str, port: u16) -> Option<Intercept> {
+    /// Returns the proxy for `host`, which must be in the form that `dial::canonical_host` returns.
+    /// Loopback hosts are never proxied.
+    pub(super) fn select(&self, is_https: bool, host: &str, port: u16) -> Option<Intercept> {
         if is_loopback(host)
             || self
-                .direct
+                .no_proxy_with_port
                 .iter()
                 .any(|pattern| pattern.matches(host, port))
         {
             return None;
         }
-        let scheme = if https { "https" } else { "http" };
+        let scheme = if is_https { "https" } else { "http" };
         self.matcher.intercept(
             &format!("{scheme}://{}/", authority(host, port))
                 .parse()
@@ -143,21 +148,22 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
     if value.trim().is_empty() {
         return Ok(None);
     }
-    // The library parses a proxy's URL only in a matcher, so one is built and asked about an
+    // hyper-util parses a proxy's URL only in a `Matcher`, so one is built and asked about an
     // arbitrary host.
-    let any = Uri::from_static("https://registry.example.org/");
+    let arbitrary_url = Uri::from_static("https://registry.example.org/");
     let proxy = Matcher::builder()
         .https(value)
         .build()
-        .intercept(&any)
+        .intercept(&arbitrary_url)
         .ok_or(UnusableProxy::Url)?;
-    let (https, host, port) = split_url(proxy.uri());
-    if !https && proxy.uri().scheme_str() != Some("http") {
+    let (is_https, host, port) = split_url(proxy.uri());
+    if !is_https && proxy.uri().scheme_str() != Some("http") {
         return Err(UnusableProxy::Url);
     }
-    // Only addresses and loopback names can be checked here, and other names are checked once they
-    // are resolved. ::1 is checked as 127.0.0.1, because the filter recognises this host's
-    // addresses by binding them, and not every host has ::1.
+    // The proxy must not be this agent. Only IP addresses and loopback names can be checked for
+    // that here. Other names are checked once they are resolved. ::1 is checked as 127.0.0.1,
+    // because `filter` recognises this host's addresses by binding them, and not every host has
+    // ::1.
     let address = host
         .parse()
         .ok()
@@ -177,6 +183,8 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
 mod tests {
     use super::*;
 
+    const AGENT_LISTEN_ADDRESS: &str = "[::]:65001";
+
     fn proxies(variables: &[(&str, &str)]) -> Proxies {
         let variable = |name: &str| {
             variables
@@ -184,47 +192,51 @@ mod tests {
                 .find(|(key, _)| *key == name)
                 .map(|(_, value)| (*value).to_owned())
         };
-        Proxies::read(variable, &["[::]:65001".parse().unwrap()])
+        Proxies::read(variable, &[AGENT_LISTEN_ADDRESS.parse().unwrap()])
     }
 
     /// Returns the proxies for a host over HTTPS and over HTTP.
-    fn select(variables: &[(&str, &str)], host: &str, port: u16) -> [Option<String>; 2] {
+    fn https_and_http_proxies(
+        variables: &[(&str, &str)],
+        host: &str,
+        port: u16,
+    ) -> [Option<String>; 2] {
         let proxies = proxies(variables);
-        [true, false].map(|https| {
+        [true, false].map(|is_https| {
             proxies
-                .select(https, host, port)
+                .select(is_https, host, port)
                 .map(|proxy| proxy.uri().to_string())
         })
     }
 
     #[test]
     fn the_variables_are_read_as_curl_reads_them() {
-        let a = Some("http://a:3128/".to_owned());
-        let b = Some("https://b/".to_owned());
+        let proxy_a = Some("http://a:3128/".to_owned());
+        let proxy_b = Some("https://b/".to_owned());
         for (variables, expected) in [
             (&[][..], [None, None]),
-            (&[("HTTPS_PROXY", "http://a:3128")], [a.clone(), None]),
+            (&[("HTTPS_PROXY", "http://a:3128")], [proxy_a.clone(), None]),
             (
                 &[("HTTPS_PROXY", "http://x"), ("https_proxy", "a:3128")],
-                [a.clone(), None],
+                [proxy_a.clone(), None],
             ),
-            // In a CGI script, a request header can set this variable.
+            // curl ignores this spelling, because a request header can set it in a CGI script.
             (&[("HTTP_PROXY", "http://a:3128")], [None, None]),
-            (&[("http_proxy", "http://a:3128/")], [None, a.clone()]),
-            (&[("ALL_PROXY", "https://b")], [b.clone(), b.clone()]),
+            (&[("http_proxy", "http://a:3128/")], [None, proxy_a.clone()]),
+            (&[("ALL_PROXY", "https://b")], [proxy_b.clone(), proxy_b.clone()]),
             (
                 &[("all_proxy", "https://b"), ("http_proxy", "a:3128")],
-                [b.clone(), a.clone()],
+                [proxy_b.clone(), proxy_a.clone()],
             ),
             (
                 &[("all_proxy", "https://b"), ("https_proxy", "")],
-                [None, b.clone()],
+                [None, proxy_b.clone()],
             ),
             (&[("ALL_PROXY", "socks5://s:1080")], [None, None]),
             (&[("ALL_PROXY", "http://")], [None, None]),
         ] {
             assert_eq!(
-                select(variables, "registry.example.org", 443),
+                https_and_http_proxies(variables, "registry.example.org", 443),
                 expected,
                 "{variables:?}"
             );
@@ -233,7 +245,7 @@ mod tests {
 
     #[test]
     fn no_proxy_takes_hosts_domains_networks_and_ports() {
-        for (exceptions, host, port, proxied) in [
+        for (exceptions, host, port, is_proxied) in [
             ("", "registry.example.org", 443, true),
             ("*", "registry.example.org", 443, false),
             ("*", "10.1.2.3", 443, false),
@@ -259,12 +271,12 @@ mod tests {
             ("", "localhost", 5000, false),
             ("", "a.localhost", 5000, false),
         ] {
-            let [https, _] = select(
+            let [https, _] = https_and_http_proxies(
                 &[("HTTPS_PROXY", "http://a:3128"), ("NO_PROXY", exceptions)],
                 host,
                 port,
             );
-            assert_eq!(https.is_some(), proxied, "{exceptions:?}: {host}:{port}");
+            assert_eq!(https.is_some(), is_proxied, "{exceptions:?}: {host}:{port}");
         }
     }
 
@@ -278,29 +290,33 @@ mod tests {
             ("http://192.0.2.1:65001", Ok(())),
         ] {
             assert_eq!(
-                parse_proxy(value, &["[::]:65001".parse().unwrap()])
+                parse_proxy(value, &[AGENT_LISTEN_ADDRESS.parse().unwrap()])
                     .map(|proxy| assert!(proxy.is_some())),
                 expected,
                 "{value}"
             );
         }
         assert!(
-            select(
+            https_and_http_proxies(
                 &[("HTTPS_PROXY", "http://127.0.0.1:65001")],
                 "registry.example.org",
                 443
             )[0]
             .is_none()
         );
-        let is_own = |value| parse_proxy(value, &["127.0.0.2:65001".parse().unwrap()]).is_err();
-        assert!(is_own("127.0.0.2:65001") && !is_own("127.0.0.3:65001"));
+        let is_this_agent =
+            |value| parse_proxy(value, &["127.0.0.2:65001".parse().unwrap()]).is_err();
+        assert!(is_this_agent("127.0.0.2:65001") && !is_this_agent("127.0.0.3:65001"));
     }
 
     // Security rule S17: credentials appear in no log.
     #[test]
     fn a_password_is_used_and_not_printed() {
         let proxies = proxies(&[("HTTPS_PROXY", "http://user:s3cr%65t@a:3128")]);
-        let proxy = proxies.select(true, "registry.example.org", 443).unwrap();
+        let is_https = true;
+        let proxy = proxies
+            .select(is_https, "registry.example.org", 443)
+            .unwrap();
         assert_eq!(proxy.basic_auth().unwrap(), "Basic dXNlcjpzM2NyZXQ=");
         let text = format!("{proxies:?} {proxy:?} {}", proxy.uri());
         assert!(!text.contains("s3c") && text.contains("a:3128"), "{text}");
