@@ -62,7 +62,7 @@ impl PieceRange {
 pub struct PieceSize(u32);
 
 impl PieceSize {
-    /// The smallest size. Below it, the per-piece header costs too much.
+    /// The smallest size. Below it, the header that is sent with each piece costs too much.
     pub const MIN_BYTES: u32 = 4 * 1024;
     /// The largest size, which bounds the memory that an agent needs for one piece.
     pub const MAX_BYTES: u32 = 16 * 1024 * 1024;
@@ -139,16 +139,17 @@ impl fmt::Debug for PieceDigest {
 /// The public key of a member that has signed something, such as a gossip event or the proof of a
 /// piece that it fetched from the registry.
 ///
-/// Anyone with the cluster's secret can check from `tag` alone that the key belongs to a member. A
-/// proof therefore stays valid after its signer has left, and can be checked before gossip has
-/// announced the signer.
+/// Anyone with the cluster's secret can check with the MAC in `tag`, and without a list of members,
+/// that the key belongs to a member. A proof therefore stays valid after its signer has left, and
+/// can be checked before gossip has announced the signer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Signer {
     /// Ed25519 public key.
     pub public_key: [u8; 32],
-    /// The signer's epoch when it generated the key. An epoch grows with each start of an agent.
+    /// The signer's epoch when it generated the key.
     pub epoch: u64,
-    /// MAC over key, cluster and epoch, keyed with the cluster secret.
+    /// A MAC over the public key, the cluster's name and the epoch, keyed with the cluster's
+    /// secret.
     pub tag: [u8; 16],
 }
 
@@ -169,11 +170,12 @@ impl Signer {
 pub struct PieceProof {
     /// BLAKE3 of the piece.
     pub digest: PieceDigest,
-    /// The member that fetched the piece.
+    /// The member that fetched or imported the piece.
     pub signer: Signer,
-    /// First half of the Ed25519 signature (serde derives arrays of up to 32).
+    /// First half of the Ed25519 signature, which is split because serde supports arrays of at most
+    /// 32 elements.
     signature_r: [u8; 32],
-    /// Second half.
+    /// Second half of the signature.
     signature_s: [u8; 32],
 }
 
@@ -211,16 +213,19 @@ impl fmt::Debug for PieceProof {
 
 /// A set of pieces of one task, one bit per piece.
 ///
-/// The length is fixed at construction. Indices past the end are absent and inserting them is a
-/// no-op, so a bitmap from the wire cannot grow.
+/// The task's number of pieces is fixed at construction. An index beyond it is never in the set,
+/// and inserting it does nothing, so an index from the wire cannot make a bitmap grow.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "WireBitmap", into = "WireBitmap")]
 pub struct Bitmap {
+    /// The number of pieces in the task.
     pieces: u32,
+    /// The number of pieces in the set.
     count: u32,
     words: Vec<u64>,
 }
 
+/// The serialised form of a `Bitmap`, which is validated when it is read.
 #[derive(Clone, Serialize, Deserialize)]
 struct WireBitmap {
     pieces: u32,
@@ -229,8 +234,8 @@ struct WireBitmap {
 
 /// Iterates over the set bits a word at a time, since a downloader scans its bitmaps on every
 /// event.
-fn ones(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
-    words.zip(0u32..).flat_map(|(mut word, index)| {
+fn set_bit_indices(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
+    words.zip(0u32..).flat_map(|(mut word, word_index)| {
         std::iter::from_fn(move || {
             if word == 0 {
                 return None;
@@ -238,7 +243,7 @@ fn ones(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
             let bit = word.trailing_zeros();
             // Clear the lowest set bit.
             word &= word - 1;
-            Some(PieceIndex(index * 64 + bit))
+            Some(PieceIndex(word_index * 64 + bit))
         })
     })
 }
@@ -248,10 +253,11 @@ impl Bitmap {
     /// pieces cannot be one task.
     pub const PIECES_MAX: u32 = 65_536;
 
-    /// The empty set for a task of `pieces` pieces, at most [`Self::PIECES_MAX`].
+    /// The empty set for a task of `piece_count` pieces. A count above [`Self::PIECES_MAX`] is
+    /// reduced to that.
     #[must_use]
-    pub fn new(pieces: u32) -> Self {
-        let pieces = pieces.min(Bitmap::PIECES_MAX);
+    pub fn new(piece_count: u32) -> Self {
+        let pieces = piece_count.min(Bitmap::PIECES_MAX);
         Self {
             pieces,
             count: 0,
@@ -261,8 +267,8 @@ impl Bitmap {
 
     /// The set of all pieces.
     #[must_use]
-    pub fn full(pieces: u32) -> Self {
-        let mut bitmap = Self::new(pieces);
+    pub fn full(piece_count: u32) -> Self {
+        let mut bitmap = Self::new(piece_count);
         for piece in 0..bitmap.pieces {
             bitmap.insert(PieceIndex(piece));
         }
@@ -323,13 +329,14 @@ impl Bitmap {
 
     /// The pieces in the set, in order.
     pub fn iter(&self) -> impl Iterator<Item = PieceIndex> + '_ {
-        ones(self.words.iter().copied())
+        set_bit_indices(self.words.iter().copied())
     }
 
     /// The pieces that are not in the set, in order.
     pub fn missing(&self) -> impl Iterator<Item = PieceIndex> + '_ {
-        let pieces = self.pieces;
-        ones(self.words.iter().map(|word| !word)).take_while(move |piece| piece.0 < pieces)
+        let piece_count = self.pieces;
+        set_bit_indices(self.words.iter().map(|word| !word))
+            .take_while(move |piece| piece.0 < piece_count)
     }
 
     /// Whether the two sets share a piece.
@@ -338,25 +345,25 @@ impl Bitmap {
         self.words
             .iter()
             .zip(&other.words)
-            .any(|(one, other)| one & other != 0)
+            .any(|(word, other_word)| word & other_word != 0)
     }
 
     /// Adds the pieces of another set. It does nothing if the two tasks differ in their number of
     /// pieces.
     pub fn add_all(&mut self, other: &Self) {
-        self.combine(other, |one, other| one | other);
+        self.combine(other, |word, other_word| word | other_word);
     }
 
     /// Removes the pieces of another set. It does nothing if the two tasks differ in their number
     /// of pieces.
     pub fn remove_all(&mut self, other: &Self) {
-        self.combine(other, |one, other| one & !other);
+        self.combine(other, |word, other_word| word & !other_word);
     }
 
-    fn combine(&mut self, other: &Self, with: impl Fn(u64, u64) -> u64) {
+    fn combine(&mut self, other: &Self, combine_words: impl Fn(u64, u64) -> u64) {
         if self.pieces == other.pieces {
-            for (one, other) in self.words.iter_mut().zip(&other.words) {
-                *one = with(*one, *other);
+            for (word, other_word) in self.words.iter_mut().zip(&other.words) {
+                *word = combine_words(*word, *other_word);
             }
             self.count = self.words.iter().map(|word| word.count_ones()).sum();
         }
@@ -364,11 +371,11 @@ impl Bitmap {
 
     /// The pieces that are also in `other`, in order.
     pub fn common<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = PieceIndex> + 'a {
-        ones(
+        set_bit_indices(
             self.words
                 .iter()
                 .zip(&other.words)
-                .map(|(one, other)| one & other),
+                .map(|(word, other_word)| word & other_word),
         )
     }
 
@@ -454,18 +461,21 @@ mod tests {
         #[test]
         fn behaves_like_a_set(
             pieces in 1..300u32,
-            ops in prop::collection::vec((any::<bool>(), 0..310u32), 0..200),
+            operations in prop::collection::vec((any::<bool>(), 0..310u32), 0..200),
         ) {
             let mut bitmap = Bitmap::new(pieces);
             let mut model = BTreeSet::new();
-            for (add, piece) in ops {
-                let changed = if add {
+            for (is_insertion, piece) in operations {
+                let changed = if is_insertion {
                     bitmap.insert(PieceIndex(piece))
                 } else {
                     bitmap.remove(PieceIndex(piece))
                 };
-                let expected =
-                    if add { piece < pieces && model.insert(piece) } else { model.remove(&piece) };
+                let expected = if is_insertion {
+                    piece < pieces && model.insert(piece)
+                } else {
+                    model.remove(&piece)
+                };
                 prop_assert_eq!(changed, expected);
             }
             prop_assert_eq!(bitmap.count() as usize, model.len());
@@ -477,19 +487,20 @@ mod tests {
             let mut even = Bitmap::new(pieces);
             (0..pieces).step_by(2).for_each(|piece| { even.insert(PieceIndex(piece)); });
             prop_assert_eq!(bitmap.intersects(&even), model.iter().any(|p| p % 2 == 0));
-            let mut both = bitmap.clone();
-            let mut odd = bitmap.clone();
-            both.add_all(&even);
-            odd.remove_all(&even);
+            let mut with_even = bitmap.clone();
+            let mut without_even = bitmap.clone();
+            with_even.add_all(&even);
+            without_even.remove_all(&even);
             prop_assert_eq!(
-                both.count() as usize,
+                with_even.count() as usize,
                 (0..pieces).filter(|p| p % 2 == 0 || model.contains(p)).count()
             );
-            prop_assert!(odd.iter().map(|p| p.0).eq(model.iter().copied().filter(|p| p % 2 == 1)));
-            prop_assert_eq!(odd.count() as usize, odd.iter().count());
+            let odd_in_model = model.iter().copied().filter(|p| p % 2 == 1);
+            prop_assert!(without_even.iter().map(|p| p.0).eq(odd_in_model));
+            prop_assert_eq!(without_even.count() as usize, without_even.iter().count());
             let runs = PieceRange::gather(bitmap.iter());
-            prop_assert!(runs.iter().flat_map(|r| r.iter()).eq(bitmap.iter()));
-            prop_assert!(runs.windows(2).all(|w| w[0].end() < w[1].first.0));
+            prop_assert!(runs.iter().flat_map(|run| run.iter()).eq(bitmap.iter()));
+            prop_assert!(runs.windows(2).all(|pair| pair[0].end() < pair[1].first.0));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Sums the pulls of layers and files up into the pull of an image or a model, and puts that into
-//! words. `darter status`, `darter why` and the web page all show these summaries.
+//! Combines the pulls of single layers and files into one summary per image or model, and describes
+//! that summary in words. `darter status`, `darter why` and the web page all show these summaries.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,13 +9,13 @@ use darter_common::model;
 use darter_exchange::pull::{EndedPull, PullError, Wait, Waits};
 use serde::{Deserialize, Serialize};
 
-/// Pulls of one name belong together unless this much time lies between them. A runtime may unpack
-/// one layer before it asks for the next.
+/// Pulls of one name belong together unless this much time lies between them. The gap is long
+/// because a runtime may unpack one layer before it asks for the next.
 const GAP_MAX_MS: u64 = 30_000;
 
 /// A running pull is sampled at intervals, to record what it is waiting for. A pull that takes less
 /// than this has too few samples to name its main wait.
-const SAMPLED_MS_MIN: u64 = 500;
+const MAIN_WAIT_DURATION_MS_MIN: u64 = 500;
 
 /// The pull of one image, model or file on one node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -28,13 +28,14 @@ pub(crate) struct PullSummary {
     /// Whether any layer or file is still being pulled.
     #[serde(rename = "running")]
     pub(crate) is_running: bool,
-    /// The end of the last layer or file (RFC 3339).
+    /// When the pull of the last layer or file ended (RFC 3339).
     pub(crate) ended: String,
     /// The time from the start of the first layer or file to the end of the last.
     #[serde(rename = "ms")]
     pub(crate) duration_ms: u64,
-    /// The bytes that were downloaded, without pieces that have arrived twice.
+    /// The bytes that were downloaded, with each piece counted once even if it has arrived twice.
     pub(crate) bytes: u64,
+    /// The bytes from peers.
     pub(crate) from_peers: u64,
     /// The bytes from the upstream.
     #[serde(rename = "from_source")]
@@ -44,40 +45,42 @@ pub(crate) struct PullSummary {
     pub(crate) upstream_reason: Option<String>,
     /// The reason that a layer or file is unfinished.
     pub(crate) error: Option<String>,
-    /// The waits of all layers or files. They run in parallel, so the sum may exceed `duration_ms`.
+    /// How long the layers or files have waited for each cause, summed over all of them. They are
+    /// pulled in parallel, so the sum may exceed `duration_ms`.
     pub(crate) waited_ms: Waits,
 }
 
 /// The pulls that make up one summary, newest first.
-struct Group<'a> {
+struct PullGroup<'a> {
     name: String,
     is_running: bool,
-    /// The time that the pulls span, in milliseconds since 1970.
-    span: Range<u64>,
+    /// From the start of the first pull to the end of the last.
+    span_unix_ms: Range<u64>,
     pulls: Vec<&'a EndedPull>,
 }
 
 impl PullSummary {
-    /// Sums up pulls that are `running` and pulls that have `ended`. A running pull is given as the
-    /// record that it would have if it ended now. `ended` and the result have the newest first.
+    /// Groups the pulls in `running` and `ended` by image or model, and returns a summary of each
+    /// group. A running pull is given as the record that it would have if it ended now. `ended` and
+    /// the result have the newest first.
     pub(crate) fn group(running: &[EndedPull], ended: &[EndedPull]) -> Vec<Self> {
-        let mut groups: Vec<Group<'_>> = Vec::new();
+        let mut groups: Vec<PullGroup<'_>> = Vec::new();
         for (index, pull) in running.iter().chain(ended).enumerate() {
             let name = model_name(pull).unwrap_or_else(|| pull_name(pull).to_owned());
-            let span = span(pull);
-            let belongs_to = |group: &&mut Group<'_>| {
-                group.name == name && group.span.start.saturating_sub(span.end) < GAP_MAX_MS
+            let span = active_span_unix_ms(pull);
+            let belongs_to = |group: &&mut PullGroup<'_>| {
+                group.name == name && group.span_unix_ms.start.saturating_sub(span.end) < GAP_MAX_MS
             };
             match groups.iter_mut().find(belongs_to) {
                 Some(group) => {
-                    group.span.start = group.span.start.min(span.start);
-                    group.span.end = group.span.end.max(span.end);
+                    group.span_unix_ms.start = group.span_unix_ms.start.min(span.start);
+                    group.span_unix_ms.end = group.span_unix_ms.end.max(span.end);
                     group.pulls.push(pull);
                 }
-                None => groups.push(Group {
+                None => groups.push(PullGroup {
                     name,
                     is_running: index < running.len(),
-                    span,
+                    span_unix_ms: span,
                     pulls: vec![pull],
                 }),
             }
@@ -85,20 +88,21 @@ impl PullSummary {
         groups.into_iter().map(Self::of_group).collect()
     }
 
-    fn of_group(group: Group<'_>) -> Self {
-        let ended = SystemTime::UNIX_EPOCH + Duration::from_millis(group.span.end);
+    fn of_group(group: PullGroup<'_>) -> Self {
+        let ended = SystemTime::UNIX_EPOCH + Duration::from_millis(group.span_unix_ms.end);
         let mut summary = Self {
             name: group.name,
             upstream: upstream_name(group.pulls[0]),
             is_running: group.is_running,
             ended: humantime::format_rfc3339_seconds(ended).to_string(),
-            duration_ms: group.span.end - group.span.start,
-            error: lasting_error(&group.pulls),
+            duration_ms: group.span_unix_ms.end - group.span_unix_ms.start,
+            error: unresolved_error(&group.pulls),
             ..Self::default()
         };
         for pull in group.pulls {
             let received = pull.from_peers + pull.from_upstream;
-            // A pull that is running, or a file of unknown length, has no length.
+            // `pull.bytes` is the task's length. It is 0 while the pull is running, and for a file
+            // of unknown length.
             summary.bytes += match pull.bytes {
                 0 => received,
                 length => received.min(length),
@@ -120,12 +124,13 @@ impl PullSummary {
         describe_byte_sources(self.from_peers, self.from_upstream, &self.upstream)
     }
 
-    /// Returns what the pull has waited for longest, unless it has spent most of its time on
-    /// something that is not sampled, such as the time in which its client does not read.
+    /// Returns what the pull has waited for longest. Returns `None` if the pull was too short, or
+    /// has spent most of its time on something that is not sampled, such as the time in which its
+    /// client does not read.
     pub(crate) fn main_wait(&self) -> Option<Wait> {
         let (wait, _) = *self.waited_ms.longest_first().first()?;
-        (self.duration_ms >= SAMPLED_MS_MIN && self.waited_ms.total_ms() >= self.duration_ms / 2)
-            .then_some(wait)
+        let is_mostly_sampled = self.waited_ms.total_ms() >= self.duration_ms / 2;
+        (self.duration_ms >= MAIN_WAIT_DURATION_MS_MIN && is_mostly_sampled).then_some(wait)
     }
 
     /// Returns the words that follow "waited for".
@@ -143,7 +148,8 @@ impl PullSummary {
         }
     }
 
-    /// Describes everything but the name, the size and the duration. The text is not sanitised.
+    /// Says where the bytes came from and why, and what the pull has mainly waited for. The text
+    /// may contain control characters, which the caller must sanitise.
     pub(crate) fn describe_details(&self) -> String {
         let mut text = self.describe_byte_sources();
         if let Some(reason) = &self.upstream_reason {
@@ -161,20 +167,21 @@ impl PullSummary {
     }
 }
 
-/// Says how bytes are split between peers and `upstream`.
-pub(crate) fn describe_byte_sources(from_peers: u64, from_source: u64, upstream: &str) -> String {
-    match (from_peers, from_source) {
+/// Says how the bytes are split between peers and the upstream. `upstream` has the words for the
+/// upstream, as in `PullSummary::upstream`.
+pub(crate) fn describe_byte_sources(from_peers: u64, from_upstream: u64, upstream: &str) -> String {
+    match (from_peers, from_upstream) {
         (0, 0) => "nothing had to be downloaded".to_owned(),
         (_, 0) => "all from peers".to_owned(),
         (0, _) => format!("all from {upstream}"),
         _ => {
-            let share = percent(from_peers, from_peers.saturating_add(from_source));
+            let share = percent(from_peers, from_peers.saturating_add(from_upstream));
             format!("{share} % from peers and {} % from {upstream}", 100 - share)
         }
     }
 }
 
-/// Returns a percentage. It is 0 or 100 only if that is exact.
+/// Returns `part` as a percentage of `whole`. It is 0 or 100 only if that is exact.
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     if part == 0 {
         return 0;
@@ -227,8 +234,8 @@ fn upstream_name(pull: &EndedPull) -> String {
     }
 }
 
-/// Returns the time in which a pull was at work, in milliseconds since 1970.
-fn span(pull: &EndedPull) -> Range<u64> {
+/// Returns the period in which a pull was at work.
+fn active_span_unix_ms(pull: &EndedPull) -> Range<u64> {
     // The records of release 0.4.0 and before have their end only as text, in whole seconds.
     if pull.ended_unix_ms == 0 {
         let ended = humantime::parse_rfc3339(&pull.ended).unwrap_or(SystemTime::UNIX_EPOCH);
@@ -239,7 +246,8 @@ fn span(pull: &EndedPull) -> Range<u64> {
     let start = pull.ended_unix_ms.saturating_sub(pull.duration_ms);
     if is_abandoned(pull) {
         // A pull that its client has abandoned stays open for some seconds, in case the client
-        // returns. That idle time is left out, so the span covers only the sampled waits.
+        // returns. That idle time is left out, so the span is only as long as the pull's sampled
+        // waits.
         return start..start + pull.waited_ms.total_ms().min(pull.duration_ms);
     }
     start..pull.ended_unix_ms
@@ -249,14 +257,17 @@ fn is_abandoned(pull: &EndedPull) -> bool {
     pull.error == Some(PullError::Abandoned.to_string())
 }
 
-/// Returns the error of a layer or file whose latest pull has failed.
-fn lasting_error(newest_first: &[&EndedPull]) -> Option<String> {
+/// Returns the error of a layer or file whose latest pull has failed. An abandoned pull counts only
+/// if no pull has succeeded.
+fn unresolved_error(newest_first: &[&EndedPull]) -> Option<String> {
     // Even an image pull that succeeds abandons some downloads. For example, the agent starts a
     // layer when the manifest is requested, and the runtime turns out to have that layer already.
     let has_success = newest_first.iter().any(|pull| pull.error.is_none());
-    let mut tasks = BTreeSet::new();
-    let latest = newest_first.iter().filter(|pull| tasks.insert(&pull.task));
-    latest
+    let mut seen_tasks = BTreeSet::new();
+    let latest_pull_per_task = newest_first
+        .iter()
+        .filter(|pull| seen_tasks.insert(&pull.task));
+    latest_pull_per_task
         .filter(|pull| !has_success || !is_abandoned(pull))
         .find_map(|pull| pull.error.clone())
 }
@@ -265,13 +276,13 @@ fn lasting_error(newest_first: &[&EndedPull]) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Returns the pull of a layer of 100 bytes that has taken one second.
-    fn layer(image: &str, task: &str, ended_s: u64) -> EndedPull {
+    /// Returns a pull that has taken one second, of a layer of 100 bytes.
+    fn layer(image: &str, task: &str, ended_unix_seconds: u64) -> EndedPull {
         EndedPull {
             task: task.to_owned(),
             short_name: "app".to_owned(),
             name: image.to_owned(),
-            ended_unix_ms: ended_s * 1000,
+            ended_unix_ms: ended_unix_seconds * 1000,
             duration_ms: 1000,
             bytes: 100,
             from_peers: 100,
@@ -332,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lasting_error_makes_a_pull_unfinished() {
+    fn only_an_unresolved_error_makes_a_pull_unfinished() {
         let failed = |task, error: PullError| EndedPull {
             error: Some(error.to_string()),
             ..layer("r/app", task, 1)
@@ -364,7 +375,7 @@ mod tests {
     #[test]
     fn a_percentage_is_0_or_100_only_if_that_is_exact() {
         let shares = [(0, 0), (0, 5), (5, 5), (1, 1000), (999, 1000), (2, 3)];
-        let percentages = shares.map(|(part, all)| percent(part, all));
+        let percentages = shares.map(|(part, whole)| percent(part, whole));
         assert_eq!(percentages, [0, 0, 100, 1, 99, 67]);
     }
 }

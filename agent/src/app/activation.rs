@@ -1,10 +1,10 @@
-//! Socket activation: takes client listeners from systemd, as in sd_listen_fds(3).
+//! Socket activation: takes the listeners for clients from systemd, as in sd_listen_fds(3).
 //!
-//! systemd holds the sockets during a restart, so new clients wait in the kernel's queue instead of
-//! being refused. A refused connection would fail any pull through `HTTPS_PROXY`, and a pull that
-//! CRI-O or podman has already begun.
+//! systemd keeps the sockets open while the agent restarts, so new clients wait in the kernel's
+//! queue instead of being refused. A refused connection would fail any pull through `HTTPS_PROXY`,
+//! and a pull that CRI-O or podman has already begun.
 //!
-//! The caller binds any socket that was not passed.
+//! The agent itself binds any listener that systemd has not passed to it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,21 +13,21 @@ use std::net::{SocketAddr, TcpListener};
 use listenfd::ListenFd;
 use rustix::net::sockopt::socket_acceptconn;
 
-/// The most sockets to examine. Each registry may have a mirror port of its own, but a node has
-/// fewer registries than this.
+/// The most passed sockets that are taken. Further ones are ignored. Each registry may have a
+/// mirror port of its own, but a node is not expected to have this many.
 const SOCKETS_MAX: usize = 64;
 
 /// The listeners passed to this process, by address.
 pub type InheritedListeners = BTreeMap<SocketAddr, TcpListener>;
 
-/// A passed socket is unusable. Nothing was started; the operator must fix the unit or the
-/// configuration.
+/// A passed socket is unusable, so the agent does not start. The operator must fix the systemd unit
+/// or the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ActivationError {
     /// The socket is not TCP or cannot be inspected.
     #[error("a socket that was passed to this process cannot be used: {0}")]
     Unusable(#[source] io::Error),
-    /// The socket is a connection, as with `Accept=yes`.
+    /// The socket is a connection, and not a listener, as with `Accept=yes` in the socket unit.
     #[error(
         "a socket that was passed to this process is a connection, not a listener (set Accept=no)"
     )]
@@ -62,28 +62,28 @@ fn format_list(addresses: &[SocketAddr]) -> String {
 /// Fails if anything other than TCP listeners was passed.
 pub fn take_inherited_listeners() -> Result<InheritedListeners, ActivationError> {
     let variable = |name| std::env::var(name).ok();
-    let count = count(
+    let socket_count = passed_socket_count(
         variable("LISTEN_PID").as_deref(),
         variable("LISTEN_FDS").as_deref(),
         std::process::id(),
     );
-    if count == 0 {
+    if socket_count == 0 {
         return Ok(InheritedListeners::new());
     }
     let mut sockets = ListenFd::from_env();
-    let take = |index| {
+    let take_listener = |index| {
         let listener = sockets
             .take_tcp_listener(index)
             .map_err(ActivationError::Unusable)?;
         validate(listener.ok_or_else(|| ActivationError::Unusable(io::ErrorKind::NotFound.into()))?)
     };
-    (0..count).map(take).collect()
+    (0..socket_count).map(take_listener).collect()
 }
 
 /// Returns the number of passed sockets, or 0 if `LISTEN_PID` says that they are meant for another
 /// process.
-fn count(listen_pid: Option<&str>, listen_fds: Option<&str>, process: u32) -> usize {
-    let is_for_this_process = listen_pid.and_then(|pid| pid.parse().ok()) == Some(process);
+fn passed_socket_count(listen_pid: Option<&str>, listen_fds: Option<&str>, own_pid: u32) -> usize {
+    let is_for_this_process = listen_pid.and_then(|pid| pid.parse().ok()) == Some(own_pid);
     let count = listen_fds.and_then(|count| count.parse().ok()).unwrap_or(0);
     if is_for_this_process {
         count.min(SOCKETS_MAX)
@@ -111,8 +111,9 @@ mod tests {
     use std::net::TcpStream;
 
     #[test]
-    fn sockets_of_other_processes_are_not_ours() {
-        for (pid, fds, expected) in [
+    fn only_sockets_that_are_passed_to_this_process_count() {
+        let own_pid = 7;
+        for (pid, fds, expected_count) in [
             (Some("7"), Some("1"), 1),
             (Some("7"), Some("3"), 3),
             (Some("7"), Some("99999999999"), SOCKETS_MAX),
@@ -125,8 +126,8 @@ mod tests {
             (None, None, 0),
         ] {
             assert_eq!(
-                count(pid, fds, 7),
-                expected,
+                passed_socket_count(pid, fds, own_pid),
+                expected_count,
                 "LISTEN_PID={pid:?} LISTEN_FDS={fds:?}"
             );
         }
@@ -135,10 +136,10 @@ mod tests {
     #[test]
     fn only_listeners_are_taken() {
         let passed = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (listen, taken) = validate(passed).unwrap();
-        assert_eq!(listen, taken.local_addr().unwrap());
+        let (address, taken) = validate(passed).unwrap();
+        assert_eq!(address, taken.local_addr().unwrap());
 
-        let connection = TcpStream::connect(listen).unwrap();
+        let connection = TcpStream::connect(address).unwrap();
         let connection = TcpListener::from(std::os::fd::OwnedFd::from(connection));
         assert!(matches!(
             validate(connection),

@@ -1,8 +1,9 @@
-//! The fallback configuration of an agent that systemd has started by socket activation, but whose
-//! own configuration is unusable.
+//! The configuration for pass-through mode. It is used by an agent that systemd has started by
+//! socket activation, but whose own configuration is unusable.
 //!
-//! Clients of `HTTPS_PROXY` have no other route, so the agent passes their traffic through. It has
-//! no peers, intercepts no TLS, and leaves the cache as it is.
+//! Clients that have the agent as their `HTTPS_PROXY` cannot reach their upstreams without it, so
+//! the agent passes their traffic through. It has no peers, intercepts no TLS, and leaves the cache
+//! as it is.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -13,40 +14,47 @@ use serde_json::{Value, json};
 
 use darter_config::env_variables;
 
-/// A directory that cannot exist.
-const NO_CACHE: &str = "/dev/null/no-cache";
+/// A cache directory that cannot exist, so that the agent cannot touch the real cache.
+const IMPOSSIBLE_CACHE_DIR: &str = "/dev/null/no-cache";
 
-/// Returns the fallback configuration for the `activated` listeners. It keeps those sections of
-/// `file` that are valid and affect who can connect.
-pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Config> {
+/// The file name for `Config::parse`, whose text this module has generated.
+const NO_FILE_NAME: &str = "";
+
+/// Returns the configuration for pass-through mode. `activated_addresses` are those of the
+/// listeners that systemd has passed. The sections `proxy`, `registries` and `admin` of the
+/// configuration `file` are kept if they are valid, because they decide who can connect to whom.
+pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow::Result<Config> {
     let text = json!({
-        "cache": {"dir": NO_CACHE},
+        "cache": {"dir": IMPOSSIBLE_CACHE_DIR},
         "rules": [{"regex": ".*", "direct": true}],
         "when_registry_down": "deny",
     });
-    let mut config = Config::parse("", &text.to_string(), std::iter::empty())?;
+    let no_environment = std::iter::empty();
+    let mut config = Config::parse(NO_FILE_NAME, &text.to_string(), no_environment)?;
     config.warnings.clear();
-    if let Some(valid) = config_from_section(file, "proxy") {
-        config.proxy = valid.proxy;
+    if let Some(section_config) = config_from_section(file, "proxy") {
+        config.proxy = section_config.proxy;
     }
-    if let Some(valid) = config_from_section(file, "registries") {
-        // The agent may connect to a trusted registry even if that runs on this host. It also needs
-        // the registry's CAs to verify it.
-        config.registries = valid.registries;
+    if let Some(section_config) = config_from_section(file, "registries") {
+        // This section lists the trusted registries, to which the agent may connect even if they
+        // run on this host. It also has the CAs with which the agent verifies them.
+        config.registries = section_config.registries;
     }
-    if let Some(valid) = config_from_section(file, "admin") {
-        config.admin = valid.admin;
+    if let Some(section_config) = config_from_section(file, "admin") {
+        config.admin = section_config.admin;
     }
-    if config.admin.token.is_none() && may_have_token(file) {
-        // The operator's token is unavailable, so a random one keeps the admin port closed.
+    if config.admin.token.is_none() && may_have_admin_token(file) {
+        // The operator's token is unavailable, so a random one keeps unauthenticated requests out
+        // of the admin port.
         let random_token = format!("{:032x}", rand::random::<u128>());
         config.admin.token = Some(Arc::new(Redacted::new(random_token)));
     }
     if TcpListener::bind(config.admin.listen).is_err() {
-        // A port that is in use must not keep the agent from starting.
+        // A port that is in use must not keep the agent from starting, so the kernel chooses a free
+        // one.
         config.admin.listen.set_port(0);
     }
-    if let Some((first, others)) = activated.split_first() {
+    if let Some((first, others)) = activated_addresses.split_first() {
         config.proxy.listen = *first;
         // These listeners only pass traffic through, so their `remote`, the registry that a mirror
         // port stands for, is never used.
@@ -62,20 +70,20 @@ pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Co
 /// Reads the section `key` of a file that has problems elsewhere. All other sections of the result
 /// have their defaults. Returns `None` if the file is not YAML, or that section is invalid.
 pub(super) fn config_from_section(file: &Path, key: &str) -> Option<Config> {
-    let whole: Value = serde_saphyr::from_str(&darter_config::read_text(file).ok()?).ok()?;
-    let text = json!({key: whole.get(key).unwrap_or(&json!({}))}).to_string();
+    let whole_file: Value = serde_saphyr::from_str(&darter_config::read_text(file).ok()?).ok()?;
+    let text = json!({key: whole_file.get(key).unwrap_or(&json!({}))}).to_string();
     let prefix = format!("DARTER_{}_", key.to_uppercase());
     Config::parse(
-        "",
+        NO_FILE_NAME,
         &text,
         env_variables().filter(|(name, _)| name.starts_with(&prefix)),
     )
     .ok()
 }
 
-/// Returns whether the operator may have set an admin token. An invalid configuration must not open
-/// an admin port that the operator has closed.
-fn may_have_token(file: &Path) -> bool {
+/// Returns whether the operator may have set an admin token. An invalid configuration must not
+/// expose an admin port that the operator has protected.
+fn may_have_admin_token(file: &Path) -> bool {
     let text = darter_config::read_text(file).unwrap_or_default();
     mentions_token(&text) || env_variables().any(|(name, _)| name == "DARTER_ADMIN_TOKEN_FILE")
 }
@@ -84,15 +92,16 @@ fn may_have_token(file: &Path) -> bool {
 /// The text may not be valid YAML, so this only scans its lines. A host name with `token` in it
 /// does not count.
 fn mentions_token(text: &str) -> bool {
-    let settings = text.lines().filter_map(|line| line.split('#').next());
-    settings
+    let lines_without_comments = text.lines().filter_map(|line| line.split('#').next());
+    lines_without_comments
         .flat_map(|line| line.split("token").skip(1))
-        .any(|rest| {
-            let rest = rest.trim_start_matches(|character: char| {
+        .any(|after_token| {
+            let after_token = after_token.trim_start_matches(|character: char| {
                 character.is_alphanumeric() || "_-\"'".contains(character)
             });
-            let is_host = rest.starts_with('.') && !rest.starts_with(".file");
-            !is_host && !rest.trim_start_matches([':', ' ']).starts_with("null")
+            let is_host = after_token.starts_with('.') && !after_token.starts_with(".file");
+            let value = after_token.trim_start_matches([':', ' ']);
+            !is_host && !value.starts_with("null")
         })
 }
 
@@ -101,7 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_found_in_a_broken_file() {
+    fn a_token_setting_is_found_in_a_broken_file() {
+        // The misspellings are deliberate.
         for (text, is_found) in [
             ("admin:\n  token_file:\n    /etc/darter/a", true),
             ("admin: {token_file: /a, lisen: null}", true),

@@ -1,6 +1,7 @@
 //! `darter status`, `peers` and `tasks`: show the state of a running agent as text or JSON.
 //!
-//! `node` has the status of one node, and `cluster` that of all.
+//! `node` has the status of one node, and `cluster` that of all. `pods` finds the agents' pods that
+//! fail or cannot start on Kubernetes.
 
 mod cluster;
 mod node;
@@ -59,21 +60,23 @@ pub struct StatusArgs {
 /// # Errors
 /// Fails if a request to the agent fails.
 pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
-    let mut pods = PodProblems::default();
+    let mut pod_problems = PodProblems::default();
 
     loop {
         if let Some(node) = &args.pod.pod_node {
-            // Only a command that runs in a pod can ask Kubernetes about the agents' pods. `None`
-            // asks about those of all nodes.
-            pods.refresh((!args.cluster).then_some(node)).await;
+            // Only a command that runs in a pod can ask Kubernetes about the agents' pods. With
+            // `--cluster`, it asks about those of all nodes.
+            pod_problems.refresh((!args.cluster).then_some(node)).await;
         }
         let mut view = if args.cluster {
-            cluster::view(args, &pods).await?
+            cluster::view(args, &pod_problems).await?
         } else {
-            node::view(args, &pods).await?
+            node::view(args, &pod_problems).await?
         };
-        // The empty list of names selects all held entries. The call fails if there are none.
-        if let Ok(entries) = hold::entries(&args.agent, &[], None).await {
+        // The empty list of names selects all entries of the node's hold. The call fails if there
+        // are none. `freshness` is only for commands that wait for an entry.
+        let freshness = None;
+        if let Ok(entries) = hold::entries(&args.agent, &[], freshness).await {
             let _ = writeln!(view.text, "\n{}", hold::text(&entries));
             if !args.cluster {
                 view.json["hold"] = json!(entries);
@@ -90,7 +93,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             tokio::time::sleep(WATCH_INTERVAL).await;
             continue;
         }
-        let printed = if args.json {
+        let print_exit_code = if args.json {
             print(&sanitized_json(&view.json))
         } else {
             print(view.text.trim_end())
@@ -98,7 +101,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         return Ok(if args.check && view.has_failure {
             ExitCode::from(EXIT_FAILED)
         } else {
-            printed
+            print_exit_code
         });
     }
 }
@@ -107,10 +110,12 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
 struct StatusView {
     text: String,
     json: Value,
+    /// Whether any health check fails.
     has_failure: bool,
 }
 
-/// Says what share of the traffic came from peers, and how much came from where.
+/// Says what share of the traffic came from peers, and how much came from where. The arguments are
+/// numbers of bytes.
 fn describe_savings(from_peers: u64, from_upstreams: u64, bypassed: u64) -> String {
     let all = [from_peers, from_upstreams, bypassed];
     let total = all.into_iter().fold(0, u64::saturating_add);
@@ -123,8 +128,7 @@ fn describe_savings(from_peers: u64, from_upstreams: u64, bypassed: u64) -> Stri
         ByteSize(from_peers),
         ByteSize(from_upstreams)
     );
-    // Bypassed bytes are those that the agent has only forwarded, without the cache and the peers.
-    // Less than a kibibyte of them is not worth a sentence.
+    // Less than a kibibyte of bypassed bytes is not worth a sentence.
     if bypassed >= 1024 {
         text += &format!(" Another {} bypassed darter.", ByteSize(bypassed));
     }
@@ -154,27 +158,29 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
 
 fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
     let row = |member: MemberView| {
-        // This is `None` for a silent entry, of which only the gossip address is known.
-        let known = member.details.as_ref();
+        // This is `None` for an entry in the state `silent`, of which only the gossip address is
+        // known.
+        let details_if_known = member.details.as_ref();
         // Gossip has only a number for each zone, and 0 for none. The number is shown if the name
         // is unknown.
-        let zone_number = known
+        let zone_number = details_if_known
             .filter(|details| details.zone > 0)
             .map(|details| details.zone.to_string());
-        let received = known.and_then(|details| traffic.bytes_by_peer.get(&details.peer));
+        let received =
+            details_if_known.and_then(|details| traffic.bytes_by_peer.get(&details.peer));
         let cells = [
-            known.and_then(|details| details.name.clone()),
+            details_if_known.and_then(|details| details.name.clone()),
             Some(json_name(member.state)),
             Some(member.gossip_address.to_string()),
-            known.map(|details| json_name(details.role)),
-            known
+            details_if_known.map(|details| json_name(details.role)),
+            details_if_known
                 .and_then(|details| details.zone_name.clone())
                 .or(zone_number),
             received.map(|bytes| ByteSize(*bytes).to_string()),
         ];
         cells.map(|cell| sanitized(cell.as_deref().unwrap_or("-")).into_owned())
     };
-    let head = [
+    let column_titles = [
         "NAME",
         "STATE",
         "GOSSIP ADDRESS",
@@ -182,11 +188,12 @@ fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
         "ZONE",
         "RECEIVED",
     ];
-    let text = table(head, members.into_iter().map(row));
+    let text = table(column_titles, members.into_iter().map(row));
     text.trim_end().to_owned()
 }
 
-/// Prints this node's tasks, where their bytes came from, and how many other members have each.
+/// Prints this node's tasks, where their bytes came from, and how many other members have all or
+/// some of each.
 ///
 /// # Errors
 /// Fails if a request to the agent fails.

@@ -1,9 +1,9 @@
 //! Chooses between UDP and TCP for each message, so that gossip works where UDP is dropped.
 //!
 //! A *request* is a SWIM message that expects a response. It always tries UDP first, and is
-//! repeated over TCP if no response arrives. Any other message uses the transport on which its
-//! receiver's last message arrived. TCP is therefore unused while responses arrive over UDP in
-//! time, and falls out of use again once UDP recovers.
+//! repeated over TCP if no response arrives. Any other message to a member uses the transport on
+//! which the last message from that member has arrived. TCP is therefore unused while responses
+//! arrive over UDP in time, and falls out of use again once UDP recovers.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -15,11 +15,11 @@ use super::limits::MEMBERS_MAX;
 use crate::lru::LruMap;
 
 /// How long a request waits for a response over UDP. The rest of SWIM's timeout for a probe is
-/// enough to open a TCP connection, and for each side to challenge the other to show that its
-/// datagrams are no replays (`seal`).
+/// enough to open a TCP connection, and for each side to prove to the other that its datagrams are
+/// not replayed (see the module `seal`).
 pub(super) const UDP_WAIT: Duration = Duration::from_millis(200);
-/// Limit on the requests that wait for a response. Further ones are not repeated.
-const REQUESTS_MAX: usize = 64;
+/// Limit on the requests that wait for a response. Further ones are not repeated over TCP.
+const PENDING_REQUESTS_MAX: usize = 64;
 
 /// The transport on which a datagram travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +37,8 @@ pub(super) fn is_request<T>(message: &Message<T>) -> bool {
     )
 }
 
-/// Whether `message` answers a request. In foca, `Feed` answers `Announce` with a list of members,
-/// and `TurnUndead` tells the sender of any message that it is considered dead.
+/// Whether `message` answers a request. In the SWIM library foca, `Feed` answers `Announce` with a
+/// list of members, and `TurnUndead` tells the sender of any message that it is considered dead.
 fn is_response<T>(message: &Message<T>) -> bool {
     matches!(
         message,
@@ -50,6 +50,7 @@ fn is_response<T>(message: &Message<T>) -> bool {
 struct PendingRequest {
     due: Instant,
     to: SocketAddr,
+    /// The request's datagram, before its encryption.
     plaintext: Vec<u8>,
 }
 
@@ -57,9 +58,10 @@ struct PendingRequest {
 pub(super) struct GossipTcpFallback {
     /// The transport of each member's last message, by its advertised address.
     transports: LruMap<SocketAddr, Transport>,
-    /// The source address and transport of the last authentic datagram.
-    arrival: Option<(SocketAddr, Transport)>,
-    requests: VecDeque<PendingRequest>,
+    /// The source address and transport of the last *authentic* datagram: one that has passed the
+    /// checks of the module `seal`.
+    last_arrival: Option<(SocketAddr, Transport)>,
+    pending_requests: VecDeque<PendingRequest>,
     /// When a response last arrived over UDP.
     udp_response_at: Option<Instant>,
     /// Whether the latest response came only over TCP.
@@ -70,8 +72,8 @@ impl GossipTcpFallback {
     pub(super) fn new() -> Self {
         Self {
             transports: LruMap::new(MEMBERS_MAX),
-            arrival: None,
-            requests: VecDeque::new(),
+            last_arrival: None,
+            pending_requests: VecDeque::new(),
             udp_response_at: None,
             is_udp_suspect: false,
         }
@@ -79,22 +81,23 @@ impl GossipTcpFallback {
 
     /// Records an authentic datagram, so that replies to `from` use the same transport.
     pub(super) fn record_arrival(&mut self, from: SocketAddr, transport: Transport) {
-        self.arrival = Some((from, transport));
+        self.last_arrival = Some((from, transport));
     }
 
     /// Whether the last authentic datagram came over UDP.
     pub(super) fn last_datagram_came_over_udp(&self) -> bool {
-        matches!(self.arrival, Some((_, Transport::Udp)))
+        matches!(self.last_arrival, Some((_, Transport::Udp)))
     }
 
-    /// Records that the last datagram had `message`, from the member that advertises `sender`.
+    /// Records that the last datagram has carried `message`. `sender` is the address that its
+    /// sender advertises, which may differ from the datagram's source address.
     pub(super) fn record_message<T>(
         &mut self,
         sender: SocketAddr,
         message: &Message<T>,
         now: Instant,
     ) {
-        let Some((from, transport)) = self.arrival else {
+        let Some((from, transport)) = self.last_arrival else {
             return;
         };
         self.transports.insert(sender, transport);
@@ -102,7 +105,7 @@ impl GossipTcpFallback {
             return;
         }
         if transport == Transport::Udp {
-            self.requests
+            self.pending_requests
                 .retain(|request| request.to != sender && request.to != from);
             self.udp_response_at = Some(now);
         }
@@ -113,16 +116,16 @@ impl GossipTcpFallback {
 
     /// Records a request that was sent over UDP.
     pub(super) fn record_request(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
-        if self.requests.len() < REQUESTS_MAX {
+        if self.pending_requests.len() < PENDING_REQUESTS_MAX {
             let due = now + UDP_WAIT;
-            self.requests
+            self.pending_requests
                 .push_back(PendingRequest { due, to, plaintext });
         }
     }
 
-    /// When the next request is repeated.
+    /// When the next unanswered request is to be repeated over TCP.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.requests.front().map(|request| request.due)
+        self.pending_requests.front().map(|request| request.due)
     }
 
     /// Returns a request to repeat now, with its destination and the TCP connection to use.
@@ -133,19 +136,19 @@ impl GossipTcpFallback {
         if self.due()? > now {
             return None;
         }
-        let PendingRequest { to, plaintext, .. } = self.requests.pop_front()?;
-        let known = self
+        let PendingRequest { to, plaintext, .. } = self.pending_requests.pop_front()?;
+        let known_connection = self
             .transports
             .peek(&to)
             .filter(|transport| **transport != Transport::Udp);
-        Some((to, known.copied().unwrap_or(Transport::Tcp(to)), plaintext))
+        Some((to, known_connection.copied().unwrap_or(Transport::Tcp(to)), plaintext))
     }
 
-    /// Returns the transports for a message that is not a request. A member that has never been
-    /// heard from gets it on both while UDP is suspect.
+    /// Returns the one or two transports for a message that is not a request. A member that has not
+    /// been heard from gets it over UDP, and also over TCP if `is_udp_suspect` is set.
     pub(super) fn transports_for_non_request(&self, to: SocketAddr) -> [Option<Transport>; 2] {
-        let reply = self.arrival.filter(|(from, _)| *from == to);
-        match reply
+        let arrival_from_receiver = self.last_arrival.filter(|(from, _)| *from == to);
+        match arrival_from_receiver
             .map(|(_, transport)| transport)
             .or(self.transports.peek(&to).copied())
         {

@@ -2,9 +2,9 @@
 //! they are. Without this, a slow holder would make a pull slower than it is without darter.
 //!
 //! Only a request shows the upstream's rate. So a pull whose peers are slow asks its home for a
-//! short *trial* run. The upstream *wins* a trial if it is [`FAR_FASTER_FACTOR`] times as fast as
-//! the peers, and a longer run then follows. The home lets one member of a task do this, and the
-//! others get those pieces from that member.
+//! short *trial* run. The upstream *wins* a trial if it is at least [`FAR_FASTER_FACTOR`] times as
+//! fast as the peers, and a longer trial then follows. The home lets one member of the swarm run
+//! trials, and the others get the fetched pieces from that member.
 
 use std::time::{Duration, Instant};
 
@@ -19,15 +19,16 @@ use crate::times;
 use crate::tuning::FAR_FASTER_FACTOR;
 
 /// A first trial fetches one in this many of the blob's pieces, and at least two.
-const TRIAL_DIVISOR: u32 = 64;
+const FIRST_TRIAL_DIVISOR: u32 = 64;
 
 /// The factor by which a run grows after each trial that the upstream wins.
-const GROWTH: u32 = 4;
+const TRIAL_GROWTH_FACTOR: u32 = 4;
 
 /// A PullPiece call to the home lists the runs that its caller lacks. This flag in that list
 /// precedes the run that is requested as a trial. It is an empty run, like a
-/// [`darter_tracker::Mark`]. Its `first` is no piece, but the number that tells it from other
-/// flags. A home of an earlier release ignores it, and lists the peers again.
+/// [`darter_tracker::Mark`]. Its `first` is not a piece, but the number that tells it from other
+/// flags. A home of an earlier release ignores the flag, and replies with the peers that have those
+/// pieces.
 const TRIAL_FLAG: PieceRange = PieceRange {
     first: PieceIndex(4),
     count: 0,
@@ -42,13 +43,15 @@ pub(crate) fn requested_run(lacking: &[PieceRange]) -> Option<PieceRange> {
 }
 
 impl Downloader {
-    /// Plans a trial, because the peers send this node only `rate` bytes a second. `has_won` is
-    /// whether the upstream has just won a trial of another pull.
-    pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
+    /// Plans a trial if one is possible, because the peers send to this node so slowly.
+    /// `has_won_other_trial` is whether the upstream has just won a trial of another pull.
+    pub(crate) fn handle_slow_peers(
+        &mut self,
+        peers_bytes_per_second: u64,
+        has_won_other_trial: bool,
+    ) {
         // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
-        // the peers. `has_waiting_reader` says that a reader waits for a missing piece.
-        // `ignores_ranges` says that the upstream ignores ranges, so that it cannot serve a short
-        // run.
+        // the peers. An upstream that ignores ranges cannot serve a short run.
         let may_start = matches!(self.trial, TrialState::Idle)
             && self.upstream.may_replace_slow_sources
             && self.upstream.is_idle()
@@ -59,49 +62,55 @@ impl Downloader {
             return;
         }
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
-        let peers_time_per_piece = Duration::from_secs_f64(piece_bytes / rate.max(1) as f64);
-        // Of a holder in another zone, this node knows only the few pieces that it is to import. So
-        // all wanted pieces count as offered then.
+        let peers_time_per_piece =
+            Duration::from_secs_f64(piece_bytes / peers_bytes_per_second.max(1) as f64);
+        // This node does not learn all pieces of an exporter, but only the few that the home tells
+        // it to import. So with an exporter, all wanted pieces count as offered.
         let has_exporters = self.has_exporters();
-        let offered = self
+        let offered_count = self
             .pieces_to_request()
             .iter()
             .filter(|piece| has_exporters || self.is_offered(*piece))
             .count() as u32;
-        let default_pieces = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
+        let default_piece_count = (self.geometry.pieces() / FIRST_TRIAL_DIVISOR).max(2);
         // The peers send this many pieces in `times::SIGN_OF_LIFE`. A shorter trial would measure
         // the upstream's latency, and not its rate.
-        let measurable_min = times::SIGN_OF_LIFE
+        let measurable_piece_count_min = times::SIGN_OF_LIFE
             .div_duration_f64(peers_time_per_piece)
             .ceil() as u32;
         // Peers below `SLOW_PEERS_BYTES_PER_SECOND` are slow on any network. Faster ones count as
-        // slow only because the node has measured a far higher rate before. Their trial is
-        // lengthened until it can be measured, up to half of the offered pieces.
-        let pieces = if rate >= SLOW_PEERS_BYTES_PER_SECOND {
-            default_pieces.max(measurable_min.min(offered / 2))
+        // slow only because the node has measured a far higher rate before. A trial against those
+        // is lengthened until it can be measured, but to no more than half of the offered pieces.
+        let piece_count = if peers_bytes_per_second >= SLOW_PEERS_BYTES_PER_SECOND {
+            default_piece_count.max(measurable_piece_count_min.min(offered_count / 2))
         } else {
-            default_pieces
+            default_piece_count
         };
-        let is_measurable = (measurable_min..=offered).contains(&pieces);
+        let is_measurable = (measurable_piece_count_min..=offered_count).contains(&piece_count);
         // After the upstream has won another pull's trial, the upstream is known to be fast, so the
         // run need not be long enough to measure.
-        if is_measurable || (has_won && offered > 0) {
-            let pieces = if has_won { pieces * GROWTH } else { pieces };
+        if is_measurable || (has_won_other_trial && offered_count > 0) {
+            let piece_count = if has_won_other_trial {
+                piece_count * TRIAL_GROWTH_FACTOR
+            } else {
+                piece_count
+            };
             self.trial = TrialState::Wanted(Trial {
-                piece_count: pieces,
+                piece_count,
                 peers_time_per_piece,
             });
         }
     }
 
-    /// Whether a turn or a piece is pending, and this node's own disk is not the reason. The disk
-    /// counts as the reason for `times::BACKOFF` after a batch has had to wait for it.
+    /// Whether this node waits for a neighbour's turn or piece, and its own disk is not the cause.
+    /// After a batch has had to wait for the disk, the disk counts as the cause until
+    /// `times::BACKOFF` has passed.
     pub(crate) fn waits_for_peers(&self, now: Instant) -> bool {
-        let is_storing = self
+        let is_disk_the_cause = self
             .stalled
             .waited_for_disk_at
             .is_some_and(|at| now < at + times::BACKOFF);
-        !is_storing
+        !is_disk_the_cause
             && self
                 .neighbours
                 .values()
@@ -116,12 +125,12 @@ impl Downloader {
     /// Advances the trial's state. If a trial has ended since the last call, returns whether the
     /// upstream has won it.
     pub(crate) fn poll_upstream_won_trial(&mut self, now: Instant) -> Option<bool> {
-        // `pending_since` is set while a PullPiece awaits its reply.
-        let is_idle = self.upstream.is_idle() && self.link.pull_piece_calls.pending_since.is_none();
+        let awaits_home_reply = self.link.pull_piece_calls.pending_since.is_some();
+        let is_idle = self.upstream.is_idle() && !awaits_home_reply;
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.pieces_to_request().is_empty() => TrialState::Idle,
-            // The home has refused the trial, or has ended its lease. No other trial is planned for
-            // `times::GONE`.
+            // The home has refused the trial, or has ended its lease. No other trial is planned
+            // until `times::GONE` has passed.
             TrialState::Requested(_) | TrialState::Running(..) if is_idle => {
                 TrialState::BackingOff(now + times::GONE)
             }
@@ -131,7 +140,8 @@ impl Downloader {
         self.has_upstream_won_trial.take()
     }
 
-    /// Returns the lacking runs of a PullPiece that asks for the next trial, if one is due.
+    /// If a trial is due, marks it as requested and returns the list `lacking` for the PullPiece
+    /// that requests it.
     pub(super) fn request_trial(&mut self, now: Instant) -> Option<Vec<PieceRange>> {
         let TrialState::Wanted(trial) = self.trial else {
             return None;
@@ -150,8 +160,8 @@ impl Downloader {
         Some(vec![TRIAL_FLAG, run])
     }
 
-    /// Whether a run only competes with peers or with another run. Its failure does not fail the
-    /// pull. While a trial is running, that applies to every run of the pull.
+    /// Whether a run's pieces can also come from peers or from another run, so that its failure
+    /// does not fail the pull. While a trial is running, every run of the pull is optional.
     #[must_use]
     pub fn is_optional_run(&self, run: RunId) -> bool {
         self.upstream.is_redundant(run) || matches!(self.trial, TrialState::Running(..))
@@ -160,18 +170,18 @@ impl Downloader {
     /// Starts the trial with the leased `pieces`, if the last PullPiece has requested one.
     pub(super) fn start_trial_if_requested(&mut self, pieces: PieceRange) {
         if let TrialState::Requested(trial) = self.trial {
-            // `None` becomes the time at which the trial's first piece arrives.
-            self.trial = TrialState::Running(trial, pieces, None);
+            let first_piece_at = None;
+            self.trial = TrialState::Running(trial, pieces, first_piece_at);
         }
     }
 
-    /// Ends a trial whose pieces the peers would have sent by now, so that the upstream has lost
-    /// it. Returns the trial's last piece, by which the caller finds the run.
+    /// Ends a trial as lost for the upstream, if the peers would have sent its pieces by now.
+    /// Returns the trial's last piece, by which the caller finds the run.
     pub(super) fn take_lost_trial(&mut self, now: Instant) -> Option<PieceIndex> {
-        let TrialState::Running(trial, run, Some(began)) = self.trial else {
+        let TrialState::Running(trial, run, Some(first_piece_at)) = self.trial else {
             return None;
         };
-        if now <= began + trial.peers_time_per_piece * run.count {
+        if now <= first_piece_at + trial.peers_time_per_piece * run.count {
             return None;
         }
         self.has_upstream_won_trial = Some(false);
@@ -181,7 +191,7 @@ impl Downloader {
 
     /// Handles a fetched piece. The last piece of a trial decides whether a longer one follows.
     pub(super) fn record_trial_piece(&mut self, piece: PieceIndex, now: Instant) {
-        let TrialState::Running(trial, run, began) = self.trial else {
+        let TrialState::Running(trial, run, first_piece_at) = self.trial else {
             return;
         };
         if !run.contains(piece) {
@@ -189,21 +199,23 @@ impl Downloader {
         }
         // The clock starts when the first piece has arrived, because the time until then includes
         // setting up the connection.
-        let began = began.unwrap_or(now);
+        let first_piece_at = first_piece_at.unwrap_or(now);
         let peers_time = trial.peers_time_per_piece * (run.count - 1);
-        let pieces_max = (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;
+        let piece_count_max =
+            (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;
         if piece.0 + 1 < run.end() {
-            self.trial = TrialState::Running(trial, run, Some(began));
+            self.trial = TrialState::Running(trial, run, Some(first_piece_at));
             return;
         }
-        let has_won = now.saturating_duration_since(began) * FAR_FASTER_FACTOR <= peers_time;
+        let has_won =
+            now.saturating_duration_since(first_piece_at) * FAR_FASTER_FACTOR <= peers_time;
         // A single piece measures nothing.
         if run.count > 1 {
             self.has_upstream_won_trial = Some(has_won);
         }
         self.trial = if has_won {
-            let piece_count = (trial.piece_count * GROWTH)
-                .min(pieces_max)
+            let piece_count = (trial.piece_count * TRIAL_GROWTH_FACTOR)
+                .min(piece_count_max)
                 .max(trial.piece_count);
             TrialState::Wanted(Trial {
                 piece_count,

@@ -1,6 +1,6 @@
-//! Short texts, called *notes*, that one member stores for other members to read. A note's name has
-//! the form of a task ID, and the note is stored at the home of that ID. Notes are a best-effort
-//! cache in memory, so any note may be lost.
+//! Short texts, called *notes*, that one member stores for other members to read. A note's name is
+//! a `TaskId`, so that the note has a home, which stores it. Notes are a best-effort cache in
+//! memory, so any note may be lost.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use darter_tracker::TaskId;
 
 /// Limit on the notes that one home stores.
 const NOTES_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
-/// Limit on the length of a note. A longer one counts as empty, and so deletes the stored note.
+/// Limit on the length of a note. An attempt to write a longer one deletes the stored note.
 const NOTE_BYTES_MAX: usize = 2048;
 /// How long a note is kept after it was stored.
 const NOTE_LIFETIME: Duration = times::LONGEST_WAIT;
@@ -26,8 +26,8 @@ impl Notes {
     }
 
     /// Handles [`darter_swarm::wire::OpeningFrame::Note`]: stores `text` if there is one, and
-    /// returns the current note with its age. An empty `text` deletes the note, and an empty result
-    /// means that there is no note.
+    /// returns the current note with its age. An empty `text` deletes the note. An empty text in
+    /// the result means that there is no note.
     pub(crate) fn read_or_write(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         match text {
             Some(text) if (1..=NOTE_BYTES_MAX).contains(&text.len()) => self.0.insert(name, text),

@@ -1,7 +1,7 @@
 //! Facts: the stored responses of upstreams, from which the cluster serves clients in an outage.
 //!
 //! A fact is an upstream's last authoritative response about one subject, such as the digest of a
-//! tag or a client's grant for a repository. The proxy records facts while upstreams work.
+//! tag or a client's grant for a repository. The proxy records facts while upstreams are up.
 //!
 //! This crate is internal: its items may change in any release.
 //!
@@ -9,9 +9,9 @@
 //!
 //! 1. [`fact`] has the types.
 //! 2. [`access`] decides who may be served what, [`tag`] resolves a tag, and [`possession`] says
-//!    which tasks hold a blob of an untrusted registry. All three are pure.
-//! 3. [`store`] holds this node's facts, saves them, and exchanges them with the other members.
-//!    [`filter`] selects the facts of many images at once.
+//!    under which task IDs a blob of an untrusted registry is cached. These do no IO.
+//! 3. [`store`] has this node's facts, saves them, and exchanges them with the other members.
+//!    [`filter`] has the query that selects the facts of many images at once.
 //! 4. [`peer_probe`] asks other members whether an upstream is down for them too.
 //! 5. [`members`] sends requests to members, and [`saved`] writes small files. The crate `images`
 //!    uses both as well.

@@ -1,8 +1,9 @@
 //! The list of containerd's images that the pod's init container writes for an agent that has no
 //! access to containerd's socket.
 //!
-//! The list is never updated, so no client is served on its basis. It only decides which images
-//! `darter images` shows, and which ones the agent asks their registries to confirm (`confirm`).
+//! The list is not updated while the agent runs, so the agent never relies on it to serve a client.
+//! It only decides which images `darter images` shows, and which ones the agent asks their
+//! registries to confirm (see the module `confirm`).
 
 use std::cmp::Reverse;
 use std::fs::File;
@@ -19,16 +20,17 @@ use crate::naming::ImageRecord;
 /// The list's name in the cache directory.
 pub const FILE_NAME: &str = "runtime-images.json";
 
-/// The most names that are listed and confirmed. The oldest are left out.
+/// The most image names that are listed and confirmed. The oldest are left out.
 const NAMES_MAX: usize = 4096;
 
 /// A longer file is ignored.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// How long the init container, which delays the agent's start, waits for containerd.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks containerd for its images, and returns the file's text with the wanted ones.
+/// Asks containerd for its images, and returns the content for `FILE_NAME`, with the images for
+/// which `is_wanted` is true.
 ///
 /// # Errors
 /// If containerd does not respond in time, or responds with an error.
@@ -36,7 +38,7 @@ pub async fn text_from_containerd(
     socket: &Path,
     is_wanted: impl Fn(&ImageName) -> bool,
 ) -> io::Result<String> {
-    let images = timeout(TIMEOUT, containerd::images(socket)).await??;
+    let images = timeout(CONTAINERD_TIMEOUT, containerd::images(socket)).await??;
     let wanted = images.into_iter().filter(|image| is_wanted(&image.name));
     let records = wanted.map(|image| ImageRecord {
         name: image.name,
@@ -57,7 +59,7 @@ pub(crate) fn read(directory: &Path) -> Vec<ImageRecord> {
         .unwrap_or_default()
 }
 
-/// Returns up to [`NAMES_MAX`] records, latest first.
+/// Returns the [`NAMES_MAX`] records that were named most recently, newest first.
 pub(crate) fn latest(mut records: Vec<ImageRecord>) -> Vec<ImageRecord> {
     records.sort_by_key(|record| Reverse(record.named_at));
     records.truncate(NAMES_MAX);

@@ -1,17 +1,17 @@
-//! Decides whether and when a new blob is written to disk. The blob's client is about to write the
-//! same bytes, so the cache lets the client's write go first.
+//! Decides whether and when a new blob is written to disk. The client that pulls the blob is about
+//! to write the same bytes to its own files, so the cache lets that write go first.
 //!
 //! One job manages each new blob. It keeps the blob's files open, and with them its *write buffer*,
 //! the memory with the pieces that are not on disk yet:
 //!
-//! - Once the container runtime has stored the blob, the job *offloads* it: the blob is served from
-//!   the runtime's file from then on (see `runtime_blob_dir`), and the cache need not write it.
+//! - Once the container runtime has stored the blob, the job offloads it: the blob is served from
+//!   the runtime's file from then on (see `runtime_blobs`), and the cache need not write it.
 //! - If the runtime deletes its file soon after, the job's open descriptor still reaches the bytes.
 //!   The blob is then treated like one that no runtime has.
-//! - Any other blob waits until the store is *quiet*: it has received no piece for `write_delay`,
-//!   and nobody uses the blob. The job then drops it if it is *redundant*, because enough other
-//!   nodes keep it. Otherwise the job writes it, at a pace that leaves most of the disk's time to
-//!   other programs.
+//! - Any other blob waits until things are *quiet*: the store has received no piece of any blob for
+//!   `write_delay`, and nobody uses this blob. The job then drops the blob if it is *redundant*,
+//!   which means that enough other nodes have it in their caches. Otherwise the job writes it, at a
+//!   pace that leaves most of the disk's time to other programs.
 //!
 //! A blob's *area* says where its bytes are: `Partial` until it is complete, verified and synced,
 //! then `Blobs`, or `External` for a file of the runtime or of a held folder.
@@ -39,27 +39,28 @@ use crate::context::{Store, StoreContext};
 /// How often a job checks its blob.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// If the store never becomes quiet, a blob's wait ends when the blob has stored no piece for this
-/// many times `write_delay`.
-const DELAYS_MAX: u32 = 4;
+/// Even if things never become quiet, a blob's wait ends once no piece of that blob has been stored
+/// for this many times `write_delay`.
+const WRITE_DELAYS_MAX: u32 = 4;
 
 /// How long a runtime's file stays open after the offload. With `discard_unpacked_layers`,
 /// containerd 2.1 deletes layers once they are unpacked, but only after the pull of their image has
 /// ended:
 /// <https://github.com/containerd/containerd/blob/v2.1.4/docs/cri/config.md>
-const KEEP_OPEN_TIME: Duration = Duration::from_secs(15 * 60);
+const RUNTIME_FILE_OPEN_TIME: Duration = Duration::from_secs(15 * 60);
 
-/// Limit on the waiting jobs, which hold up to three descriptors each. Beyond it, blobs are written
-/// at once. At most half of the jobs may keep the runtime's file of an unused blob open.
-const WAITING_MAX: usize = 256;
+/// Limit on the waiting jobs, which have up to three open file descriptors each. Beyond it, blobs
+/// are written at once. Only half as many jobs may keep the runtime's file open for a blob that
+/// nobody uses.
+const WAITING_JOBS_MAX: usize = 256;
 
-/// How long a closing store keeps starting syncs, one at a time. The limit is short because a
-/// service manager, or the agent that replaces this one, is waiting. The remaining blobs are hashed
-/// again at the next start.
+/// How long a closing store goes on publishing complete blobs, one at a time. Each needs a sync.
+/// The limit is short because a service manager, or the agent that replaces this one, is waiting.
+/// The blobs that are not published by then are hashed again at the next start.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The length of a *burst*: the bytes between two syncs of a write that [`WritePace`] spreads over
-/// time. Another program's sync waits behind at most this much.
+/// time. Another program's sync has to wait for at most this many of the cache's bytes.
 const BURST_BYTES: u64 = 8 << 20;
 
 /// The sleep after a burst, as a multiple of the time that its sync took. A busy disk syncs slowly,
@@ -80,8 +81,9 @@ pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     {
         return;
     }
-    let configured = context.settings.write_buffer_bytes;
-    if let Some(buffer) = WriteBuffer::new(blob.task(), configured, &context.buffer_usage) {
+    let configured_buffer_bytes = context.settings.write_buffer_bytes;
+    let buffer = WriteBuffer::new(blob.task(), configured_buffer_bytes, &context.buffer_usage);
+    if let Some(buffer) = buffer {
         files.set_buffer(buffer);
         schedule(blob, files);
     }
@@ -104,7 +106,7 @@ pub(super) fn schedule(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         has_write_failed: false,
         released_bytes: None,
     };
-    // The store's `TaskTracker` owns the job.
+    // The handle is not needed, because `jobs` tracks the Tokio task.
     blob.context.jobs.spawn(job.run(blob.subscribe()));
 }
 
@@ -112,9 +114,10 @@ pub(super) fn schedule(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WritebackStep {
     Wait,
-    /// Gives the reserved disk space of the buffered pieces back to the file system. ext4 starts to
-    /// write all dirty pages, including the client's, as soon as they exceed half of the free
-    /// space. See `ext4_nonda_switch` in Linux:
+    /// Gives the reserved disk space of the buffered pieces back to the file system. The
+    /// reservation would reduce the free space, and ext4 starts to write all dirty pages, including
+    /// the client's, as soon as they exceed half of the free space. See `ext4_nonda_switch` in
+    /// Linux:
     /// <https://github.com/torvalds/linux/blob/master/fs/ext4/inode.c>
     ReleaseSpace,
     /// Replaces the cache's copy with the runtime's.
@@ -154,13 +157,14 @@ impl WritebackJob {
                 let gone = progress.wait_for(|progress| progress.status == BlobStatus::Gone);
                 drop(timeout(POLL_INTERVAL, gone).await);
             }
-            // Reads skip the verification of recently verified pieces. Verifications normally
-            // expire only while the files are closed, and this job keeps the files open.
+            // A read does not verify a piece again if it has been verified recently. Such a
+            // verification normally expires only when the files are closed and reopened. This job
+            // keeps the files open, so it has to expire the verifications itself.
             if self.offloaded_at.is_some() {
                 self.files.expire_checks();
             }
-            let in_runtime = self.is_in_runtime().await;
-            let step = self.next_step(in_runtime);
+            let is_in_runtime = self.is_in_runtime().await;
+            let step = self.next_step(is_in_runtime);
             // Only one job writes at a time. The others keep polling, because their next step may
             // change.
             let _one_at_a_time = match step {
@@ -175,8 +179,8 @@ impl WritebackJob {
             };
             // A job that ends is dropped on the blocking thread too, because closing its files
             // frees their pages, which is slow.
-            let next = context.blocking(move || self.execute(step).then_some(self));
-            match next.await {
+            let job_if_continuing = context.blocking(move || self.execute(step).then_some(self));
+            match job_if_continuing.await {
                 Ok(Some(job)) => self = job,
                 Ok(None) | Err(_) => return,
             }
@@ -187,7 +191,7 @@ impl WritebackJob {
     async fn is_in_runtime(&self) -> bool {
         let context = Arc::clone(&self.context);
         let task = self.files.task;
-        // The runtime names its files by digest, and a task without one has no `content()`.
+        // The runtime names its files by digest, and `content()` is `None` for a task without one.
         if context.directory.runtime_blob_dir().is_none() || task.content().is_none() {
             return false;
         }
@@ -204,26 +208,26 @@ impl WritebackJob {
     }
 
     /// Chooses the next step from the state of the blob and of the store.
-    fn next_step(&self, in_runtime: bool) -> WritebackStep {
+    fn next_step(&self, is_in_runtime: bool) -> WritebackStep {
         let context = &self.context;
-        // This is read before the upgrade below adds a reference. The store's index holds the first
-        // reference, so any other belongs to a user of the blob.
+        // The count is read before `upgrade` below adds a reference. The store's index holds the
+        // first reference, so any other belongs to a user of the blob.
         let is_used = self.blob.strong_count() > 1;
         let Some((store, blob)) = context.store.upgrade().zip(self.blob.upgrade()) else {
             return WritebackStep::End;
         };
-        let (status, area, idle, since_last_piece) = blob.with_state(|state| {
-            let idle = state.idle_time(clock::now());
+        let (status, area, idle_time, since_last_piece) = blob.with_state(|state| {
+            let idle_time = state.idle_time(clock::now());
             let since_last_piece = clock::since(state.last_piece_stored_at);
-            (state.status(), state.area, idle, since_last_piece)
+            (state.status(), state.area, idle_time, since_last_piece)
         });
         let is_on_disk = area == CacheArea::Blobs || blob.is_in_held_file();
         if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || is_on_disk {
             return WritebackStep::End;
         }
         let is_stopping = context.stopping.load(Ordering::Relaxed);
-        let jobs = context.writeback_job_count.load(Ordering::Relaxed);
-        let open_runtime_files = context.open_runtime_file_count.load(Ordering::Relaxed);
+        let job_count = context.writeback_job_count.load(Ordering::Relaxed);
+        let open_runtime_file_count = context.open_runtime_file_count.load(Ordering::Relaxed);
         let is_pinned = store.is_pinned(blob.task());
         // An incomplete, pinned or small blob is neither offloaded nor dropped as redundant.
         let may_skip_write = status == BlobStatus::Complete
@@ -236,12 +240,12 @@ impl WritebackJob {
         if must_drop {
             return WritebackStep::Drop;
         }
-        if in_runtime {
+        if is_in_runtime {
             if let Some(offloaded_at) = self.offloaded_at {
                 // The job keeps the runtime's file open for a while. Otherwise the blob would
                 // vanish under its readers if the runtime deleted the file.
-                let may_keep_open = clock::since(offloaded_at) < KEEP_OPEN_TIME
-                    && open_runtime_files <= WAITING_MAX / 2;
+                let may_keep_open = clock::since(offloaded_at) < RUNTIME_FILE_OPEN_TIME
+                    && open_runtime_file_count <= WAITING_JOBS_MAX / 2;
                 return if is_used || may_keep_open {
                     WritebackStep::Wait
                 } else {
@@ -252,23 +256,24 @@ impl WritebackJob {
                 return WritebackStep::Offload;
             }
         }
-        if is_stopping || jobs > WAITING_MAX {
+        if is_stopping || job_count > WAITING_JOBS_MAX {
             return WritebackStep::Write;
         }
         if status == BlobStatus::Complete && self.released_bytes.is_none() {
             return WritebackStep::ReleaseSpace;
         }
-        let delay = context.settings.write_delay;
-        let is_quiet = !is_used && clock::since(*lock(&context.last_piece_received_at)) >= delay;
-        if !is_quiet && since_last_piece < delay.saturating_mul(DELAYS_MAX) {
+        let write_delay = context.settings.write_delay;
+        let is_quiet =
+            !is_used && clock::since(*lock(&context.last_piece_received_at)) >= write_delay;
+        if !is_quiet && since_last_piece < write_delay.saturating_mul(WRITE_DELAYS_MAX) {
             return WritebackStep::Wait;
         }
-        let rule = context.redundancy_rule.get();
-        let is_redundant =
-            may_skip_write && rule.is_some_and(|is_redundant| is_redundant(blob.task()));
+        let redundancy_rule = context.redundancy_rule.get();
+        let is_redundant = may_skip_write
+            && redundancy_rule.is_some_and(|is_redundant| is_redundant(blob.task()));
         if !is_redundant {
             WritebackStep::Write
-        } else if idle >= delay {
+        } else if idle_time >= write_delay {
             WritebackStep::Drop
         } else {
             WritebackStep::Wait
@@ -287,8 +292,8 @@ impl WritebackJob {
                 // The disk lock keeps an eviction from seeing the space as free before it is
                 // counted in `released_reservation_bytes`. The blob needs that space again if it is
                 // written.
-                let _disk = lock(&store.context.disk_lock);
-                self.set_released(self.files.release_space_of_buffered_pieces());
+                let _disk_lock = lock(&store.context.disk_lock);
+                self.set_released_bytes(self.files.release_space_of_buffered_pieces());
                 true
             }
             WritebackStep::End => {
@@ -307,7 +312,7 @@ impl WritebackJob {
                         self.context
                             .open_runtime_file_count
                             .fetch_add(1, Ordering::Relaxed);
-                        self.set_released(0);
+                        self.set_released_bytes(0);
                         self.files = files;
                         self.offloaded_at = Some(clock::now());
                     }
@@ -319,7 +324,7 @@ impl WritebackJob {
                 true
             }
             WritebackStep::Write => match self.write(&store) {
-                Ok(continues) => continues,
+                Ok(job_continues) => job_continues,
                 Err(StoreError::Gone | StoreError::Stopped) => false,
                 Err(error) => {
                     tracing::warn!(%task, %error, "a blob could not be written, and is dropped");
@@ -330,8 +335,8 @@ impl WritebackJob {
         }
     }
 
-    /// Sets this job's share of the store's released bytes.
-    fn set_released(&mut self, bytes: u64) {
+    /// Sets `released_bytes`, and updates the store's total of all jobs to match.
+    fn set_released_bytes(&mut self, bytes: u64) {
         let before = self.released_bytes.replace(bytes).unwrap_or_default();
         let total = &self.context.released_reservation_bytes;
         total.fetch_add(bytes, Ordering::Relaxed);
@@ -341,15 +346,17 @@ impl WritebackJob {
     /// Writes the blob, and publishes it (moves it to `blobs/`) if it is complete. Returns whether
     /// the job continues.
     fn write(&mut self, store: &Store) -> Result<bool, StoreError> {
+        // Space that was released has to be reserved again.
         if self.released_bytes.is_some_and(|bytes| bytes > 0) {
             let blob = self.blob.upgrade().ok_or(StoreError::Gone)?;
-            let _disk = lock(&store.context.disk_lock);
+            let _disk_lock = lock(&store.context.disk_lock);
             let allocated = self.files.allocate();
             allocated.map_err(|error| flush_error(&blob, error))?;
-            self.set_released(0);
+            self.set_released_bytes(0);
         }
         let mut pace = WritePace::yielding(&self.context);
-        // The runtime has deleted an offloaded blob, so it is copied back from the open file.
+        // An offloaded blob is written only if the runtime has deleted its file, so the bytes are
+        // copied back from the open descriptor.
         if self.offloaded_at.is_some() {
             let blob = self.blob.upgrade().ok_or(StoreError::Gone)?;
             return store.copy_into_cache(&blob, &mut pace).map(|()| true);
@@ -373,22 +380,22 @@ impl WritebackJob {
         if status == BlobStatus::Complete && !is_past_close_deadline {
             publish::publish(&blob, &self.files);
         }
-        // The disk may have proved too slow meanwhile, so that the blob is not to be kept (see
-        // `stream_only`). The job then continues, in order to drop the blob.
+        // The disk may have proved too slow meanwhile, and made the blob stream-only. The job then
+        // continues, in order to drop the blob.
         Ok(blob.is_stream_only())
     }
 }
 
 impl Drop for WritebackJob {
     fn drop(&mut self) {
-        self.set_released(0);
+        self.set_released_bytes(0);
         self.context
             .writeback_job_count
             .fetch_sub(1, Ordering::Relaxed);
-        let open_files = usize::from(self.offloaded_at.is_some());
+        let own_open_file_count = usize::from(self.offloaded_at.is_some());
         self.context
             .open_runtime_file_count
-            .fetch_sub(open_files, Ordering::Relaxed);
+            .fetch_sub(own_open_file_count, Ordering::Relaxed);
     }
 }
 
@@ -419,8 +426,9 @@ impl<'a> WritePace<'a> {
         }
     }
 
-    /// Syncs and sleeps after each burst, unless the pace is full speed, the store is closing or
-    /// too many blobs wait.
+    /// Records that `bytes` more have been written to `files`. Syncs and sleeps after each burst,
+    /// unless the pace is full speed, the store is stopping, or there are more than
+    /// `WAITING_JOBS_MAX` jobs.
     pub(super) fn sync_and_sleep_if_due(
         &mut self,
         files: &BlobFiles,
@@ -429,7 +437,7 @@ impl<'a> WritePace<'a> {
         self.unsynced_bytes += bytes;
         let may_sleep = self.context.is_some_and(|context| {
             !context.stopping.load(Ordering::Relaxed)
-                && context.writeback_job_count.load(Ordering::Relaxed) <= WAITING_MAX
+                && context.writeback_job_count.load(Ordering::Relaxed) <= WAITING_JOBS_MAX
         });
         if may_sleep && self.unsynced_bytes >= BURST_BYTES {
             self.unsynced_bytes = 0;
@@ -450,7 +458,7 @@ impl StoreContext {
 
 impl Store {
     /// Sets the rule by which a new blob is dropped instead of written. `is_redundant` returns
-    /// whether enough other nodes keep the blob. Only the first call has an effect.
+    /// whether enough other nodes have the blob in their caches. Only the first call has an effect.
     pub fn set_redundancy_rule(
         &self,
         is_redundant: impl Fn(&TaskId) -> bool + Send + Sync + 'static,
@@ -460,14 +468,14 @@ impl Store {
             .get_or_init(|| Box::new(is_redundant));
     }
 
-    /// Returns the bytes that are in memory and not on disk.
+    /// Returns the bytes in the write buffers of all blobs.
     #[must_use]
     pub fn buffered_bytes(&self) -> u64 {
         self.context.buffer_usage.bytes()
     }
 
-    /// Writes a pinned blob into the cache now, from memory or from the runtime, so that it
-    /// survives a crash and deletion by the runtime. Readers are not interrupted.
+    /// Writes a pinned blob into the cache now, from memory or from the runtime's file. The blob
+    /// then survives a crash, and the runtime's deletion of that file. Readers are not interrupted.
     ///
     /// # Errors
     /// Fails if the cache is full, the disk fails, or the blob is gone.
@@ -491,75 +499,74 @@ impl Store {
         self.context.blocking(persist).await?
     }
 
-    /// Makes readers wait for a slow disk, so that no blob is given up because of it. No blob is
-    /// then streamed without being kept (see `stream_only`), or dropped from the write buffer.
+    /// Makes readers wait for a slow disk, so that every blob ends up in the cache. No blob then
+    /// becomes stream-only, or is dropped from the write buffer.
     pub fn require_every_blob_cached(&self) {
         self.context
             .requires_every_blob_cached
             .store(true, Ordering::Relaxed);
     }
 
-    /// Like [`Self::require_every_blob_cached`] for one blob, whose caller needs it to stay in the
-    /// cache. Such blobs may fill only half of the write buffer, because they cannot be dropped to
-    /// make room.
+    /// Like [`Self::require_every_blob_cached`] for one blob, which the caller needs in the cache.
+    /// Such blobs may together use only half of the memory for write buffers, because they cannot
+    /// be dropped to make room.
     pub fn require_cached(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
-            // A store that keeps everything needs no such flag, which would only limit the blob to
-            // half of the write buffer.
+            // If every blob must be cached anyway, the flag would only limit this blob to half of
+            // that memory.
             blob.with_state(|state| {
                 state.must_stay_cached = !self.context.requires_every_blob_cached()
             });
         }
     }
 
-    /// While the disk is too slow for the writes, returns the size of the write buffer. The blobs
-    /// in use need not wait for the disk as long as they fit in it together. Returns `None` if the
-    /// disk keeps up, or if the store keeps everything.
+    /// While the disk is too slow for the writes, returns the bytes of memory for all write
+    /// buffers. The blobs in use need not wait for the disk as long as they fit in that memory
+    /// together. Returns `None` if the disk keeps up, or after `require_every_blob_cached`.
     #[must_use]
     pub fn buffer_size_if_disk_is_behind(&self) -> Option<u64> {
-        let is_limited = !self.context.requires_every_blob_cached()
+        let is_limited_by_disk = !self.context.requires_every_blob_cached()
             && self.context.disk_latency.is_behind(clock::now());
-        is_limited.then(|| self.context.buffer_usage.bytes_max())
+        is_limited_by_disk.then(|| self.context.buffer_usage.bytes_max())
     }
 
-    /// Makes room in the write buffer by dropping one unused blob: the least recently used, and a
+    /// Frees memory for write buffers by dropping one unused blob: the least recently used, and a
     /// complete one if possible. Returns whether a blob was dropped. Blocking.
     pub(super) fn evict_one_buffered_blob(&self) -> bool {
         if self.context.requires_every_blob_cached() {
             return false;
         }
-        let oldest = {
+        let victim = {
             let index = lock(&self.index);
             let pinned = lock(&self.pinned);
             let now = clock::now();
             let may_drop = |blob: &&Arc<Blob>| {
-                let buffered = blob
+                let buffered_piece_count = blob
                     .files_if_open()
                     .map_or(0, |files| files.buffered_piece_count());
                 // A blob with a digest is dropped only if most of it is buffered. Otherwise the
                 // cache could lose a large layer that is mostly on disk, and gain only the memory
                 // of a few pieces.
-                let buffered_min = match blob.task().content() {
+                let buffered_count_to_exceed = match blob.task().content() {
                     Some(_) => blob.geometry().pieces() / 2,
                     None => 0,
                 };
                 !in_use(blob)
                     && !pinned.contains(blob.task())
-                    && buffered > buffered_min
+                    && buffered_piece_count > buffered_count_to_exceed
                     && !blob.with_state(|state| state.must_stay_cached)
             };
-            let oldest = index.values().filter(may_drop).max_by_key(|blob| {
+            let victim = index.values().filter(may_drop).max_by_key(|blob| {
                 blob.with_state(|state| (state.stored_pieces().is_full(), state.idle_time(now)))
             });
-            oldest.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
+            victim.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
         };
-        let Some((blob, files)) = oldest else {
+        let Some((blob, files)) = victim else {
             return false;
         };
         if !self.drop_unused(&files.task, &blob) {
             return false;
         }
-        // This counts the blobs that were given up because the disk was too slow.
         self.context
             .slow_disk_drop_count
             .fetch_add(1, Ordering::Relaxed);
@@ -569,19 +576,19 @@ impl Store {
 
     /// Removes a blob unless it is in use. Returns whether it is gone. Blocking.
     fn drop_unused(&self, task: &TaskId, blob: &Weak<Blob>) -> bool {
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_lock = lock(&self.context.disk_lock);
         let removed = {
             let mut index = lock(&self.index);
             match index.get(task) {
                 // This blob is gone already, and the task has a new one.
-                Some(known) if Arc::as_ptr(known) != blob.as_ptr() => None,
-                Some(known) if in_use(known) => return false,
+                Some(indexed) if Arc::as_ptr(indexed) != blob.as_ptr() => None,
+                Some(indexed) if in_use(indexed) => return false,
                 _ => index.remove(task),
             }
         };
         if let Some(blob) = removed {
             self.delete_blob_files(&blob);
-            // Having no listener is not an error.
+            // It is not an error if nobody has subscribed to removals.
             let _ = self.removal_sender.send(*task);
         }
         true

@@ -1,13 +1,11 @@
 //! The only place that chooses the transport for a stream.
 //!
-//! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet. Even with jumbo frames it
-//! takes no more than QUIC (`cargo bench -p darter-agent --bench transport`). Pieces therefore use
-//! TCP whenever it is reachable. QUIC carries small and long-lived streams: one connection serves
-//! any number of calls and sessions, and its datagrams show whether a peer is alive. Where UDP is
+//! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet. Jumbo frames help QUIC, but
+//! even then TCP takes no more CPU time than QUIC
+//! (`cargo bench -p darter-agent --bench transport`). Pieces therefore use TCP whenever the peer's
+//! TCP port is reachable. QUIC carries small and long-lived streams: one connection serves any
+//! number of calls and sessions, and its datagrams show whether a peer is alive. Where UDP is
 //! dropped, those datagrams travel through a TCP tunnel.
-//!
-//! A *call* is a request to a task's home. A *session* is the stream on which two members that
-//! download the same blob tell each other which pieces they have.
 
 use darter_swarm::times;
 use tokio::time::Duration;
@@ -34,16 +32,16 @@ pub(super) enum TrafficClass {
 }
 
 /// How long a stream waits for a TCP connection before it uses QUIC. The dial goes on, and its
-/// connection serves a later stream. The wait is below the time after which a downloader treats a
-/// peer as silent (`times::SILENCE`), and far above the 2 to 3 ms of a handshake in a data centre.
-/// It is that long because a handshake takes a tenth of a second when fifty members start at once
-/// on busy machines, and a piece over QUIC costs three times the CPU time.
+/// connection serves a later stream. The wait must be below the time after which a downloader
+/// treats a peer as silent (`times::SILENCE`). A handshake in a data centre usually takes 2 to 3
+/// ms, but takes 100 ms when fifty members start at once on busy machines. Waiting for that is
+/// worthwhile, because a piece over QUIC costs three times the CPU time.
 pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 
-/// Returns how long a QUIC dial tries only UDP before it also tries a tunnel.
+/// Returns how long a QUIC dial tries only UDP before it also tries a TCP tunnel.
 ///
 /// The normal wait leaves time for a handshake through the tunnel before the peer counts as silent.
-/// After a dial that needed a tunnel, UDP gets only a short head start, which is enough for it to
+/// After a dial that needed a tunnel, UDP gets only a short head start, which is enough for UDP to
 /// be chosen again once it works.
 pub(super) fn udp_head_start(last_dial_was_tunnelled: bool) -> Duration {
     if last_dial_was_tunnelled {
@@ -55,10 +53,10 @@ pub(super) fn udp_head_start(last_dial_was_tunnelled: bool) -> Duration {
 
 /// Returns the timeout for the first bytes on a TCP stream that this agent opened. If it expires,
 /// later streams to that peer use QUIC. This detects a path that passes the handshake but drops all
-/// full packets, as happens if a host's MTU exceeds the network's.
+/// full-size packets, as happens if a host's MTU exceeds the network's.
 ///
-/// In automatic mode, TCP carries only pieces, and an uploader sends keep-alives at short
-/// intervals. The timeout is then `times::GONE`, the silence after which the swarm abandons a
+/// In automatic mode, TCP carries only pieces, and the peer that uploads them sends keep-alives at
+/// short intervals. The timeout is then `times::GONE`, the silence after which the swarm abandons a
 /// member. In TCP mode, TCP also carries calls and sessions, which may be silent for up to
 /// `silence_timeout`, the limit for any connection.
 pub(super) fn first_byte_timeout(mode: TransportMode, silence_timeout: Duration) -> Duration {

@@ -18,18 +18,19 @@ use crate::admin::{
 use crate::cli::query::{fetch_misses, fetch_outages, parse_or_default};
 use crate::cli::words::{count_with_noun, format_duration_ms, short_name};
 
-/// The checks that rarely say anything of interest while they pass. `--verbose` always shows them.
+/// The health checks that are hidden while they pass, because they rarely say anything of interest
+/// then. `--verbose` always shows them.
 const QUIET_CHECKS: [&str; 5] = ["proxy", "secret", "isolation", "tcp", "tunnels"];
 
 /// The number of pulls that are shown without `--verbose`.
-const PULLS_MAX: usize = 3;
+const SHOWN_PULLS_MAX: usize = 3;
 
-/// The most lines about misses, and the most about stale responses, without `--verbose`. A *miss*
-/// is a request that has failed, or that the agent has only forwarded to its upstream.
-const MISSES_MAX: usize = 5;
+/// The most lines about misses, and the most about stale responses, without `--verbose`.
+const LINES_PER_LIST_MAX: usize = 5;
 
-/// The `reason` of files that bypass the swarm for being small. No operator needs to act on those.
-const SMALL_FILES: &str = "Small";
+/// The `reason` of a miss for a file or range that has bypassed the swarm because it is small. No
+/// operator needs to act on those.
+const SMALL_FILE_REASON: &str = "Small";
 
 /// The agent's responses from which the status is written.
 #[derive(Default)]
@@ -37,22 +38,23 @@ struct NodeState {
     /// The text of `/readyz?verbose`.
     health: String,
     traffic: Value,
+    /// The pulls that have ended, as a list of `EndedPull`.
     pulls: Value,
+    /// The misses, as a list of `MissView`.
     missed: Value,
     outages: OutagesView,
 }
 
-/// A line of `/readyz?verbose`.
-struct ReadinessCheck<'a> {
+/// One health check in the text of `/readyz?verbose`.
+struct HealthCheck<'a> {
     name: &'a str,
     ok: bool,
     message: String,
 }
 
-impl ReadinessCheck<'_> {
+impl HealthCheck<'_> {
     /// Returns whether the check says nothing of interest. The check `tunnels` passes even if it
-    /// has found downloads that are not shared, and its message then begins with
-    /// `UNSHARED_DOWNLOADS_MESSAGE_START`.
+    /// has found downloads that are not shared, and is then of interest.
     fn is_quiet(&self) -> bool {
         self.ok
             && QUIET_CHECKS.contains(&self.name)
@@ -80,18 +82,19 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
         missed: fetch_misses(agent).await,
         outages: fetch_outages(agent).await,
     };
-    // `kubectl exec daemonset/darter` does not say which node it has chosen.
-    let node = args.pod.pod_node.as_deref().unwrap_or("this node");
+    // The status names the node, because `kubectl exec daemonset/darter` does not say which node's
+    // pod it has chosen.
+    let node_name = args.pod.pod_node.as_deref().unwrap_or("this node");
     Ok(StatusView {
-        text: state.text(node, args.verbose),
+        text: state.text(node_name, args.verbose),
         json: state.json(),
-        has_failure: checks(&state.health).iter().any(|check| !check.ok),
+        has_failure: parse_checks(&state.health).iter().any(|check| !check.ok),
     })
 }
 
 impl NodeState {
-    fn text(&self, node: &str, is_verbose: bool) -> String {
-        let mut lines = self.health_lines(node, is_verbose);
+    fn text(&self, node_name: &str, is_verbose: bool) -> String {
+        let mut lines = self.health_lines(node_name, is_verbose);
         lines.extend(self.outage_lines(is_verbose));
         lines.push(String::new());
         lines.extend(self.traffic_lines());
@@ -105,7 +108,7 @@ impl NodeState {
 
     /// Returns a summary line, the checks that fail, and then those that pass.
     fn health_lines(&self, node: &str, is_verbose: bool) -> Vec<String> {
-        let mut checks = checks(&self.health);
+        let mut checks = parse_checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
         // The check `clients` passes even if no runtime is connected, and its message then begins
         // with `NOT_CONNECTED_MESSAGE_START`.
@@ -140,8 +143,9 @@ impl NodeState {
     fn outage_lines(&self, is_verbose: bool) -> Vec<String> {
         let mut lines = self.outages.lines();
         if !is_verbose {
-            // Each upstream that is down has a line, before the lines about stale responses.
-            lines.truncate(self.outages.sources_down.len() + MISSES_MAX);
+            // `sources_down` lists the upstreams that are down. Each has a line, before the lines
+            // about stale responses.
+            lines.truncate(self.outages.sources_down.len() + LINES_PER_LIST_MAX);
         }
         lines
     }
@@ -149,20 +153,20 @@ impl NodeState {
     fn traffic_lines(&self) -> Vec<String> {
         // `spare_bytes` are the bytes from peers that this node has downloaded only to serve other
         // nodes, and not for its own clients.
-        let for_other_nodes: u64 = parse_or_default(&self.traffic["spare_bytes"]);
+        let bytes_for_other_nodes: u64 = parse_or_default(&self.traffic["spare_bytes"]);
         let traffic: TrafficTotals = parse_or_default(&self.traffic);
-        let from_peers: u64 = traffic.bytes_by_peer.values().sum();
+        let bytes_from_peers: u64 = traffic.bytes_by_peer.values().sum();
         let mut lines = vec![describe_savings(
-            from_peers.saturating_sub(for_other_nodes),
+            bytes_from_peers.saturating_sub(bytes_for_other_nodes),
             traffic.upstream_bytes,
             traffic.bypassed_bytes,
         )];
-        let cross_zone: u64 = parse_or_default(&self.traffic["cross_zone_bytes"]);
-        lines.extend(cross_zone_line(cross_zone));
-        if for_other_nodes > 0 {
+        let cross_zone_bytes: u64 = parse_or_default(&self.traffic["cross_zone_bytes"]);
+        lines.extend(cross_zone_line(cross_zone_bytes));
+        if bytes_for_other_nodes > 0 {
             lines.push(format!(
                 "This node has also copied {} for other nodes, which does not count as saved.",
-                ByteSize(for_other_nodes)
+                ByteSize(bytes_for_other_nodes)
             ));
         }
         lines
@@ -171,29 +175,36 @@ impl NodeState {
     /// Returns the recent pulls and misses, newest first.
     fn history_lines(&self, is_verbose: bool) -> Vec<String> {
         let ended: Vec<EndedPull> = parse_or_default(&self.pulls);
-        // The empty list is that of the running pulls, which the status does not show.
-        let mut pulls = PullSummary::group(&[], &ended);
-        let mut missed: Vec<MissView> = parse_or_default(&self.missed);
+        // The status does not show running pulls.
+        let running: [EndedPull; 0] = [];
+        let mut pulls = PullSummary::group(&running, &ended);
+        let mut misses: Vec<MissView> = parse_or_default(&self.missed);
         if !is_verbose {
-            pulls.truncate(PULLS_MAX);
-            missed.retain(|missed| missed.reason != SMALL_FILES);
-            missed.truncate(MISSES_MAX);
+            pulls.truncate(SHOWN_PULLS_MAX);
+            misses.retain(|miss| miss.reason != SMALL_FILE_REASON);
+            misses.truncate(LINES_PER_LIST_MAX);
         }
         let pulls = pulls.iter().map(|pull| (&pull.ended, pull_line(pull)));
-        let missed = missed
+        let misses = misses
             .iter()
-            .map(|miss| (&miss.last_request_at, missed_line(miss)));
-        let mut events = Vec::from_iter(pulls.chain(missed));
+            .map(|miss| (&miss.last_request_at, miss_line(miss)));
+        let mut events = Vec::from_iter(pulls.chain(misses));
         events.sort_by_key(|(time, _)| Reverse(*time));
         let line = |(time, text)| sanitized(&format!("{time}  {text}")).into_owned();
         events.into_iter().map(line).collect()
     }
 
     fn json(&self) -> Value {
-        let check = |check: ReadinessCheck<'_>| json!({"name": check.name, "well": check.ok, "says": check.message});
+        let check_json = |check: HealthCheck<'_>| {
+            json!({
+                "name": check.name,
+                "well": check.ok,
+                "says": check.message,
+            })
+        };
         let traffic: TrafficTotals = parse_or_default(&self.traffic);
         json!({
-            "checks": Vec::from_iter(checks(&self.health).into_iter().map(check)),
+            "checks": Vec::from_iter(parse_checks(&self.health).into_iter().map(check_json)),
             "from_members": traffic.bytes_by_peer.values().sum::<u64>(),
             "from_registries": self.traffic["registry_bytes"],
             "past_swarm": self.traffic["passed_bytes"],
@@ -207,16 +218,18 @@ impl NodeState {
 
 /// Parses the checks in the text of `/readyz?verbose`. An indented line continues the message of
 /// the check before it.
-fn checks(health: &str) -> Vec<ReadinessCheck<'_>> {
-    let mut checks: Vec<ReadinessCheck<'_>> = Vec::new();
+fn parse_checks(health: &str) -> Vec<HealthCheck<'_>> {
+    let mut checks: Vec<HealthCheck<'_>> = Vec::new();
     for line in health.lines() {
-        if let Some((more, last)) = line.strip_prefix(INDENT).zip(checks.last_mut()) {
-            last.message.extend(["\n", more]);
+        if let Some((continuation, previous_check)) =
+            line.strip_prefix(INDENT).zip(checks.last_mut())
+        {
+            previous_check.message.extend(["\n", continuation]);
         } else if let Some((sign @ ("[+]" | "[-]"), rest)) = line.split_at_checked("[+]".len())
             && let Some((name, message)) = rest.split_once(' ')
         {
             let message = message.strip_prefix("ok: ").unwrap_or(message).to_owned();
-            checks.push(ReadinessCheck {
+            checks.push(HealthCheck {
                 name,
                 ok: sign == "[+]",
                 message,
@@ -240,17 +253,17 @@ fn pull_line(pull: &PullSummary) -> String {
     line
 }
 
-/// Describes the misses of one host and reason, under the name of the image or file that was missed
-/// last.
-fn missed_line(missed: &MissView) -> String {
-    let mut subject = short_name(missed.names.back().unwrap_or(&missed.host));
-    if missed.names.len() > 1 {
-        subject += &format!(" and others of {}", missed.host);
+/// Describes one `MissView`, which sums up the misses of one host and reason. The line names the
+/// image or file of the latest of them.
+fn miss_line(miss: &MissView) -> String {
+    let mut subject = short_name(miss.names.back().unwrap_or(&miss.host));
+    if miss.names.len() > 1 {
+        subject += &format!(" and others of {}", miss.host);
     }
-    let requests = count_with_noun(missed.requests, "request");
-    let message = &missed.message;
-    if missed.is_bypass {
-        let size = ByteSize(missed.bytes);
+    let requests = count_with_noun(miss.requests, "request");
+    let message = &miss.message;
+    if miss.is_bypass {
+        let size = ByteSize(miss.bytes);
         format!("{subject}: {size} bypassed darter, because {message} ({requests})")
     } else {
         format!("{subject} failed: {message} ({requests})")

@@ -13,60 +13,62 @@ use crate::admin::why::WhyQuery;
 /// update waits for each pod to become ready before the next node pulls.
 const GAP_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// A pull with the name of its node. A pull here covers all layers of an image, or all files of a
-/// model.
+/// The name of a node, and one of its pulls. A pull here covers all layers of an image, or all
+/// files of a model.
 pub(super) type NodePull<'a> = (&'a str, &'a PullSummary);
 
-/// Returns the pulls of the latest rollout, and then the others, each newest first.
+/// Returns the pulls of the latest rollout, and all other pulls. Both lists are newest first.
 pub(super) fn split_latest_from_others<'a>(
     query: &WhyQuery<'_>,
     mut pulls: Vec<NodePull<'a>>,
 ) -> (Vec<NodePull<'a>>, Vec<NodePull<'a>>) {
-    pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, ended(pull))));
+    pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, end_time(pull))));
     let Some(&(_, newest)) = pulls.first() else {
         return (Vec::new(), Vec::new());
     };
     // If the query names a repository, each of its tags has a rollout of its own. If it names a
-    // model or a folder in S3, the pulls of all matching files belong together. `image` is then
-    // `None`, as it is for a digest.
-    let image = WhyQuery::parse(&newest.name)
+    // model or a folder in S3, the pulls of all matching files belong together. `newest_item` is
+    // then `None`, as it is if the query is a digest.
+    let newest_item = WhyQuery::parse(&newest.name)
         .ok()
         .filter(|_| query.is_image_or_file_name());
-    let mut started_at = started(newest);
+    let mut rollout_started_at = start_time(newest);
     pulls.into_iter().partition(|(_, pull)| {
-        let is_same = pull.name == newest.name
-            || image
+        let is_same_content = pull.name == newest.name
+            || newest_item
                 .as_ref()
-                .is_none_or(|image| image.matches_name(&pull.name));
-        let gap = started_at.duration_since(ended(pull)).unwrap_or_default();
-        let belongs = is_same && gap <= GAP_MAX;
-        if belongs {
-            started_at = started_at.min(started(pull));
+                .is_none_or(|newest_item| newest_item.matches_name(&pull.name));
+        let gap = rollout_started_at
+            .duration_since(end_time(pull))
+            .unwrap_or_default();
+        let is_in_rollout = is_same_content && gap <= GAP_MAX;
+        if is_in_rollout {
+            rollout_started_at = rollout_started_at.min(start_time(pull));
         }
-        belongs
+        is_in_rollout
     })
 }
 
-/// Returns whether `time` (RFC 3339) lies more than `GAP_MAX` before the start of the rollout
-/// with these pulls.
+/// Returns whether `time` (RFC 3339) lies more than `GAP_MAX` before the start of the rollout that
+/// consists of `pulls`.
 pub(super) fn is_long_before(time: &str, pulls: &[NodePull<'_>]) -> bool {
-    let started_at = pulls.iter().map(|(_, pull)| started(pull)).min();
+    let started_at = pulls.iter().map(|(_, pull)| start_time(pull)).min();
     started_at.is_some_and(|started_at| {
         started_at
-            .duration_since(parse(time))
+            .duration_since(parse_time_or_1970(time))
             .is_ok_and(|gap| gap > GAP_MAX)
     })
 }
 
-fn started(pull: &PullSummary) -> SystemTime {
-    let started_at = ended(pull).checked_sub(Duration::from_millis(pull.duration_ms));
+fn start_time(pull: &PullSummary) -> SystemTime {
+    let started_at = end_time(pull).checked_sub(Duration::from_millis(pull.duration_ms));
     started_at.unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-fn ended(pull: &PullSummary) -> SystemTime {
-    parse(&pull.ended)
+fn end_time(pull: &PullSummary) -> SystemTime {
+    parse_time_or_1970(&pull.ended)
 }
 
-fn parse(time: &str) -> SystemTime {
+fn parse_time_or_1970(time: &str) -> SystemTime {
     humantime::parse_rfc3339(time).unwrap_or(SystemTime::UNIX_EPOCH)
 }

@@ -1,4 +1,5 @@
-//! The state of the PullPiece and ReportPiece calls to the current home.
+//! The state of the PullPiece and ReportPiece calls to the current home. A call is *pending* until
+//! its reply arrives. At most one call of each kind is pending at a time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,12 +13,12 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) pending_since: Option<Instant>,
     /// Whether the pending call may return a lease.
     pub(in crate::task) pending_call_may_lease: bool,
-    /// The piece that the last call has named as *urgent*, because a reader has waited too long for
-    /// it, or wants only a range that no neighbour offers.
+    /// The piece that the last call has named as urgent. Either a reader has waited too long for
+    /// that piece, or the reader wants only a range of the blob, and no neighbour offers the piece.
     pub(in crate::task) last_urgent_piece: Option<PieceIndex>,
     /// For each urgent piece, when the home last listed peers that have it.
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
-    /// When the last call was sent, or the pull started.
+    /// When the last call was sent. Before the first call, it is the start of the pull.
     pub(in crate::task) last_sent_at: Instant,
     /// When the next call is due.
     pub(in crate::task) next_at: Instant,
@@ -26,11 +27,12 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) is_at_run_limit: bool,
     /// Whether the next call is due at once, whatever delay the home has asked for. That is so in a
     /// partial read (a pull of only the ranges that its readers request) if the wanted pieces have
-    /// changed or a lease has ended. It is also so if a piece has arrived from another zone
-    /// (`imports`), or the home has only replied that another zone pulls the task.
+    /// changed or a lease has ended. It is also so if a piece has arrived from another zone (see
+    /// the module `imports`), or if the home's reply has said only that another zone pulls the
+    /// task.
     pub(in crate::task) is_due_at_once: bool,
-    /// The runs that the last call has listed, if the pull is *scattered*: its readers want many
-    /// short runs, which one lease covers (`scatter`).
+    /// The runs that the last call has listed as lacking, if the pull is scattered (see the module
+    /// `scatter`).
     pub(in crate::task) scattered_runs: Vec<PieceRange>,
 }
 
@@ -41,7 +43,8 @@ pub(super) struct ReportPieceCalls {
     pub(super) pending_since: Option<Instant>,
     /// Pieces that have not been reported yet.
     pub(super) unreported_pieces: Vec<PieceIndex>,
-    /// Whether a report is due even if no lease needs renewal.
+    /// Whether a report is due although no run has a lease to renew or release. That is so after a
+    /// return to a higher-ranked home, which must be told all pieces again.
     pub(super) is_due_without_renewal: bool,
 }
 
@@ -60,8 +63,8 @@ impl PullPieceCalls {
         }
     }
 
-    /// Records the current time for the urgent piece, if `sources` lists a holder of it. Forgets
-    /// the times that are older than `max_age`.
+    /// Records that the home has listed peers for `last_urgent_piece` at `now`, if one of the
+    /// `sources` in its reply has that piece. Forgets such records that are older than `max_age`.
     pub(in crate::task) fn record_urgent_piece_sources(
         &mut self,
         sources: &[PieceSource],

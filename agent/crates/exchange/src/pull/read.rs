@@ -1,9 +1,8 @@
 //! The entry points of reads. Each range of a request is planned, given to a [`RangeReader`], and
 //! then checked as its plan demands.
 //!
-//! The plan chooses the range's *form*, which is the way in which it is shared: as the whole blob,
-//! as its *parts* (large slices with a task each), or as its *excerpt* (a second task with the
-//! blob's bytes in small pieces).
+//! The plan (see the module `plan`) chooses the range's form: the whole blob, its parts or its
+//! excerpt.
 
 use std::iter::once;
 use std::ops::Range;
@@ -33,19 +32,23 @@ use super::task_read::TaskRead;
 use super::withhold::withhold_end;
 use super::{audit, excerpt};
 
-/// The ranges of one request that are planned at a time. Planning a range of a large file may ask
-/// the members, for each of its parts, whether they have that part.
+/// The most ranges of one request that are planned at a time. Planning a range of a large file may
+/// ask the members, for each of its parts, whether they have that part.
 const CONCURRENT_PLANS_MAX: usize = 32;
 
-/// How long the background read of an excerpt may take, whose only purpose is to have the excerpt
-/// checked.
+/// The time limit for the background read in `OtherCopy::refresh_unless_equal`, whose only purpose
+/// is to have an excerpt audited.
 const EXCERPT_READ_TIMEOUT: Duration = times::TIMEOUT;
 
+/// The `scanned_bytes` of a range that is not counted as part of a scan (see `open`).
+const NOT_IN_SCAN: Option<u64> = None;
+
 /// Opens the ranges of a request, whose bytes then follow each other in one stream. Most failures
-/// show only in the stream, even before its first bytes.
+/// appear only as an error in that stream, even if they happen before its first bytes.
 ///
 /// # Errors
-/// See [`PullError`]. The client has received nothing yet, so its upstream can respond instead.
+/// See [`PullError`]. The client has received nothing yet, so the proxy can forward the request to
+/// the upstream instead.
 pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStream, PullError> {
     if request.length > CONTENT_BYTES_MAX {
         return Err(PullError::unsuited("it is too long"));
@@ -68,11 +71,12 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
         return open_several(blob, ranges).boxed().await;
     }
     let range = PlannedRange::new(blob, range, scanned_bytes).await;
-    // The range is the rest of a blob that the cache has stopped storing, because its disk was too
-    // slow. The client's first bytes came from that discarded copy. If a newly fetched copy matched
-    // the digest, that would say nothing about those bytes. So a client that might append this
-    // range to its earlier bytes without verifying the result (`may_resume`) is left to the
-    // upstream. Other clients get the rest only if it can be read in parts.
+    // The range may be the rest of a truncated blob, which the cache has stopped storing because
+    // its disk was too slow. The client's first bytes then came from that discarded copy. If a
+    // newly fetched copy matched the digest, that would say nothing about those bytes. So a client
+    // that might append this range to its earlier bytes without verifying the result (`may_resume`)
+    // is left to the upstream. Other clients get the rest only if the plan has chosen the blob's
+    // parts as its form.
     if range.known.is_rest_of_truncated_blob
         && (range.read.intent.may_resume || range.form != Form::Parts)
     {
@@ -82,7 +86,7 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
 }
 
 impl Pulls {
-    /// Opens a range of a blob without contacting an upstream.
+    /// Opens a range of a blob of `length` bytes, without contacting an upstream.
     ///
     /// # Errors
     /// See [`PullError`].
@@ -122,7 +126,7 @@ async fn open_several(
     let blobs = once(blob.clone()).chain(std::iter::repeat(committed));
     let plans: Vec<_> = blobs
         .zip(ranges)
-        .map(|(blob, range)| PlannedRange::new(blob, range, None))
+        .map(|(blob, range)| PlannedRange::new(blob, range, NOT_IN_SCAN))
         .collect();
     let mut ranges: Vec<_> = stream::iter(plans)
         .buffered(CONCURRENT_PLANS_MAX)
@@ -137,8 +141,8 @@ async fn open_several(
         let mut replanned_fetch = None;
         if blob.pulls.reads.upstream_ignores_ranges(blob.request.task) {
             for range in &mut ranges {
-                *range =
-                    PlannedRange::new(range.blob.clone(), range.read.range.clone(), None).await;
+                let byte_range = range.read.range.clone();
+                *range = PlannedRange::new(range.blob.clone(), byte_range, NOT_IN_SCAN).await;
             }
             replanned_fetch = fetch_ahead(&blob, Form::Whole, &ranges).await;
         }
@@ -150,8 +154,8 @@ async fn open_several(
     Ok(first.chain(further.flatten_stream()).boxed())
 }
 
-/// Makes a pull fetch the missing ranges of one form, until the result is dropped. A failure is
-/// ignored here, because it shows when the range is opened.
+/// Makes a pull fetch those `ranges` that are planned in `form` and are not cached, until the
+/// result is dropped. A failure is ignored here, because it shows when the range is opened.
 async fn fetch_ahead(
     blob: &RequestedBlob,
     form: Form,
@@ -169,17 +173,17 @@ async fn fetch_ahead(
         .map(|range| range.read.range.clone())
         .filter(|range| !blob.is_cached(form, range))
         .collect();
-    let first = blob.request_for(form, missing.first()?.clone());
+    let first_request = blob.request_for(form, missing.first()?.clone());
     let demand = Demand {
-        task: first.task,
-        length: first.length,
+        task: first_request.task,
+        length: first_request.length,
         ranges: &missing,
         client: Some(PullClient::new(request.upstream_request.clone())),
         whole_file_download: None,
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await.ok()?;
-    let mut idle_reader = PullReader::pulled(handle.clone(), first.range, &missing);
+    let mut idle_reader = PullReader::pulled(handle.clone(), first_request.range, &missing);
     idle_reader.request_pieces();
     Some((idle_reader, handle.blob.keep_files_open().await))
 }
@@ -222,9 +226,9 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
     })
 }
 
-/// A range that a client has requested with `no-cache`, in another form than the one that this
-/// client reads. Other clients may be served from that copy, so it must not keep bytes that the
-/// upstream no longer sends.
+/// A second copy of a range that a client has requested with `no-cache`. It is cached in `form`,
+/// which is not the form that this client reads. Other clients may be served from this copy, so it
+/// must not keep bytes that the upstream no longer sends.
 struct OtherCopy {
     blob: RequestedBlob,
     form: Form,
@@ -234,11 +238,12 @@ struct OtherCopy {
 }
 
 impl OtherCopy {
-    /// Returns the client's `bytes`, and compares this copy with them before their last chunk.
+    /// Returns the client's `bytes` unchanged. Before their last chunk is passed on, this copy is
+    /// compared with them.
     fn compare_with(self, bytes: BlobStream) -> BlobStream {
         let length = self.range.end - self.range.start;
-        let start = (self, bytes, crc32fast::Hasher::new(), length);
-        let chunks = stream::try_unfold(start, async |(copy, mut bytes, mut checksum, length)| {
+        let state = (self, bytes, crc32fast::Hasher::new(), length);
+        let chunks = stream::try_unfold(state, async |(copy, mut bytes, mut checksum, length)| {
             let Some(chunk) = bytes.try_next().await? else {
                 return Ok(None);
             };
@@ -254,6 +259,8 @@ impl OtherCopy {
         chunks.boxed()
     }
 
+    /// Checks this copy, so that it is discarded if it is wrong. `expected_checksum` is the CRC-32
+    /// of the bytes that the client has received.
     async fn refresh_unless_equal(&self, expected_checksum: u32) {
         if self.client_reads_verified_blob {
             // This node has the right bytes, so the check needs no upstream. The other copy is the
@@ -272,12 +279,12 @@ impl OtherCopy {
                 .spawn_uncancelled(timeout(EXCERPT_READ_TIMEOUT, read));
             return;
         }
-        // The first pass reads the copy as it is. The second compares it with the upstream, and
-        // has the members discard it if it is wrong.
-        for is_fresh in [false, true] {
+        // The first pass reads the copy as it is. The second reads it with `no-cache`, which
+        // compares it with the upstream, and has the members discard it if it is wrong.
+        for sends_no_cache in [false, true] {
             let mut blob = self.blob.clone();
-            Arc::make_mut(&mut blob.request).intent.has_sent_no_cache = is_fresh;
-            let mut range = PlannedRange::new(blob, self.range.clone(), None)
+            Arc::make_mut(&mut blob.request).intent.has_sent_no_cache = sends_no_cache;
+            let mut range = PlannedRange::new(blob, self.range.clone(), NOT_IN_SCAN)
                 .boxed()
                 .await;
             range.form = self.form;
@@ -302,27 +309,27 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         intent,
         ..
     } = **request;
-    let rereads = match reread {
+    let must_reread = match reread {
         _ if pulls.find_complete(&task).is_some() => false,
         Reread::Never => false,
         // A member that holds the bytes before this range may have served them to the client.
         Reread::IfMemberMayHaveServedStart => blob.finds_holder_of_start().await,
         Reread::Always => true,
     };
-    if rereads {
+    if must_reread {
         // Only a read of all bytes compares the cluster's copy with the digest.
         let mut whole = blob.request_for(Form::Whole, 0..length);
         // The client's headers, such as `no-cache`, do not apply to the agent's own read. This read
-        // waits for a failing upstream. If it gave up, the client's request would be forwarded,
-        // and the client could complete its file unchecked.
+        // is committed, so that it waits for a failing upstream. If it gave up, the client's
+        // request would be forwarded, and the client could complete its file unchecked.
         whole.intent = Intent::default();
         whole.is_response_committed = true;
         let whole = RequestedBlob::new(pulls.clone(), whole);
-        let mut bytes = open_checked(PlannedRange::new(whole, 0..length, None).await).await?;
+        let planned = PlannedRange::new(whole, 0..length, NOT_IN_SCAN).await;
+        let mut bytes = open_checked(planned).await?;
         while bytes.try_next().await?.is_some() {}
     }
-    // The client may have its first bytes from the excerpt, so the check of the excerpt against the
-    // digest must end first.
+    // The client may have its first bytes from the excerpt, so the excerpt's audit must end first.
     if let Some(audit) = audit::latest_or_start(pulls, task) {
         audit.await;
     }

@@ -1,10 +1,11 @@
-//! Opens the rest of a task at a new *supplier* of bytes, after another supplier has delivered its
-//! start. The new one is the upstream, or the *successor*: the agent that has replaced this one.
+//! Opens the rest of a read at a new supplier, after another supplier has delivered its start. The
+//! new supplier is the upstream, or the successor of the agent that began the read.
 //!
 //! A client that reads a whole blob relies on the agent to verify it, but that check comes at the
-//! blob's end, which the first supplier has not reached. So the new supplier also reads the whole
-//! blob a second time. The last bytes are withheld from the client until that second read has
-//! passed its checks, and has matched the bytes that the client has received.
+//! blob's end, which the first supplier has not reached. So a *second read* gets the whole blob
+//! from the new supplier, alongside the read of the rest. The last bytes are withheld from the
+//! client until that second read has passed its checks, and has matched the bytes that the client
+//! has received.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -31,8 +32,9 @@ pub(super) async fn from_upstream(
     let open_at_upstream = |read| {
         let pulls = pulls.clone();
         async move {
-            // The other kinds of `TaskRead` have no request that could fetch a range. Any error
-            // would do, because the caller reports the failure that has interrupted the read.
+            // Only a `TaskRead::Blob` has a request that could fetch a range. For other reads, the
+            // choice of error does not matter, because the caller reports the failure that has
+            // interrupted the read instead.
             let TaskRead::Blob(request) = read else {
                 return Err(PullError::Stopping);
             };
@@ -40,12 +42,13 @@ pub(super) async fn from_upstream(
         }
         .boxed()
     };
-    open(pulls, read, delivered, false, open_at_upstream).await
+    let is_verified = false;
+    open(pulls, read, delivered, is_verified, open_at_upstream).await
 }
 
 /// Opens the bytes of `read` that have not been delivered, through `open_at_supplier`.
-/// `is_verified` says that both the delivered bytes and the supplier's come from a complete,
-/// verified copy, so that no second read is needed.
+/// `is_verified` says that both the delivered bytes and the supplier's come from a complete blob
+/// that has matched its digest, so that no second read is needed.
 pub(super) async fn open(
     pulls: &Pulls,
     read: TaskRead,
@@ -66,36 +69,38 @@ pub(super) async fn open(
         return open_at_supplier(read.continued(rest)).await;
     }
     // Two reads run side by side, so that the client keeps getting bytes during the check.
-    let whole = open_at_supplier(read.clone().continued(0..rest.end)).await?;
-    let checked = skip_delivered(whole, delivered);
-    let length = rest.end - rest.start;
+    let whole_blob = open_at_supplier(read.clone().continued(0..rest.end)).await?;
+    let second_read = skip_delivered(whole_blob, delivered);
+    let rest_length = rest.end - rest.start;
     let bytes = match open_at_supplier(read.continued(rest)).await {
-        // The supplier serves no ranges, so the client gets the rest from the read of the whole.
-        Err(PullError::UpstreamIgnoresRanges) => return Ok(checked),
-        opened => compare_at_end(opened?, checked),
+        // The supplier serves no ranges, so the client gets the rest from the second read.
+        Err(PullError::UpstreamIgnoresRanges) => return Ok(second_read),
+        opened => compare_at_end(opened?, second_read),
     };
     Ok(withhold_end(
         bytes,
-        Some(length),
+        Some(rest_length),
         pulls.sizes().withheld_bytes,
     ))
 }
 
-/// Returns `bytes`, and then fails unless `checked` has had the same bytes and no error.
-fn compare_at_end(bytes: BlobStream, checked: BlobStream) -> BlobStream {
-    let expected = checked.try_fold(blake3::Hasher::new(), |mut hasher, chunk| {
+/// Returns a stream of `bytes`, which ends with an error unless `second_read` has yielded the same
+/// bytes and no error.
+fn compare_at_end(bytes: BlobStream, second_read: BlobStream) -> BlobStream {
+    let hashing = second_read.try_fold(blake3::Hasher::new(), |mut hasher, chunk| {
         hasher.update(&chunk);
         ready(Ok(hasher))
     });
-    // The check has a tokio task of its own, so that it does not wait for the client.
-    let expected = AbortOnDropHandle::new(tokio::spawn(expected));
-    let start = (bytes, Box::new(blake3::Hasher::new()), expected);
-    let chunks = stream::try_unfold(start, |(mut bytes, mut hasher, expected)| async move {
+    // The second read is hashed in a Tokio task of its own, so that it does not wait for the
+    // client.
+    let hashing = AbortOnDropHandle::new(tokio::spawn(hashing));
+    let state = (bytes, Box::new(blake3::Hasher::new()), hashing);
+    let chunks = stream::try_unfold(state, |(mut bytes, mut hasher, hashing)| async move {
         if let Some(chunk) = bytes.try_next().await? {
             hasher.update(&chunk);
-            return Ok(Some((chunk, (bytes, hasher, expected))));
+            return Ok(Some((chunk, (bytes, hasher, hashing))));
         }
-        let expected = expected.await.or(Err(PullError::Stopping))??;
+        let expected = hashing.await.or(Err(PullError::Stopping))??;
         if expected.finalize() == hasher.finalize() {
             Ok(None)
         } else {
@@ -105,9 +110,9 @@ fn compare_at_end(bytes: BlobStream, checked: BlobStream) -> BlobStream {
     chunks.boxed()
 }
 
-/// Drops the first bytes, which were delivered, and fails if they differ from the client's. They
-/// are compared only if `delivered` has a checksum. Only the read of a whole, unverified blob keeps
-/// one.
+/// Drops the first `delivered.length` bytes, and fails if they differ from those that the client
+/// has received. They are compared only if `delivered` has a checksum, which is computed only for
+/// the read of a whole, unverified blob.
 fn skip_delivered(mut bytes: BlobStream, delivered: Delivered) -> BlobStream {
     let rest = async move {
         let mut checksum = crc32fast::Hasher::new();
@@ -137,11 +142,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_rest_fails_if_the_second_read_differs_or_fails() {
-        let read = |chunks: &[Result<&'static str, PullError>]| {
-            let chunks = Vec::from_iter(chunks.iter().map(|it| it.clone().map(Bytes::from)));
+        let stream_of = |chunks: &[Result<&'static str, PullError>]| {
+            let chunks = Vec::from_iter(chunks.iter().map(|chunk| chunk.clone().map(Bytes::from)));
             stream::iter(chunks).boxed()
         };
-        for (checked, expected) in [
+        for (second_read, expected) in [
             (vec![Ok("abcd")], Ok("abcd")),
             (vec![Ok("abXd")], Err(PullError::UnsafeResume)),
             (
@@ -149,7 +154,7 @@ mod tests {
                 Err(PullError::Poisoned),
             ),
         ] {
-            let rest = compare_at_end(read(&[Ok("ab"), Ok("cd")]), read(&checked));
+            let rest = compare_at_end(stream_of(&[Ok("ab"), Ok("cd")]), stream_of(&second_read));
             assert_eq!(
                 rest.map_ok(Vec::from).try_concat().await,
                 expected.map(Vec::from)
@@ -159,6 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_rest_fails_if_the_supplier_begins_with_other_bytes() {
+        // `had` is what the client has received. The new supplier has "abcd".
         for (had, expected) in [
             ("", Ok("abcd")),
             ("ab", Ok("cd")),
@@ -171,7 +177,7 @@ mod tests {
                 length: had.len() as u64,
                 checksum: Some(crc32fast::hash(had.as_bytes())),
             };
-            let bytes = stream::iter(["ab", "cd"].map(|it| Ok(Bytes::from(it))));
+            let bytes = stream::iter(["ab", "cd"].map(|chunk| Ok(Bytes::from(chunk))));
             let rest = skip_delivered(bytes.boxed(), delivered)
                 .map_ok(Vec::from)
                 .try_concat()

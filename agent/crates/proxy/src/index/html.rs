@@ -1,20 +1,20 @@
-//! Reads and writes the link of an HTML tag (PEP 503).
+//! Finds and escapes the link (`href`) in an HTML tag of a Python package index (PEP 503).
 
 use std::ops::Range;
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// Matches an `href` in either kind of quotes, or in none. The first alternative skips whole
-/// attributes, so that an `href=` inside another attribute's value does not match. The second skips
-/// any text, for a malformed tag.
+/// Matches an `href` in either kind of quotes, or in none. There are two alternatives for the text
+/// before the `href`. The first skips whole attributes, so that an `href=` inside another
+/// attribute's value does not match. The second skips any text, for a malformed tag.
 static HREF: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let attributes = r#"<[^\s>]+(?:\s+[^\s=>]+(?:\s*=\s*(?:"[^"]*"|'[^']*'|[^\s>"']+))?)*?"#;
     let href = r#"\s+(?i-u:href)\s*=\s*(?:"([^"]*)"|'([^']*)'|([^\s>]+))"#;
     Regex::new(&format!("^(?:{attributes}|(?s:.*?)){href}")).ok()
 });
 
-/// Returns the position of a tag's link, and the link without its escapes.
+/// Returns the byte range of the link in `tag`, and the link with its HTML entities decoded.
 pub(super) fn find_href(tag: &str) -> Option<(Range<usize>, String)> {
     let found = HREF.as_ref()?.captures(tag)?;
     // Exactly one of the three groups, one per kind of quoting, has matched.

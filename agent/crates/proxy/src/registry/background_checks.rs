@@ -1,5 +1,5 @@
-//! Gets grants for the blobs and manifests of an image that a client does not request, because its
-//! runtime already has them. In an outage, a new node with the same credentials needs those grants.
+//! Gets grants for those blobs and manifests of an image that a client skips, because its runtime
+//! already has them. In an outage, a new node with the same credentials needs those grants.
 
 use darter_common::image::manifest_accept_header;
 use darter_common::registry::{Resource, sibling_url};
@@ -13,9 +13,9 @@ use super::withdraw::with_only_credentials;
 use crate::authorize::RepositoryItem;
 
 /// Starts a background check of the client's access to one blob of the repository, unless the
-/// client's grant for `manifest` already covers the blobs that it lists. A registry may serve
-/// manifests to credentials that may only push, so until the check succeeds, that grant covers no
-/// blob.
+/// client's grant for `manifest` already covers the manifest's blobs. A registry may serve
+/// manifests to credentials that may push but may not read blobs. So until the check succeeds, the
+/// grant for a manifest covers no blob.
 pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
@@ -31,7 +31,7 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
     let mut upstream_request =
         with_only_credentials(request.client_request.upstream_request.clone());
     let check = async move {
-        let local_blob = match images {
+        let blob_of_local_image = match images {
             Some(images) => {
                 images
                     .confirmer()
@@ -40,7 +40,7 @@ pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: Resolve
             }
             None => None,
         };
-        let digest = match local_blob {
+        let digest = match blob_of_local_image {
             Some(digest) => digest,
             None => authorizer.outage_grants.witness(&repository).await?,
         };
@@ -58,10 +58,10 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
     let client_request = request.client_request;
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;
-    // The agent's own requests about images that containerd already has (`crate::confirm`) have
-    // `no-cache`. They are left out, because the confirmation checks the manifest of each platform
-    // itself, at a limited rate.
-    let applies = index.media_type.is_index()
+    // `needs_revalidation` leaves out the agent's own requests about images that containerd already
+    // has, which send `no-cache`. Their sender (see `crate::confirm`) checks the manifest of each
+    // platform itself, at a limited rate.
+    let should_check = index.media_type.is_index()
         && client_request.method == Method::HEAD
         && !client_request.needs_revalidation()
         && repository.allows_stale()
@@ -69,7 +69,7 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
         && authorizer
             .manifest_granted_at(repository, &client_request.upstream_request, index.digest)
             .is_some();
-    if !applies {
+    if !should_check {
         return;
     }
     let Some(images) = &request.state.images else {
@@ -84,26 +84,27 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
     {
         let item = RepositoryItem::manifest(digest);
         let key = (repository.clone(), identity, item);
-        // A password or the node identity gets a lasting grant for each image that it pulls. It
-        // needs that grant for each manifest, so another client's check is of no use to it. For any
-        // other client, it is enough to know that the repository has the manifest.
-        let is_confirmed = if identity.gets_lasting_grants() {
+        // A client with a password or the node identity gets a lasting grant for each image that it
+        // pulls. It needs such a grant for each platform's manifest, so another client's check is
+        // of no use to it. For any other client, it is enough to know that the repository has the
+        // manifest.
+        let needs_no_check = if identity.gets_lasting_grants() {
             state.granted_platform_manifests.contains(&key)
         } else {
             authorizer.is_known_to_exist(repository, item)
         };
-        if is_confirmed {
+        if needs_no_check {
             continue;
         }
         let Some(mut upstream_request) = request.request_for(item) else {
             continue;
         };
-        let any_type = HeaderValue::try_from(manifest_accept_header());
+        let all_manifest_types = HeaderValue::try_from(manifest_accept_header());
         upstream_request
             .headers
-            .extend(any_type.map(|types| (ACCEPT, types)));
+            .extend(all_manifest_types.map(|types| (ACCEPT, types)));
         let authorizer = authorizer.clone();
-        let confirmed = state.granted_platform_manifests.clone();
+        let granted_manifests = state.granted_platform_manifests.clone();
         state.access_checks.spawn(async move {
             let (repository, ..) = &key;
             authorizer.check(&upstream_request, repository, item).await;
@@ -111,7 +112,7 @@ pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: 
                 .granted_at_even_if_ended(&upstream_request, repository, item)
                 .is_some()
             {
-                confirmed.insert(key, ());
+                granted_manifests.insert(key, ());
             }
         });
     }

@@ -1,8 +1,10 @@
-//! Notices if a model has its weights in several formats, and suggests patterns that keep one.
+//! Notices if a model has its weights in several formats, and suggests `include` or `exclude`
+//! patterns with which only one format is downloaded.
 //!
-//! A suggestion must not drop a file that the model needs. The folders of a diffusion model or of a
-//! sentence transformer have weights of their own, so weights in a subfolder are not always a
-//! *copy*: the same weights in another format.
+//! A suggestion must not drop a file that the model needs. Here a *copy* is a file that repeats the
+//! weights of the safetensors, usually in another format. Weights in a subfolder are not always a
+//! copy, because the folders of a diffusion model or of a sentence transformer have weights of
+//! their own.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,7 +20,7 @@ const SAFETENSORS: &str = "safetensors";
 const GGUF: &str = "gguf";
 
 /// The extensions of weights in formats other than safetensors.
-const OTHER_FORMATS: [&str; 11] = [
+const OTHER_WEIGHT_EXTENSIONS: [&str; 11] = [
     "bin",
     "ckpt",
     GGUF,
@@ -35,7 +37,7 @@ const OTHER_FORMATS: [&str; 11] = [
 /// The folders in which publishers put converted or original weights.
 const COPY_FOLDERS: [&str; 6] = ["coreml", "gguf", "metal", "onnx", "openvino", "original"];
 
-/// The start of the name under which Mistral publishes its weights a second time.
+/// The start of the file name under which Mistral publishes its weights a second time.
 const CONSOLIDATED: &str = "consolidated";
 
 /// A shorter file has no weights, whatever its extension. `training_args.bin` is such a file.
@@ -44,7 +46,8 @@ const WEIGHTS_BYTES_MIN: u64 = 1 << 20;
 /// The most patterns in a suggestion, which has to fit into a line of `darter hold`.
 const PATTERNS_MAX: usize = 12;
 
-/// The quantisation that is suggested if a repository has it. It is llama.cpp's default for `-hf`.
+/// The quantisation that is suggested if a repository has it. llama.cpp chooses it by default when
+/// its option `-hf` downloads a model.
 const USUAL_QUANTISATION: &str = "Q4_K_M";
 
 /// What the user's patterns have left out of a revision.
@@ -55,7 +58,7 @@ pub(super) enum SkippedByPatterns {
     AllWeights,
 }
 
-/// The advice for a revision with several formats, or with none.
+/// The advice for a revision whose selected files have weights in several formats, or no weights.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FormatAdvice {
     /// The user's patterns leave out all weights, which is usually a typo.
@@ -64,7 +67,7 @@ pub enum FormatAdvice {
     Exclude {
         /// The suggested patterns.
         patterns: Vec<String>,
-        /// The bytes that they match.
+        /// The total size of the files that the patterns exclude.
         bytes: u64,
     },
     /// There are several quantisations, of which the user has to choose one.
@@ -80,9 +83,10 @@ impl Revision {
     /// no advice, because that user may want several formats.
     pub(super) fn weight_format_advice(&self) -> Option<FormatAdvice> {
         let is_large = |file: &&RevisionFile| file.size >= Some(WEIGHTS_BYTES_MIN);
-        let large = Vec::from_iter(self.files.iter().filter(is_large));
+        let large_files = Vec::from_iter(self.files.iter().filter(is_large));
         match self.skipped {
-            SkippedByPatterns::Nothing => copies(&large).or_else(|| quantisations(&large)),
+            SkippedByPatterns::Nothing => advice_to_exclude_copies(&large_files)
+                .or_else(|| advice_to_choose_quantisation(&large_files)),
             SkippedByPatterns::SomeFiles => None,
             SkippedByPatterns::AllWeights => Some(FormatAdvice::NoWeights),
         }
@@ -93,7 +97,7 @@ impl Revision {
 pub(super) fn is_weights(path: &str, size: Option<u64>) -> bool {
     let extension = extension(path);
     size >= Some(WEIGHTS_BYTES_MIN)
-        && (extension == SAFETENSORS || OTHER_FORMATS.contains(&extension))
+        && (extension == SAFETENSORS || OTHER_WEIGHT_EXTENSIONS.contains(&extension))
 }
 
 impl fmt::Display for FormatAdvice {
@@ -116,31 +120,32 @@ impl fmt::Display for FormatAdvice {
 
 /// Finds the files that repeat the weights of the safetensors, and returns patterns that exclude
 /// them.
-fn copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
-    let is_preferred =
+fn advice_to_exclude_copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
+    // Mistral's `consolidated` files are safetensors too, but may be copies.
+    let is_main_safetensors =
         |path: &&str| extension(path) == SAFETENSORS && !path.starts_with(CONSOLIDATED);
     let paths = files.iter().map(|file| file.path.as_str());
-    let preferred_folders = BTreeSet::from_iter(paths.filter(is_preferred).map(folder));
-    let has_root_weights = preferred_folders.contains("");
+    let safetensors_folders = BTreeSet::from_iter(paths.filter(is_main_safetensors).map(folder));
+    let has_root_safetensors = safetensors_folders.contains("");
     let pattern_for_copy = |path: &str| {
         let extension = extension(path);
         let top_folder = path.split_once('/').map_or("", |(top, _)| top);
-        if has_root_weights && COPY_FOLDERS.contains(&top_folder) {
+        if has_root_safetensors && COPY_FOLDERS.contains(&top_folder) {
             Some(format!("{top_folder}/*"))
-        } else if has_root_weights && path.starts_with(CONSOLIDATED) {
+        } else if has_root_safetensors && path.starts_with(CONSOLIDATED) {
             Some(format!("{CONSOLIDATED}*"))
         } else {
-            let is_copy =
-                OTHER_FORMATS.contains(&extension) && preferred_folders.contains(folder(path));
+            let is_copy = OTHER_WEIGHT_EXTENSIONS.contains(&extension)
+                && safetensors_folders.contains(folder(path));
             is_copy.then(|| format!("*.{extension}"))
         }
     };
-    // A pattern for an extension is not suggested if it also matches a file that is no copy. Each
-    // copy with that extension is then suggested by its path.
+    // A pattern for an extension is not suggested if it also matches a file that is not a copy.
+    // Each copy with that extension is then suggested by its path.
     let non_copies = files
         .iter()
         .filter(|file| pattern_for_copy(&file.path).is_none());
-    let unsafe_patterns =
+    let too_broad_patterns =
         BTreeSet::from_iter(non_copies.map(|file| format!("*.{}", extension(&file.path))));
 
     let mut patterns = BTreeSet::new();
@@ -149,7 +154,7 @@ fn copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
         let Some(mut pattern) = pattern_for_copy(&file.path) else {
             continue;
         };
-        if unsafe_patterns.contains(&pattern) {
+        if too_broad_patterns.contains(&pattern) {
             pattern.clone_from(&file.path);
         }
         if patterns.len() < PATTERNS_MAX || patterns.contains(&pattern) {
@@ -161,19 +166,23 @@ fn copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
     (bytes > 0).then_some(FormatAdvice::Exclude { patterns, bytes })
 }
 
-/// Finds several GGUF models. The shards `NAME-00001-of-00003.gguf` are one model, and `mmproj` marks
-/// the projector that a multimodal model needs beside it.
-fn quantisations(files: &[&RevisionFile]) -> Option<FormatAdvice> {
+/// Returns advice if there are several GGUF models, which are taken to be quantisations of the same
+/// weights. The shards `NAME-00001-of-00003.gguf` are one model, and `mmproj` marks the projector,
+/// a further file that a multimodal model needs.
+fn advice_to_choose_quantisation(files: &[&RevisionFile]) -> Option<FormatAdvice> {
     let paths = files.iter().map(|file| file.path.as_str());
     let models = paths.filter(|path| extension(path) == GGUF && !path.contains("mmproj"));
-    let names = BTreeSet::from_iter(models.map(|path| match path.split_once("-000") {
+    let model_patterns = BTreeSet::from_iter(models.map(|path| match path.split_once("-000") {
         Some((name, _shard)) => format!("{name}-000*"),
         None => path.to_owned(),
     }));
-    let usual = names
+    let usual = model_patterns
         .iter()
-        .find(|name| name.to_uppercase().contains(USUAL_QUANTISATION));
-    let example = usual.or(names.first()).filter(|_| names.len() > 1)?.clone();
+        .find(|pattern| pattern.to_uppercase().contains(USUAL_QUANTISATION));
+    let example = usual
+        .or(model_patterns.first())
+        .filter(|_| model_patterns.len() > 1)?
+        .clone();
     Some(FormatAdvice::Include { example })
 }
 

@@ -1,4 +1,5 @@
-//! Requests a tunnel from a proxy (RFC 9110, 9.3.6).
+//! Requests a `CONNECT` tunnel from an outbound HTTP proxy (RFC 9110, 9.3.6). The *target* is the
+//! server at the far end of the tunnel.
 
 use http::{HeaderValue, StatusCode};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -6,10 +7,11 @@ use tokio::time::timeout;
 
 use super::{ATTEMPT_TIMEOUT, DialError};
 
-/// Maximum size of a proxy's response head. A refusal's head has a few hundred bytes, and its body
-/// is only for browsers, so it is not read.
+/// Maximum size of a proxy's response head. Even the head of a refusal has only a few hundred
+/// bytes. A refusal's body is meant for browsers, and is not read.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
+/// The most header fields in a proxy's response.
 const HEADERS_MAX: usize = 64;
 
 /// A failure of the proxy or its configuration. Nothing was sent to the target.
@@ -21,7 +23,7 @@ pub enum TunnelError {
     /// The proxy is unreachable.
     #[error("it cannot be reached")]
     Unreachable(#[source] Box<DialError>),
-    /// The proxy's credentials are missing or wrong.
+    /// The agent's credentials for the proxy are missing or wrong.
     #[error(
         "it requires valid credentials; put them in its URL, as in http://USER:PASSWORD@HOST:PORT"
     )]
@@ -37,10 +39,10 @@ pub enum TunnelError {
     Malformed,
 }
 
-/// Turns `link`, a connection to a proxy, into a tunnel to `authority`. Bytes that the target sends
-/// right after the proxy's response stay in `link`.
+/// Turns `proxy_connection` into a tunnel to the target at `authority`. Bytes that the target sends
+/// right after the proxy's response stay unread in that connection.
 pub(super) async fn request_tunnel(
-    link: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    proxy_connection: &mut (impl AsyncRead + AsyncWrite + Unpin),
     authority: &str,
     credentials: Option<&HeaderValue>,
 ) -> Result<(), TunnelError> {
@@ -49,13 +51,13 @@ pub(super) async fn request_tunnel(
         request.extend([b"Proxy-Authorization: ", credentials.as_bytes(), b"\r\n"].concat());
     }
     request.extend(b"\r\n");
-    let exchange = async {
-        link.write_all(&request).await.ok()?;
-        link.flush().await.ok()?;
+    let request_status_code = async {
+        proxy_connection.write_all(&request).await.ok()?;
+        proxy_connection.flush().await.ok()?;
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
             // Read byte by byte, because the data after the head comes from the target.
-            head.push(link.read_u8().await.ok()?);
+            head.push(proxy_connection.read_u8().await.ok()?);
         }
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut headers);
@@ -65,7 +67,7 @@ pub(super) async fn request_tunnel(
             .is_complete()
             .then_some(response.code?)
     };
-    let code = timeout(ATTEMPT_TIMEOUT, exchange)
+    let code = timeout(ATTEMPT_TIMEOUT, request_status_code)
         .await
         .map_err(|_| TunnelError::Silent)?;
     match code
