@@ -4,8 +4,8 @@
 //! a node if its `nodes` match that node's labels. A *revision* is one version of its content, such
 //! as a model's commit.
 //!
-//! Each agent acts alone, as a client of its own proxy with the entry's credentials. The nodes
-//! share their downloads through the swarm, so the upstream sends each blob once.
+//! Each agent acts alone, as a client of its own HTTP server, with the entry's credentials. The
+//! nodes share their downloads through the swarm, so the upstream sends each blob once.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -14,12 +14,13 @@
 //! | `labels` | decides whether an entry selects this node |
 //! | `credentials` | reads an entry's credentials |
 //! | `model`, `resume` | fetch a model's revision; request only the files that are missing |
-//! | `cached` | holds an image, or an entry without `folder`, by pinning it in the cache |
-//! | `folder`, `download` | hold an entry as a directory of plain files; write one such file |
+//! | `cached` | holds an image, or an entry that wants no folder, by pinning it in the cache |
+//! | `folder`, `download` | hold an entry as a folder; write one of its files |
 //! | `disk`, `record` | the layout of the folders on disk; what an entry has fetched |
-//! | `mounts`, `upkeep` | the revisions that pods use; delete the other old ones, and scrub |
+//! | `mounts` | finds the revisions that pods have mounted |
+//! | `upkeep` | deletes old revisions (*sweeping*), and checks the files for damage (*scrubbing*) |
 //! | `status`, `view` | the state of each entry on this node; on all nodes |
-//! | `list` | applies a change of the list itself |
+//! | `list` | prepares the disk for a changed list of entries, and removes unlisted ones |
 
 mod cached;
 mod context;
@@ -54,45 +55,49 @@ pub use self::status::{HoldList, HoldStatus};
 pub(crate) use self::view::{EntryView, views};
 use crate::preheat::PreheatContext;
 
-/// Maintains the entries for as long as the future is polled, and removes those that are no longer
-/// listed. Blocking work on the disk is spawned on `jobs`, so that the agent can wait for it before
-/// the agent that replaces it starts. Entries are downloaded through `preheats`, as a preheat is.
+/// Maintains the entries for as long as the returned future is polled, and removes those that are
+/// no longer listed. Blocking work on the disk is spawned on `disk_jobs`, so that the agent can
+/// wait for it before the agent that replaces it starts. Entries are downloaded in the same way as
+/// preheats, through `preheat_context`.
 ///
-/// `follows_file` is set if the list comes from a mounted ConfigMap. The agent then deletes no
-/// entry's files before it has read the ConfigMap again. The reason is that this agent may be
-/// taking over again from a failed successor. It then starts with an old list, although the
-/// successor may already have fetched the entries of a newer one.
+/// If the list of entries comes from a mounted ConfigMap, the agent deletes no entry's files before
+/// it has read the ConfigMap again. The reason is that this agent may be taking over again from a
+/// failed successor. It then starts with an old list, although the successor may already have
+/// fetched the entries of a newer one.
 pub fn run(
     config: &Config,
-    follows_file: bool,
+    is_list_from_config_map: bool,
     status: Arc<HoldStatus>,
-    preheats: PreheatContext,
-    jobs: TaskTracker,
+    preheat_context: PreheatContext,
+    disk_jobs: TaskTracker,
 ) -> impl Future<Output = ()> + Send + use<> {
     let root = config.cache.held_folders_dir.clone();
     let root = root.unwrap_or_else(|| config.cache.dir.join("folders"));
-    let store = preheats.store.clone();
-    let evict_for = move |directory: &Path, bytes| store.evict_for_directory(directory, bytes);
+    let store = preheat_context.store.clone();
+    // Evicts blobs from the cache, to free `bytes` for a folder on the same file system.
+    let evict_from_cache =
+        move |directory: &Path, bytes| store.evict_for_directory(directory, bytes);
     let mount_table = MountTable(config.cache.mount_table.clone());
     let disk = FolderDisk::new(
         root,
         config.cache.min_free,
-        Box::new(evict_for),
+        Box::new(evict_from_cache),
         mount_table,
     );
     let scrub_interval = config.cache.scrub_interval;
-    let context = Arc::new(HoldContext::new(preheats, status, disk, jobs));
-    // `wanted` has the newest list, and `entries` returns the entries of the applied one.
-    let mut wanted = context.status.wanted.subscribe();
-    let mut running = start(&context, &context.status.entries());
+    let context = Arc::new(HoldContext::new(preheat_context, status, disk, disk_jobs));
+    // `status.wanted` has the newest list, and `status.entries()` returns the list that is
+    // currently applied.
+    let mut wanted_list = context.status.wanted.subscribe();
+    let mut running = start_entries(&context, &context.status.entries());
     async move {
         let follow_list = async {
-            if !follows_file {
+            if !is_list_from_config_map {
                 list::remove_unlisted(&context).await;
             }
             // `HoldStatus` owns the sender, so the receiver never fails.
-            while drive_until(&mut running, wanted.changed()).await.is_ok() {
-                let list = wanted.borrow_and_update().clone();
+            while poll_entries_until(&mut running, wanted_list.changed()).await.is_ok() {
+                let list = wanted_list.borrow_and_update().clone();
                 apply_list(&context, &mut running, list).await;
             }
         };
@@ -110,64 +115,65 @@ struct RunningEntry {
     future: BoxFuture<'static, ()>,
 }
 
-/// Restores the entries' states from the disk, and creates their futures. Blocking.
-fn start(context: &Arc<HoldContext>, entries: &[HoldEntry]) -> Vec<RunningEntry> {
+/// Restores the entries' states from the disk, and creates their futures. This does blocking IO.
+fn start_entries(context: &Arc<HoldContext>, entries: &[HoldEntry]) -> Vec<RunningEntry> {
     list::prepare_disk(context, entries);
-    let start = |entry: &HoldEntry| RunningEntry {
+    let start_entry = |entry: &HoldEntry| RunningEntry {
         entry: entry.clone(),
         future: Box::pin(HeldEntry::restore(context.clone(), entry.clone()).maintain()),
     };
-    entries.iter().map(start).collect()
+    entries.iter().map(start_entry).collect()
 }
 
 /// Applies a new list. It stops the entries that have changed or are gone, and starts the changed
 /// and new ones.
 async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>, list: HoldList) {
-    let stopped = running.extract_if(.., |current| !list.entries.contains(&current.entry));
-    let stopped = Vec::from_iter(stopped.map(|current| current.entry.name));
+    let stopped = running.extract_if(.., |active| !list.entries.contains(&active.entry));
+    let stopped_names = Vec::from_iter(stopped.map(|active| active.entry.name));
     let mut starting = list.entries.to_vec();
-    starting.retain(|entry| running.iter().all(|current| current.entry != *entry));
-    for name in &stopped {
+    starting.retain(|entry| running.iter().all(|active| active.entry != *entry));
+    for name in &stopped_names {
         // `None` removes the state of the entry.
         context.status.set_entry_state(name, None);
     }
     context.status.set_applied(list);
-    if !stopped.is_empty() || !starting.is_empty() {
+    if !stopped_names.is_empty() || !starting.is_empty() {
         tracing::info!("the entries of hold have changed");
     }
 
     let restart = async {
         // A stopped entry's work on the disk may still be running. That work must not make the
-        // entry's folder visible to pods after the new list has hidden the folder.
+        // entry's folder visible to pods after the folder was withdrawn from pods because of the
+        // new list.
         context.finish_disk_work().await;
-        let shared = context.clone();
+        let context_on_disk_thread = context.clone();
         let started = context
-            .run_disk_work(move |_| Ok(start(&shared, &starting)))
+            .run_disk_work(move |_| Ok(start_entries(&context_on_disk_thread, &starting)))
             .await;
         list::remove_unlisted(context).await;
         started.unwrap_or_default()
     };
-    let started = drive_until(running, restart).await;
+    let started = poll_entries_until(running, restart).await;
     running.extend(started);
     // The pins of the entries that are gone are removed only now. If an entry was merely renamed,
     // its blobs are pinned under the new name by now, and so are never open to eviction.
-    for name in &stopped {
-        if running.iter().all(|current| current.entry.name != *name) {
-            // The empty list replaces the entry's pins.
+    for name in &stopped_names {
+        if running.iter().all(|active| active.entry.name != *name) {
+            // Replacing the entry's pins with an empty list removes them.
             cached::replace_pins(context, name, &[]);
         }
     }
 }
 
 /// Polls the `running` entries until `work` is done.
-async fn drive_until<T>(running: &mut [RunningEntry], work: impl Future<Output = T>) -> T {
-    let follow = async {
-        join_all(running.iter_mut().map(|current| &mut current.future)).await;
+async fn poll_entries_until<T>(running: &mut [RunningEntry], work: impl Future<Output = T>) -> T {
+    let poll_entries = async {
+        join_all(running.iter_mut().map(|active| &mut active.future)).await;
         // An entry's future never ends, so this is only reached if there are no entries.
         std::future::pending().await
     };
     tokio::select! {
         done = work => done,
-        never = follow => never,
+        never = poll_entries => never,
     }
 }

@@ -1,86 +1,86 @@
-//! Measures the rate at which a node receives, to tell when its peers are slow.
+//! Measures the rate at which a node downloads, to tell when its peers are slow.
 
 use std::time::{Duration, Instant};
 
 use crate::times;
 use crate::tuning::FAR_FASTER_FACTOR;
 
-/// Peers that send fewer bytes per second than this (50 Mb/s) count as slow on any cluster's
-/// network.
+/// If all peers together send fewer bytes per second than this (50 Mb/s), they count as slow
+/// however fast the node's link is known to be.
 pub(crate) const SLOW_PEERS_BYTES_PER_SECOND: u64 = 50_000_000 / 8;
 
 /// The length of a *window*, which is the period over which one rate is measured. A window ends
-/// sooner if the node is not waiting for peers. `GONE` is only a convenient length.
+/// sooner if the node is not waiting for peers. `times::GONE` is used only for its length.
 const WINDOW: Duration = times::GONE;
 
 /// The measurements of one node. Rates are in bytes per second.
 #[derive(Debug)]
 pub(crate) struct DownloadRate {
-    /// The start of the current window.
-    since: Instant,
+    window_started_at: Instant,
     /// The bytes that peers have sent in this window.
     pub(crate) window_bytes_from_peers: u64,
     /// The bytes that upstreams have sent in this window.
     pub(crate) window_bytes_from_upstreams: u64,
     /// Whether the node has waited for peers throughout the window.
-    is_busy: bool,
-    /// Whether the peers were slow in the window before.
-    was_slow: bool,
-    /// The highest total rate of any window. The node's link carries at least this much.
+    is_waiting_for_peers: bool,
+    was_last_window_slow: bool,
+    /// The highest rate of any window, from peers and upstreams together. The node's link carries
+    /// at least this much.
     best_rate: u64,
-    /// The peers' rate when they were last slow in two consecutive windows, and that time.
-    slow: Option<(u64, Instant)>,
+    /// The upper bound on the peers' rate when they were last slow in two consecutive windows, and
+    /// the time of that finding.
+    last_slow_rate: Option<(u64, Instant)>,
 }
 
 impl DownloadRate {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            since: now,
+            window_started_at: now,
             window_bytes_from_peers: 0,
             window_bytes_from_upstreams: 0,
-            is_busy: false,
-            was_slow: false,
+            is_waiting_for_peers: false,
+            was_last_window_slow: false,
             best_rate: 0,
-            slow: None,
+            last_slow_rate: None,
         }
     }
 
     /// If the peers are slow, returns an upper bound on the rate of all of them together. They are
     /// slow if the node's link probably carries far more than they send. Call this every
-    /// `times::PULSE`. `in_flight` is the number of requested bytes, or `None` if the node is not
-    /// waiting for peers.
+    /// `times::PULSE`. `in_flight_bytes` is the number of bytes that were requested from peers and
+    /// have not arrived, or `None` if the node is not waiting for peers.
     pub(crate) fn poll_slow_peers_rate(
         &mut self,
-        in_flight: Option<u64>,
+        in_flight_bytes: Option<u64>,
         now: Instant,
     ) -> Option<u64> {
-        let elapsed = now.saturating_duration_since(self.since);
-        let was_busy = std::mem::replace(&mut self.is_busy, in_flight.is_some());
-        if !was_busy || elapsed >= WINDOW {
+        let elapsed = now.saturating_duration_since(self.window_started_at);
+        let has_waited_for_peers = std::mem::replace(&mut self.is_waiting_for_peers, in_flight_bytes.is_some());
+        if !has_waited_for_peers || elapsed >= WINDOW {
             let rate = |bytes: u64| (bytes as f64 / elapsed.max(times::PULSE).as_secs_f64()) as u64;
             self.best_rate = self.best_rate.max(rate(
                 self.window_bytes_from_peers + self.window_bytes_from_upstreams,
             ));
-            let slow_below =
+            let slow_threshold =
                 SLOW_PEERS_BYTES_PER_SECOND.max(self.best_rate / u64::from(FAR_FASTER_FACTOR));
             // Count the pieces in flight as received, since they may be almost complete.
-            let at_most = rate(self.window_bytes_from_peers + in_flight.unwrap_or(0));
+            let peers_rate_max = rate(self.window_bytes_from_peers + in_flight_bytes.unwrap_or(0));
             // Two cases do not count as slow peers. A far longer window than usual shows that this
             // process has stalled. A rate of zero means that the peers do not respond at all, and
             // other timeouts handle that.
-            let is_slow = was_busy && elapsed < 2 * WINDOW && (1..slow_below).contains(&at_most);
-            if is_slow && self.was_slow {
-                self.slow = Some((at_most, now));
-            } else if rate(self.window_bytes_from_peers) >= slow_below {
-                self.slow = None;
+            let is_slow = has_waited_for_peers && elapsed < 2 * WINDOW && (1..slow_threshold).contains(&peers_rate_max);
+            if is_slow && self.was_last_window_slow {
+                self.last_slow_rate = Some((peers_rate_max, now));
+            } else if rate(self.window_bytes_from_peers) >= slow_threshold {
+                self.last_slow_rate = None;
             }
-            self.since = now;
-            self.was_slow = is_slow;
+            self.window_started_at = now;
+            self.was_last_window_slow = is_slow;
             self.window_bytes_from_peers = 0;
             self.window_bytes_from_upstreams = 0;
         }
-        // A finding of slowness expires after `STALE`, unless a later window repeats it.
-        let recent = self.slow.filter(|(_, at)| now < *at + times::STALE);
+        // A finding of slowness expires after `times::STALE`, unless a later window repeats it.
+        let recent = self.last_slow_rate.filter(|(_, measured_at)| now < *measured_at + times::STALE);
         recent.map(|(rate, _)| rate)
     }
 }
@@ -92,10 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peers_are_slow_below_the_usual_minimum_or_far_below_the_best_rate() {
+    fn peers_are_slow_below_the_fixed_minimum_or_far_below_the_best_rate() {
         let mut now = Instant::now();
         let mut download_rate = DownloadRate::new(now);
-        for (peers_mb, upstreams_mb, in_flight, seconds, is_slow) in [
+        // The rows are consecutive phases of one download. The first two columns are in MB/s. With
+        // no bytes in flight, the node is not waiting for peers.
+        for (peers_mb, upstreams_mb, in_flight_bytes, seconds, is_slow) in [
             (1, 0, 0, 9, false),
             (1, 0, 1, 3, false),
             (1, 0, 1, 2, true),
@@ -107,12 +109,13 @@ mod tests {
             (400, 0, 1, 4, false),
         ] {
             let mut rate = None;
+            // A pulse is a tenth of a second, in which 1 MB/s delivers 100,000 bytes.
             for _ in 0..seconds * 10 {
                 download_rate.window_bytes_from_peers += peers_mb * 100_000;
                 download_rate.window_bytes_from_upstreams += upstreams_mb * 100_000;
                 now += times::PULSE;
                 rate =
-                    download_rate.poll_slow_peers_rate((in_flight > 0).then_some(in_flight), now);
+                    download_rate.poll_slow_peers_rate((in_flight_bytes > 0).then_some(in_flight_bytes), now);
             }
             assert_eq!(rate.is_some(), is_slow, "{peers_mb} MB/s for {seconds} s");
         }
@@ -120,13 +123,14 @@ mod tests {
 
     #[test]
     fn neither_a_stall_nor_silence_is_slowness() {
-        for (window, in_flight) in [(times::FORGET_AFTER, 1 << 18), (WINDOW, 0)] {
+        // The first case polls far too late, as after a stall. In the second, the rate is zero.
+        for (poll_interval, in_flight_bytes) in [(times::FORGET_AFTER, 1 << 18), (WINDOW, 0)] {
             let mut now = Instant::now();
             let mut download_rate = DownloadRate::new(now);
             for _ in 0..4 {
-                now += window;
+                now += poll_interval;
                 assert_eq!(
-                    download_rate.poll_slow_peers_rate(Some(in_flight), now),
+                    download_rate.poll_slow_peers_rate(Some(in_flight_bytes), now),
                     None
                 );
             }

@@ -1,26 +1,30 @@
 //! The mark with which a home tells a member to import pieces from another zone.
 //!
-//! A member normally opens a session with each holder that its home names, learns all of the
-//! holder's pieces on it, and then takes any of them. An empty range before a holder's range is the
-//! mark. It tells the member to open no session, and to take only that range. A member of an
-//! earlier release ignores the mark.
+//! A member normally opens a session with each holder that its home names, learns from the session
+//! which pieces the holder has, and then takes any of them.
+//!
+//! A home names holders in a list of `PieceSource`s, each of which has a holder and a range of
+//! pieces. The *mark* is an extra entry with an empty range, before the holder's real entry. It
+//! tells the member to open no session with that holder, and to take only the range of the real
+//! entry. A member of an earlier release ignores the mark.
 
 use darter_tracker::{NodeId, PieceIndex, PieceRange, PieceSource};
 
-/// Marks each of `sources` as an import.
+/// Returns `sources` with a mark before each entry.
 pub(crate) fn add_to_each(sources: Vec<PieceSource>) -> Vec<PieceSource> {
     let with_mark = |source: PieceSource| {
         let pieces = PieceRange {
             count: 0,
             ..source.pieces
         };
-        [PieceSource { pieces, ..source }, source]
+        let mark = PieceSource { pieces, ..source };
+        [mark, source]
     };
     sources.into_iter().flat_map(with_mark).collect()
 }
 
-/// Returns a mark without pieces. It only tells a member that `node`, which is in another zone,
-/// takes part in the task.
+/// Returns a list with only a mark, and no real entry. It just tells a member that `node`, which is
+/// in another zone, is pulling the task too.
 pub(crate) fn without_pieces(node: NodeId) -> Vec<PieceSource> {
     let pieces = PieceRange {
         first: PieceIndex(0),
@@ -29,7 +33,7 @@ pub(crate) fn without_pieces(node: NodeId) -> Vec<PieceSource> {
     vec![PieceSource { node, pieces }]
 }
 
-/// Whether `sources` marks the ranges of `holder` as imports.
+/// Whether `sources` has a mark for `holder`, so that its ranges are to be imported.
 pub(crate) fn is_exporter(sources: &[PieceSource], holder: NodeId) -> bool {
     sources
         .iter()

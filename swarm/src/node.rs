@@ -18,9 +18,11 @@
 //! - `transient` withdraws a pull from the swarm if the disk is too slow to keep its pieces.
 //! - `upstreams` shares the runs at each upstream between the pulls.
 //! - `download` handles sessions, turns and pieces from peers, and `upload` serves peers.
-//! - `requests` tracks this node's calls to homes and its offers of a session, and `home` answers
-//!   the calls of others. `open_request` and `home_role` hold their state.
-//! - `dispatch` passes each message to its handler, for a caller that has no streams.
+//! - `requests` tracks this node's calls to homes, and its requests to open a session.
+//!   `open_request` has the state of one such request.
+//! - `home` answers the calls of other members, and `home_role` has the state for that.
+//! - `dispatch` passes each message to its handler, for a caller without streams between members,
+//!   such as the simulator.
 //! - `search` decides when the home asks all members for holders.
 //! - `reachability` tracks which members respond.
 //! - `message` lists the messages and outputs, and `view` the state that the caller supplies.
@@ -62,8 +64,8 @@ use crate::times;
 use crate::tuning::Tuning;
 use crate::upload::{TurnTicket, Uploads};
 
-/// The time between the pulses of a node that has no work. It is no backoff, and only borrows that
-/// constant's length of one second.
+/// The time between the pulses of a node that has no work. `times::BACKOFF` is used only for its
+/// length of one second.
 const IDLE_PULSE: Duration = times::BACKOFF;
 
 /// A member of the cluster.
@@ -71,42 +73,43 @@ const IDLE_PULSE: Duration = times::BACKOFF;
 pub struct Node {
     id: NodeId,
     tuning: Tuning,
+    /// This node's work as the home of tasks.
     home: HomeRole,
-    /// In start order.
+    /// The running pulls, in the order in which they started.
     pulls: Vec<ActivePull>,
-    /// The controllers of the number of runs. Each upstream has one, and so have credentials that
-    /// an upstream has rate-limited (`upstreams`).
+    /// Each controller sets the number of concurrent runs at one upstream. Credentials that an
+    /// upstream has rate-limited have a controller of their own (see the module `upstreams`).
     concurrency_controllers: BTreeMap<UpstreamKey, Concurrency>,
     download_slots: DownloadSlots<TaskId>,
     download_rate: DownloadRate,
     /// Whether each upstream was far faster than the peers when a run last measured that
     /// (`task::upstream_trial`), and when that result expires.
     trial_results: BTreeMap<UpstreamKey, (bool, Instant)>,
-    /// The senders and tasks of the pieces that have arrived since the last pulse.
+    /// The peers from which pieces have arrived since the last pulse, each with the pieces' task.
     senders_since_pulse: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
     /// The turns that peers have requested from this node, until their uploads end.
     turns: BTreeMap<TurnTicket, UploadTurn>,
-    /// The calls to homes and the offers of a session that await a response.
+    /// The calls to homes, and the requests to open a session, that await a response.
     requests: BTreeMap<RequestNumber, OpenRequest>,
     last_request: RequestNumber,
     reachability: Reachability,
-    /// Detects stalls of this node from late pulses.
-    wake_monitor: OwnStallDetector,
+    /// Notices from a late pulse that this process was frozen or starved of CPU.
+    own_stall_detector: OwnStallDetector,
     next_pulse: Instant,
     /// Whether work has begun since the last pulse.
-    was_active: bool,
+    has_new_work: bool,
     outputs: VecDeque<NodeOutput>,
 }
 
 impl Node {
-    /// Creates an idle node. `seed` seeds the random choices that it makes as a home.
+    /// Creates an idle node. `random_seed` determines the random choices that it makes as a home.
     #[must_use]
-    pub fn new(id: NodeId, tuning: Tuning, seed: u64, now: Instant) -> Self {
+    pub fn new(id: NodeId, tuning: Tuning, random_seed: u64, now: Instant) -> Self {
         Self {
             id,
             tuning,
-            home: HomeRole::new(id, tuning, seed),
+            home: HomeRole::new(id, tuning, random_seed),
             pulls: Vec::new(),
             concurrency_controllers: BTreeMap::new(),
             download_slots: DownloadSlots::new(tuning),
@@ -118,9 +121,9 @@ impl Node {
             requests: BTreeMap::new(),
             last_request: RequestNumber(0),
             reachability: Reachability::default(),
-            wake_monitor: OwnStallDetector::default(),
+            own_stall_detector: OwnStallDetector::default(),
             next_pulse: now + IDLE_PULSE,
-            was_active: false,
+            has_new_work: false,
             outputs: VecDeque::new(),
         }
     }
@@ -160,8 +163,8 @@ impl Node {
     /// pull runs.
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
-        let pulls = self.pulls.iter().map(|active| active.wake_at);
-        pulls.fold(self.next_pulse, Instant::min)
+        let pull_deadlines = self.pulls.iter().map(|active| active.wake_at);
+        pull_deadlines.fold(self.next_pulse, Instant::min)
     }
 
     /// Runs the timers that are due.
@@ -169,20 +172,21 @@ impl Node {
         if self.next_pulse <= now {
             self.pulse(view, now);
         }
-        for at in 0..self.pulls.len() {
-            if self.pulls[at].wake_at <= now {
-                self.with_pull(at, now, |pull| pull.downloader.handle_timeout(now));
+        for index in 0..self.pulls.len() {
+            if self.pulls[index].wake_at <= now {
+                self.with_pull(index, now, |pull| pull.downloader.handle_timeout(now));
             }
         }
     }
 
-    /// Handles a change of the members.
+    /// Handles a change in the set of members.
     pub fn handle_membership_change(&mut self, view: &dyn NodeView, now: Instant) {
         self.home().set_cluster_size(view.members());
         self.home.searches.handle_membership_change(now);
-        let has_zones = self.home().has_several_zones();
+        let has_several_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
-            active.pull.downloader.set_has_several_zones(has_zones);
+            active.pull.downloader.set_has_several_zones(has_several_zones);
+            // The ranking of a task's homes depends on the members, so it is now out of date.
             active.homes_stale_since.get_or_insert(now);
         }
         // This ranks the homes again for a limited number of pulls. Later pulses do the rest.
@@ -197,34 +201,35 @@ impl Node {
         self.expire_requests(view, now);
         self.expire_turns(view, now);
         let home_has_work = self.pulse_home(view, now);
-        let was_active = std::mem::take(&mut self.was_active);
-        let is_idle = !was_active
+        let has_new_work = std::mem::take(&mut self.has_new_work);
+        let is_idle = !has_new_work
             && !home_has_work
             && self.pulls.is_empty()
             && self.turns.is_empty()
             && self.requests.is_empty();
-        // An idle node pulses less often. Most agents are idle most of the time, and each timer
-        // costs two wake-ups.
-        let next = now + if is_idle { IDLE_PULSE } else { times::PULSE };
-        self.next_pulse = next;
-        self.home().expect_pulse_at(next);
-        self.wake_monitor.record_wake(now);
-        self.wake_monitor.expect_wake_by(next);
+        // An idle node pulses less often. Most agents are idle most of the time, and each expiry of
+        // a timer costs two wake-ups.
+        let next_pulse = now + if is_idle { IDLE_PULSE } else { times::PULSE };
+        self.next_pulse = next_pulse;
+        self.home().expect_pulse_at(next_pulse);
+        self.own_stall_detector.record_wake(now);
+        self.own_stall_detector.expect_wake_by(next_pulse);
     }
 
     /// Resumes the frequent pulses of a node that was idle.
     fn resume_pulses(&mut self, now: Instant) {
-        self.was_active = true;
+        self.has_new_work = true;
         self.next_pulse = self.next_pulse.min(now + times::PULSE);
     }
 
-    /// Whether this node has just stalled: its process was frozen or starved of CPU. Any event may
-    /// be the first after a stall, so this checks the time itself and does not wait for a pulse.
+    /// Returns whether this node has just stalled, which means that its process was frozen or
+    /// starved of CPU. Any event may be the first after a stall, so this checks the time itself and
+    /// does not wait for a pulse.
     fn detect_own_stall(&mut self, now: Instant) -> bool {
-        self.wake_monitor.record_wake(now);
-        self.wake_monitor
+        self.own_stall_detector.record_wake(now);
+        self.own_stall_detector
             .expect_wake_by(self.next_pulse.max(now + times::PULSE));
-        self.wake_monitor.has_just_stalled(now)
+        self.own_stall_detector.has_just_stalled(now)
     }
 
     fn send(&mut self, to: NodeId, task: TaskId, message: NodeMessage) {

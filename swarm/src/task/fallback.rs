@@ -1,11 +1,14 @@
-//! Decides when a waiting reader's piece is fetched from the registry. A *reader* is a response
+//! Decides when a waiting reader's piece is fetched from the upstream. A *reader* is a response
 //! that is being streamed to a client.
 //!
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
-//! registry: under an *urgent* lease, or without a lease if no home responds. The home grants an
-//! urgent lease regardless of its limits on runs, unless a member can supply the piece. A wait for
-//! a piece that another member is fetching, and making progress with, needs no fallback. The home
-//! signals that case with `PullPieceResponse::Wait`.
+//! upstream: under an *urgent* lease, or without a lease if no home responds. The home grants an
+//! urgent lease regardless of its limits on runs, unless a member can supply the piece. That is the
+//! *fallback*. No fallback is needed while another member is fetching the piece and makes progress.
+//! The home signals that case with `PullPieceResponse::Wait`.
+//!
+//! `Downloader::link` is the pull's state towards its home, and makes the calls. A pull is
+//! *homeless* if it has no home to call.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,7 +23,7 @@ use crate::times;
 /// The fallback that a waiting reader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReaderNeed {
-    /// The piece is held or has been requested, or it is too early for a fallback.
+    /// The piece is stored or has been requested, or it is too early for a fallback.
     Nothing,
     /// No peer is delivering, but a home responds. Request an urgent lease.
     Urgent,
@@ -29,16 +32,17 @@ pub enum ReaderNeed {
 }
 
 impl Downloader {
-    /// Handles pieces that `senders` have delivered to this node's other pulls. If this pull waits
-    /// for one of these senders, or for a download slot, it is only queued and no peer is at fault.
-    /// So the timers of its readers' waits restart. Otherwise the node would blame healthy peers
-    /// whenever the layers of one image wait for each other.
+    /// Handles the news that `senders` have delivered pieces to this node's other pulls. If this
+    /// pull waits for one of these senders, or for a place among the node's concurrent downloads (a
+    /// *download slot*), it is only queued and no peer is at fault. So the timers of its readers'
+    /// waits restart. Otherwise the node would blame healthy peers whenever the layers of one image
+    /// wait for each other.
     pub(crate) fn handle_deliveries_to_other_pulls(
         &mut self,
         mut senders: impl Iterator<Item = NodeId>,
         now: Instant,
     ) {
-        let lacks_slot =
+        let waits_only_for_slot =
             self.is_waiting_for_slot() && self.neighbours.values().all(Neighbour::is_idle);
         let awaited = self.awaited_pieces();
         let is_waited_for = |sender: &Neighbour| match awaited.as_slice() {
@@ -46,7 +50,7 @@ impl Downloader {
             awaited => awaited.iter().any(|waiting| sender.has(waiting.piece)),
         };
         if senders
-            .any(|sender| lacks_slot || self.neighbours.get(&sender).is_some_and(is_waited_for))
+            .any(|sender| waits_only_for_slot || self.neighbours.get(&sender).is_some_and(is_waited_for))
         {
             self.stalled.waited_for_other_pulls_at = Some(now);
             for since in self.stalled.awaited_since.values_mut() {
@@ -66,10 +70,10 @@ impl Downloader {
         self.handle_deliveries_to_other_pulls(std::iter::once(peer), now);
     }
 
-    /// Decides which fallback a waiting reader needs. Every reader first waits for as long as it
-    /// takes to notice a silent member, `times::SILENCE`. None needs a fallback just after this
-    /// process has been frozen or starved of CPU, when responses may still be unread
-    /// (`may_judge_silence`).
+    /// Decides which fallback a waiting reader needs. Every reader first waits for
+    /// `times::SILENCE`, the time that it takes to notice a silent member. No reader needs a
+    /// fallback just after this process has been frozen or starved of CPU, when responses may still
+    /// be unread (`may_judge_silence`).
     fn reader_need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
         let piece = waiting.piece;
         let may_wait_longer = now.saturating_duration_since(waiting.since) < times::SILENCE;
@@ -94,20 +98,20 @@ impl Downloader {
     /// Returns the piece to request as urgent. It skips pieces for which the home has just listed a
     /// usable peer, because that peer needs time to deliver.
     pub(super) fn urgent_piece(&self, now: Instant) -> Option<PieceIndex> {
-        let has_listed_holder = |piece: PieceIndex| {
+        let has_just_listed_holder = |piece: PieceIndex| {
             self.link.pull_piece_calls.has_recent_sources(
                 piece,
                 self.tuning.urgent_retry_delay,
                 now,
             ) && self.has_usable_offer(piece, now)
         };
-        let urgent = |waiting: &&WaitingReader| {
+        let is_urgent = |waiting: &&WaitingReader| {
             self.reader_need(waiting, now) == ReaderNeed::Urgent
-                && !has_listed_holder(waiting.piece)
+                && !has_just_listed_holder(waiting.piece)
         };
         self.awaited_pieces()
             .iter()
-            .find(urgent)
+            .find(is_urgent)
             .map(|waiting| waiting.piece)
     }
 
@@ -124,7 +128,8 @@ impl Downloader {
         waiting.any(|waiting| !self.pieces.stored().contains(waiting.piece))
     }
 
-    /// Returns each missing piece that readers are waiting for once, with its longest wait.
+    /// Returns the missing pieces that readers are waiting for. Each piece appears once, with the
+    /// start of the longest wait for it.
     fn awaited_pieces(&self) -> Vec<WaitingReader> {
         let mut earliest_starts: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
         for waiting in self
@@ -147,13 +152,14 @@ impl Downloader {
     /// Starts the fallbacks that readers need.
     pub(super) fn drive_fallback(&mut self, now: Instant) {
         if self.link.is_homeless() {
-            // The node is isolated, or the blob has failed its digest check in an earlier pull.
-            return self.fetch_all(now);
+            // A pull is homeless if the node is isolated, or if the blob has failed its digest
+            // check in an earlier pull.
+            return self.fetch_without_home(now);
         }
-        self.report_stalled(now);
+        self.complain_about_stalled_peers(now);
         for waiting in self.awaited_pieces() {
             match self.reader_need(&waiting, now) {
-                // `link` requests the urgent lease with its next PullPiece.
+                // `link` requests the urgent lease with its next PullPiece call.
                 ReaderNeed::Nothing | ReaderNeed::Urgent => {}
                 ReaderNeed::Unleased => self.fetch_unleased(waiting.piece, now),
             }
@@ -163,7 +169,7 @@ impl Downloader {
     /// Complains to the home about the peers that offer a piece for which a reader has waited for
     /// the *stall timeout* (`StalledPieces::timeout`). The timer of that piece restarts, so that
     /// the next holder gets the full timeout.
-    fn report_stalled(&mut self, now: Instant) {
+    fn complain_about_stalled_peers(&mut self, now: Instant) {
         if !self.may_judge_silence(now) {
             return;
         }
@@ -181,9 +187,9 @@ impl Downloader {
         }
     }
 
-    /// Cancels the requests to the peers that keep a reader waiting for `piece`, forgets the pieces
-    /// that they offer, and complains to the home about them. Their offers count again once the
-    /// home lists them as holders.
+    /// Cancels the requests to the peers that keep a reader waiting for `piece`, forgets their
+    /// offers, and complains to the home about them. Their offers count again once the home lists
+    /// them as holders.
     fn drop_stalled_peers(&mut self, piece: PieceIndex, now: Instant) {
         for peer in self.stalled_peers(piece, now) {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
@@ -194,19 +200,19 @@ impl Downloader {
                 self.turn_requests.failed_since_advance += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
             }
-            let asked: Vec<PieceIndex> = neighbour.requested_batch_starts().collect();
-            let mut failed = Vec::new();
-            for piece in asked {
+            let batch_starts: Vec<PieceIndex> = neighbour.requested_batch_starts().collect();
+            let mut failed_batches = Vec::new();
+            for piece in batch_starts {
                 let kind = Some(ErrorKind::Unreachable);
-                failed.extend(neighbour.record_batch_failure(piece, kind, now, &mut self.rng));
+                failed_batches.extend(neighbour.record_batch_failure(piece, kind, now, &mut self.rng));
                 self.actions.push_back(Action::CancelBatch { peer, piece });
             }
-            self.requeue(failed);
+            self.requeue(failed_batches);
             let offered = self.forget_offers(peer);
             if self.link.registered_home() == Some(peer) {
-                // The peer is also the home, and a home is never told that it is unreachable itself
-                // (see `blame`). Report the pieces as missing, so that it stops listing itself for
-                // them and leases them.
+                // The peer is also the home, and `blame` never tells a home that the home itself is
+                // unreachable. So the pieces are reported as not found. The home then stops listing
+                // itself as their holder, and leases them.
                 let missing = offered
                     .into_iter()
                     .filter(|piece| !self.pieces.stored().contains(*piece));
@@ -225,9 +231,10 @@ impl Downloader {
         }
     }
 
-    /// Forgets the offers of peers that have long left a turn request unanswered, once the home has
-    /// leased a reader's `piece` in spite of those offers. Otherwise the reader would wait for the
-    /// whole stall timeout again at each further piece.
+    /// Forgets the offers of the peers that *withhold* `piece`: they offer it, but have long left a
+    /// turn request unanswered. This applies once the home has leased that piece as urgent in spite
+    /// of those offers. Otherwise the reader would wait for the whole stall timeout again at each
+    /// further piece.
     pub(super) fn forget_withheld_offers(&mut self, piece: PieceIndex, now: Instant) {
         if self.link.pull_piece_calls.last_urgent_piece != Some(piece)
             || self.stalled.is_behind_other_pulls(now)
@@ -248,13 +255,13 @@ impl Downloader {
         }
     }
 
-    /// Returns the peers to blame for `piece`: those whose request for it has been pending for at
-    /// least half the stall timeout. If no peer was asked for the piece, their turn requests count
-    /// instead. Peers that have only just received the piece are thus not blamed. If none
-    /// qualifies, returns all peers that offer it.
+    /// Returns the peers to blame for `piece`: those at which this node's request for it has been
+    /// pending for at least half the stall timeout. If no peer was asked for the piece, this node's
+    /// requests for a turn count instead. Peers that have only just received the piece are thus not
+    /// blamed. If no peer qualifies, returns all peers that offer the piece.
     fn stalled_peers(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
         let cutoff = now.checked_sub(self.stalled.timeout(&self.tuning) / 2);
-        let asked = self
+        let is_piece_requested = self
             .neighbours
             .values()
             .any(|neighbour| neighbour.is_requested(piece));
@@ -266,7 +273,7 @@ impl Downloader {
             .filter(|(_, neighbour)| neighbour.has(piece))
         {
             offering.push(*peer);
-            let pending_since = if asked {
+            let pending_since = if is_piece_requested {
                 neighbour.requested_at(piece)
             } else {
                 neighbour.turn_requested_at()
@@ -282,11 +289,12 @@ impl Downloader {
         }
     }
 
-    /// Fetches `piece` without a lease while no home responds. Each further piece requires another
-    /// wait, so that a frozen home does not make every member fetch everything. This state is
-    /// brief, since a node that reaches no other home becomes its own.
+    /// Fetches `piece` without a lease while no home responds. A reader has to wait again before
+    /// each further piece is fetched, so that a frozen home does not make every member fetch
+    /// everything. This state is brief, since a node that reaches no other home becomes its own
+    /// home.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
-        // An upstream that ignores ranges (`ignores_ranges`) cannot serve a single piece.
+        // An upstream that ignores ranges cannot serve a single piece.
         if !self.upstream.may_start_any_run(now) || self.upstream.ignores_ranges() {
             return;
         }
@@ -296,8 +304,9 @@ impl Downloader {
             UpstreamFallbackReason::HomeSilent
         };
         self.actions.push_back(Action::CountFallback(reason));
+        let lease = None;
         let actions = self.upstream.start(
-            None,
+            lease,
             PieceRange {
                 first: piece,
                 count: 1,
@@ -307,14 +316,14 @@ impl Downloader {
         self.actions.extend(actions);
     }
 
-    /// Fetches the missing pieces run by run when there is no home, starting at a reader's piece or
-    /// the first gap.
-    fn fetch_all(&mut self, now: Instant) {
+    /// Fetches the missing pieces run by run when there is no home, starting at a piece that a
+    /// reader waits for, or else at the first wanted piece that is missing.
+    fn fetch_without_home(&mut self, now: Instant) {
         if !self.upstream.is_idle() || !self.upstream.may_start_any_run(now) {
             return;
         }
         if self.upstream.ignores_ranges() {
-            return self.fetch_whole(now);
+            return self.fetch_whole_blob(now);
         }
         let awaited = self.awaited_pieces().first().map(|waiting| waiting.piece);
         let first_wanted = || {
@@ -334,12 +343,13 @@ impl Downloader {
             first,
             count: gap.count() as u32,
         };
-        let actions = self.upstream.start(None, pieces, now);
+        let lease = None;
+        let actions = self.upstream.start(lease, pieces, now);
         self.actions.extend(actions);
     }
 
     /// Fetches the blob with one response, from an upstream that ignores ranges.
-    fn fetch_whole(&mut self, now: Instant) {
+    fn fetch_whole_blob(&mut self, now: Instant) {
         let actions = self.upstream.start_whole(self.geometry.pieces(), now);
         self.actions.extend(actions);
     }

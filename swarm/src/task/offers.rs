@@ -11,14 +11,16 @@ use super::neighbour::{EXPORTERS_MAX, NEIGHBOURS_MAX, Neighbour};
 use crate::{import_mark, times};
 
 impl Downloader {
-    /// Handles a new session with a neighbour that holds `has`. Either side may have opened it.
-    pub(crate) fn handle_session_opened(&mut self, peer: NodeId, has: Bitmap, now: Instant) {
+    /// Handles a new session with a neighbour that has `peer_pieces`. Either side may have opened
+    /// the session.
+    pub(crate) fn handle_session_opened(&mut self, peer: NodeId, peer_pieces: Bitmap, now: Instant) {
         // A bitmap of another length belongs to another piece layout.
-        if has.pieces() != self.geometry.pieces() {
+        if peer_pieces.pieces() != self.geometry.pieces() {
             return;
         }
-        // If both sides open a session at the same time, there are two. The peer's known pieces are
-        // then kept, because the first session's updates may be newer than `has`.
+        // Earlier offers are forgotten, unless the peer already has a session. That happens if both
+        // sides open one at the same time. The offers are then kept, because the first session's
+        // updates may be newer than `peer_pieces`.
         if self
             .neighbours
             .get(&peer)
@@ -27,7 +29,7 @@ impl Downloader {
             self.forget_offers(peer);
         }
         if self.add_neighbour(peer, NEIGHBOURS_MAX, now) {
-            self.record_offers(peer, has.iter());
+            self.record_offers(peer, peer_pieces.iter());
             if let Some(neighbour) = self.neighbours.get_mut(&peer) {
                 neighbour.mark_session_open();
             }
@@ -37,19 +39,20 @@ impl Downloader {
 
     /// Handles a neighbour's announcement of new pieces.
     pub fn handle_have(&mut self, peer: NodeId, pieces: &[PieceRange], now: Instant) {
-        let existing: Vec<PieceRange> = pieces
+        let valid_ranges: Vec<PieceRange> = pieces
             .iter()
-            .filter_map(|run| self.clamp_range(*run))
+            .filter_map(|range| self.clamp_range(*range))
             .collect();
-        // The cap keeps a list of repeated ranges from costing more work than the blob has pieces.
-        let total = self.geometry.pieces() as usize;
+        // The ranges may repeat each other, so at most as many pieces are handled as the blob has.
+        let piece_count = self.geometry.pieces() as usize;
         self.record_offers(
             peer,
-            existing.into_iter().flat_map(PieceRange::iter).take(total),
+            valid_ranges.into_iter().flat_map(PieceRange::iter).take(piece_count),
         );
-        // This is by far the most common event, so avoid the full pass of `advance`. The event can
-        // only trigger a request to this neighbour, or show that a neighbour has taken a piece that
-        // this node has fetched from the upstream. Only the second needs the full pass.
+        // This is by far the most common event, so it avoids `advance`, which goes over the task's
+        // whole state. The event can have two effects. It can trigger a turn request to this
+        // neighbour. Or it can show that the neighbour has taken a piece that this node has fetched
+        // from the upstream and was waiting to upload. Only the second effect needs `advance`.
         if self.upstream.has_awaiting_upload() {
             self.advance(now);
         } else {
@@ -57,10 +60,10 @@ impl Downloader {
         }
     }
 
-    /// Handles a session that ended or failed to open. `serving` means that the peer still serves
-    /// the pieces it offered.
-    pub(crate) fn handle_session_ended(&mut self, peer: NodeId, serving: bool, now: Instant) {
-        if !serving {
+    /// Handles a session that ended or failed to open. The peer's offers stay valid if it
+    /// `still_serves_pieces`.
+    pub(crate) fn handle_session_ended(&mut self, peer: NodeId, still_serves_pieces: bool, now: Instant) {
+        if !still_serves_pieces {
             self.forget_offers(peer);
         }
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
@@ -79,8 +82,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles a peer that does not know the task. It is reported to the home, which then names
-    /// another holder or grants a lease.
+    /// Handles a peer that does not know the task. The peer is reported to the home, which then
+    /// names another holder or grants a lease.
     pub(crate) fn handle_unknown_task(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
@@ -102,17 +105,17 @@ impl Downloader {
         }
     }
 
-    /// Treats the holders that the home has named as if they had offered those pieces. A piece is
-    /// thus requested even if its announcement was lost. If the peer lacks it, the home is notified
-    /// and stops listing that peer.
+    /// Treats the holders that the home has named as if they had offered the pieces that it lists
+    /// for them. A piece is thus requested even if its announcement was lost. If the peer lacks it,
+    /// the home is notified and stops listing that peer.
     ///
     /// An *exporter*, which is a holder in another zone, gets no session. So this node knows only
     /// those of its pieces that the home has told it to import. The home *marks* an exporter by
     /// listing it with an empty range.
     pub(crate) fn add_holders_named_by_home(&mut self, sources: &[PieceSource], now: Instant) {
-        // The home has only said that another zone pulls the task (`import_mark::without_pieces`).
-        // That took the place of the reply that this node asked for, so the node asks again at
-        // once.
+        // With a lone mark, the home only says that another zone pulls the task too
+        // (`import_mark::without_pieces`). That has taken the place of the holders or the lease
+        // that this node asked for, so the node asks again at once.
         if matches!(sources, [mark] if mark.pieces.count == 0) {
             self.link.pull_piece_calls.is_due_at_once = true;
         }
@@ -133,11 +136,11 @@ impl Downloader {
         }
     }
 
-    /// Adds `peer` to the neighbours, evicting an expendable one at `limit`. Returns false if
-    /// none can be evicted.
-    fn add_neighbour(&mut self, peer: NodeId, limit: usize, now: Instant) -> bool {
+    /// Makes `peer` a neighbour. If there are `neighbours_max` already, it replaces one that can be
+    /// dropped at no cost. Returns `false` if there is no such neighbour.
+    fn add_neighbour(&mut self, peer: NodeId, neighbours_max: usize, now: Instant) -> bool {
         if !self.neighbours.contains_key(&peer) {
-            if self.neighbours.len() >= limit {
+            if self.neighbours.len() >= neighbours_max {
                 let evictable = self
                     .neighbours
                     .iter()
@@ -148,10 +151,11 @@ impl Downloader {
                 self.forget_offers(evictable);
                 self.neighbours.remove(&evictable);
             }
-            // `times::SILENCE` is the minimum. The timeout grows with the gaps between packets.
-            let silence = self.timeouts.timeout(peer, times::SILENCE);
+            // The timeout is at least `times::SILENCE`, and longer if the gaps between the peer's
+            // packets have been long.
+            let silence_timeout = self.timeouts.timeout(peer, times::SILENCE);
             self.neighbours
-                .insert(peer, Neighbour::new(self.geometry.pieces(), silence));
+                .insert(peer, Neighbour::new(self.geometry.pieces(), silence_timeout));
         }
         true
     }

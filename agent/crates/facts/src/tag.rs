@@ -2,11 +2,9 @@
 //! predicts the effect of an outage.
 //!
 //! A tag has two facts, because a registry's response depends on `Accept`. `Subject::Tag` has the
-//! response to clients that accept an index, and `Subject::TagForNoIndexClients` has the response
-//! to the other clients.
-//!
-//! `Subject::Tag`: crate::fact::Subject::Tag `Subject::TagForNoIndexClients`:
-//! crate::fact::Subject::TagForNoIndexClients
+//! response to clients that accept an index, and is here called the *index fact*.
+//! `Subject::TagForNoIndexClients` has the response to the other clients, and is called the
+//! *no-index fact*. Docker's type of index is the *manifest list*.
 
 use darter_common::clock::WallTime;
 use darter_swarm::tags::{ManifestType, ResolvedTag};
@@ -15,32 +13,39 @@ use crate::access::NotServed;
 use crate::fact::Fact;
 
 /// Returns the manifest that a tag last resolved to, and when the registry last confirmed that.
-/// `accepts_index_for` says whether the client would accept an index of manifests of a given type.
+/// `accepts_index_for` says whether the client accepts the type of index that lists manifests of a
+/// given type.
 ///
 /// # Errors
-/// If the newer fact has no manifest, or its manifest may be for another client's platform.
+/// If the newer fact has no manifest, or if its manifest may be one that the registry has chosen
+/// for another client's platform.
 pub fn resolve_tag(
-    tag: &Fact,
-    narrow_tag: &Fact,
+    index_fact: &Fact,
+    no_index_fact: &Fact,
     accepts_index_for: impl FnOnce(ManifestType) -> bool,
 ) -> Result<(ResolvedTag, WallTime), NotServed> {
-    let is_narrow = narrow_tag.confirmed_at > tag.confirmed_at;
-    let newest = if is_narrow { narrow_tag } else { tag };
-    let Some(manifest) = newest.manifest() else {
-        return Err(NotServed::for_fact_without_value(newest));
+    let is_no_index_newer = no_index_fact.confirmed_at > index_fact.confirmed_at;
+    let newer_fact = if is_no_index_newer {
+        no_index_fact
+    } else {
+        index_fact
+    };
+    let Some(manifest) = newer_fact.manifest() else {
+        return Err(NotServed::for_fact_without_value(newer_fact));
     };
     // For a client that accepts no index, CNCF Distribution replaces a Docker manifest list with
     // the image of one platform. A client that accepts the list may run on another platform.
     // <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
-    let may_be_one_platform = match tag.manifest() {
+    let may_replace_index = match index_fact.manifest() {
         Some(for_index_clients) => for_index_clients.media_type.is_index(),
-        // No fact says whether the tag has a list, so any Docker image may stand in for one.
+        // No fact says whether the tag has a list, so any Docker image may be the registry's
+        // replacement for a list.
         None => manifest.media_type == ManifestType::DockerImage,
     };
-    if is_narrow && may_be_one_platform && accepts_index_for(manifest.media_type) {
+    if is_no_index_newer && may_replace_index && accepts_index_for(manifest.media_type) {
         return Err(NotServed::Unconfirmed);
     }
-    Ok((manifest, newest.confirmed_at))
+    Ok((manifest, newer_fact.confirmed_at))
 }
 
 #[cfg(test)]
@@ -69,12 +74,13 @@ mod tests {
 
     #[test]
     fn the_newer_fact_counts_unless_it_may_be_for_another_platform() {
-        let never = Fact::default;
+        let no_fact = Fact::default;
         let mut deleted = served(OciImage, 2);
         deleted.merge(Fact::withdrawn(at(3)));
-        // The two facts, whether the client accepts an index, and the time of the chosen fact.
+        // Each row has the index fact, the no-index fact, whether the client accepts an index, and
+        // the expected result: the time of the chosen fact in seconds, or an error.
         let cases = [
-            (never(), never(), true, Err(Unconfirmed)),
+            (no_fact(), no_fact(), true, Err(Unconfirmed)),
             (served(DockerList, 2), served(DockerImage, 1), true, Ok(2)),
             (served(DockerImage, 1), served(DockerImage, 2), true, Ok(2)),
             (
@@ -84,12 +90,13 @@ mod tests {
                 Err(Unconfirmed),
             ),
             (served(DockerList, 1), served(DockerImage, 2), false, Ok(2)),
-            (never(), served(DockerImage, 2), true, Err(Unconfirmed)),
-            (never(), served(OciImage, 2), true, Ok(2)),
+            (no_fact(), served(DockerImage, 2), true, Err(Unconfirmed)),
+            (no_fact(), served(OciImage, 2), true, Ok(2)),
             (deleted, served(OciImage, 1), true, Err(Withdrawn)),
         ];
-        for (row, (tag, narrow_tag, accepts_index, expected)) in cases.into_iter().enumerate() {
-            let resolved = resolve_tag(&tag, &narrow_tag, |_| accepts_index);
+        for (row, case) in cases.into_iter().enumerate() {
+            let (index_fact, no_index_fact, accepts_index, expected) = case;
+            let resolved = resolve_tag(&index_fact, &no_index_fact, |_| accepts_index);
             assert_eq!(resolved.map(|(_, time)| time), expected.map(at), "{row}");
         }
     }

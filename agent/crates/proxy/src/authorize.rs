@@ -2,11 +2,21 @@
 //! own credentials: those of the client that filled the cache prove nothing about the next.
 //!
 //! A *grant* is the upstream's confirmation that given credentials may read given content. It is
-//! cached briefly in `access_cache`, and `outage` stores it for use while the upstream is down.
-//! An image's manifest also authorizes its recipient for the blobs that it lists, within the
-//! same repository. Some registries, however, serve manifests to credentials that may not read
-//! blobs, so some clients must first prove their access by getting one byte of a blob: see the
-//! module `blob_grants`.
+//! cached briefly in `access_cache`, and the module `outage` stores it as a fact for use while the
+//! upstream is down. An image's manifest also authorizes its recipient for the blobs that it lists,
+//! within the same repository. Some registries, however, serve manifests to credentials that may
+//! not read blobs, so some clients must first prove their access by getting one byte of a blob: see
+//! the module `blob_grants`.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `principal` | a *principal*: a client, as the credentials of one request identify it |
+//! | `query` | the question of an access check (`AccessQuery`), and its result |
+//! | `check`, `headers` | send the request of a check; the headers that describe the content |
+//! | `grant_cache` | the bounded cache in which grants are kept |
+//! | `files`, `destination` | let one check cover a file's short ranges; where its redirects lead |
+//! | `issued` | the tokens that clients have fetched through the agent |
+//! | `grantee_names` | hashes credentials into the names under which facts store their grants |
 
 mod access_cache;
 mod blob_grants;
@@ -56,15 +66,16 @@ use self::query::AccessQuery;
 pub(crate) use self::query::{AccessResult, Repository, RepositoryItem};
 
 /// How long an access check may take, if the repository is known to have the content and
-/// `when_registry_down` is `deny`. The client's own request is forwarded after that. Some
-/// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
+/// `when_registry_down` is `deny`. The client's own request is forwarded after that. The limit
+/// exists because some pull-through caches, such as Nexus, fetch the whole layer before they answer
+/// even a HEAD.
 const KNOWN_CONTENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits to learn whether its manifest is blocked (see
 /// `Authorizer::record_block`). The agent asks the homes of the repository's facts, which are the
-/// members that get a copy of each. A live home takes milliseconds. After that, this node's own
-/// facts decide.
-const HOMES_TIMEOUT: Duration = Duration::from_millis(250);
+/// members to which those facts are replicated. A live home responds in milliseconds. After the
+/// timeout, this node's own facts decide.
+const BLOCK_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The grant that follows from the registry's response to a GET of a manifest, as opposed to a
 /// HEAD.
@@ -86,16 +97,19 @@ pub(crate) struct Authorizer {
     /// The recent access checks of files. Each also covers the short ranges that the same client
     /// reads right after it.
     pub(crate) file_checks: FileChecks,
-    /// The access checks of `file::access` that are in flight, by URL and credentials. Each yields
-    /// the time at which the upstream sent bytes of the file for those credentials.
+    /// The access checks of `file::access` that are in flight, by the hash of URL and credentials.
+    /// Each yields the time at which the upstream sent bytes of the file for those credentials, if
+    /// it did.
     pub(crate) file_checks_in_flight: SingleFlight<blake3::Hash, Option<Instant>>,
     pub(crate) issued_tokens: IssuedTokens,
     pub(crate) outage_grants: OutageGrants,
 }
 
 impl Authorizer {
-    /// Creates an authorizer with an empty cache. Passwords are hashed under `secrets`, which are
-    /// the cluster's. `credentials_ttl` is the setting `login_ttl`, if the operator has set it.
+    /// Creates an authorizer with an empty cache. `secrets` are the cluster's secrets, which are
+    /// the keys for hashing passwords. `credentials_ttl` is the setting `login_ttl`, if the
+    /// operator has set it. It limits how long a grant for a client's credentials counts in an
+    /// outage.
     pub(crate) fn new(
         upstream: Arc<Upstream>,
         facts: Arc<FactStore>,
@@ -116,16 +130,16 @@ impl Authorizer {
     }
 
     /// Identifies a client by its credentials, and by what the agent knows of its token.
-    pub(crate) fn principal(&self, repository: &Repository, client: &UpstreamRequest) -> Principal {
+    pub(crate) fn principal(&self, repository: &Repository, request: &UpstreamRequest) -> Principal {
         let mut principal = self
             .issued_tokens
-            .with_identity_behind_token(repository, Principal::of(client));
+            .with_identity_behind_token(repository, Principal::of(request));
         if let IdentityProof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
             // Tokens are cached under the repository's name without its `repository_name_suffix`,
             // which begins with `?`.
             let name = name.split('?').next().unwrap_or_default();
-            *signed_in_at = self.upstream.signed_in_at(registry, name, client);
+            *signed_in_at = self.upstream.signed_in_at(registry, name, request);
         }
         principal
     }
@@ -141,15 +155,15 @@ impl Authorizer {
         repository: &Repository,
         item: RepositoryItem,
     ) -> AccessResult {
-        let principal = self.principal_with_query(request, repository);
+        let principal = self.principal_with_url_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
         let needs_blob_check = !item.is_manifest
             && !self
                 .blob_grants
                 .manifest_grants_cover_blobs(repository, &principal);
-        // A blob's cached grant may stem from a manifest. If the client has yet to prove that it
-        // may read blobs (see `blob_grants`), only the grant's length is used, and the registry is
-        // asked.
+        // A blob's cached grant may stem from a manifest that lists the blob. If the client has yet
+        // to prove that it may read blobs (see `blob_grants`), only the blob's length is taken from
+        // that grant, and the registry is asked.
         let listed_length = match self.cache().access_result(&query, Instant::now()) {
             Some(AccessResult::Granted { length, .. }) if needs_blob_check => Some(length),
             Some(access_result) => return access_result,
@@ -158,7 +172,8 @@ impl Authorizer {
         let check = async {
             let access_result =
                 Box::pin(self.query_registry(request, &principal, &query, listed_length)).await;
-            // Such a result is about this one request, so waiting clients send their own.
+            // A result that is about this one request is not shared, so the clients that wait for
+            // it send their own requests.
             if access_result.refuses_only_this_request()
                 || refuses_anonymous_token(request, &access_result)
             {
@@ -181,9 +196,10 @@ impl Authorizer {
         repository: &Repository,
         item: RepositoryItem,
     ) -> AccessResult {
-        let principal = self.principal_with_query(request, repository);
+        let principal = self.principal_with_url_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
-        Box::pin(self.query_registry(request, &principal, &query, None)).await
+        let listed_length = None;
+        Box::pin(self.query_registry(request, &principal, &query, listed_length)).await
     }
 
     /// Asks the registry, and records its response. `listed_length` is the blob's length in a
@@ -199,50 +215,50 @@ impl Authorizer {
         let repository = &query.repository;
         let has_timeout =
             !repository.allows_stale() && self.is_known_to_exist(repository, query.item);
-        // Only a GET proves access to a blob. A manifest gets a HEAD, because a registry counts its
-        // GET as a pull. A blob gets a HEAD too if the client is anonymous and the repository has
-        // just proved to be public.
-        let by_get = !query.item.is_manifest
+        // Only a GET proves access to a blob. A manifest gets a HEAD, because a metered registry
+        // counts each GET of a manifest as a pull. A blob gets a HEAD too if the client is
+        // anonymous and the repository has just proved to be public.
+        let uses_get = !query.item.is_manifest
             && !self
                 .blob_grants
                 .is_anonymous_with_recent_read(repository, query.identity);
         let item = query.item;
         let access_result = tokio::select! {
             biased;
-            access_result = check::item(&self.upstream, request, item, by_get, listed_length) => access_result,
-            // The registry authorizes the client's own request instead.
+            access_result = check::item(&self.upstream, request, item, uses_get, listed_length) => access_result,
+            // The client's own request is forwarded instead, and the registry authorizes that.
             () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessResult::MustForward,
         };
         // The agent may have got a new token during a manifest's check, so the time of its sign-in
         // is looked up again.
         let principal = match principal.proof {
             IdentityProof::Delegated { .. } if query.item.is_manifest => {
-                &self.principal_with_query(request, repository)
+                &self.principal_with_url_query(request, repository)
             }
             _ => principal,
         };
         if let AccessResult::Granted { length, headers } = &access_result {
-            if by_get {
+            if uses_get {
                 // The client has proved that it may read blobs. Until now, the manifests that it
                 // was served gave it no grant for their images in an outage, and `blob_grants` only
                 // remembered them. Those grants are recorded now.
-                for (image, at) in self.blob_grants.record_read_and_take_deferred(
+                for (image_digest, served_at) in self.blob_grants.record_read_and_take_deferred(
                     repository,
                     principal,
                     requested_at,
                 ) {
-                    self.record_served(repository, principal, Some(image), at);
+                    self.record_served(repository, principal, Some(image_digest), served_at);
                 }
             }
-            // A length that equals the one in the manifest may have been copied from the manifest,
-            // so it is not recorded as the registry's own.
+            // A length that equals the one in the manifest may have been copied from the manifest
+            // by the check, so it is not recorded as confirmed by the registry.
             if listed_length != Some(*length) {
-                for at in principal.confirmation_times(requested_at) {
-                    self.record_content(repository, query.item, *length, headers, at);
+                for confirmed_at in principal.confirmation_times(requested_at) {
+                    self.record_item_fact(repository, query.item, *length, headers, confirmed_at);
                 }
             }
-            let image = query.item.is_manifest.then_some(query.item.digest);
-            self.record_served(repository, principal, image, requested_at);
+            let image_digest = query.item.is_manifest.then_some(query.item.digest);
+            self.record_served(repository, principal, image_digest, requested_at);
         }
         if !refuses_anonymous_token(request, &access_result) {
             self.cache().insert_response(
@@ -256,15 +272,15 @@ impl Authorizer {
     }
 
     /// Records that the repository has the item that a response describes. For an anonymous client,
-    /// callers also date it back to the issue of the client's token (see
+    /// callers record this a second time, as of when the client's token was issued (see
     /// `Principal::confirmation_times`).
-    fn record_content(
+    fn record_item_fact(
         &self,
         repository: &Repository,
         item: RepositoryItem,
         length: u64,
-        response: &HeaderMap,
-        at: Instant,
+        response_headers: &HeaderMap,
+        confirmed_at: Instant,
     ) {
         let digest = item.digest;
         // When a manifest of a known type is pushed, the registry checks the blobs that it lists.
@@ -272,7 +288,7 @@ impl Authorizer {
         let value = if !item.is_manifest {
             self.cache().record_length(repository, digest, length);
             FactValue::Blob(digest, length)
-        } else if let Some(resolved_tag) = described_manifest(digest, length, response)
+        } else if let Some(resolved_tag) = described_manifest(digest, length, response_headers)
             && !self.is_known_as_blocked(repository, digest)
         {
             FactValue::Manifest(resolved_tag)
@@ -283,59 +299,58 @@ impl Authorizer {
             repository,
             item.fact_subject(),
             value,
-            WallTime::from_instant(at),
+            WallTime::from_instant(confirmed_at),
         );
     }
 
-    /// Records that the registry has served a client's request that was sent `at`, and how the
-    /// client had signed in. During an outage, the agent asks the next client to sign in the same
-    /// way. `image` is the digest of the served manifest, if the client may get a lasting grant for
-    /// that image.
+    /// Records that the registry has served a client's request, and how the client had signed in.
+    /// During an outage, the agent asks the next client to sign in the same way. `image_digest` is
+    /// the digest of the served manifest, if the client may get a lasting grant for that image.
     pub(crate) fn record_served(
         &self,
         repository: &Repository,
-        client: &Principal,
-        image: Option<Digest>,
-        at: Instant,
+        principal: &Principal,
+        image_digest: Option<Digest>,
+        requested_at: Instant,
     ) {
         let needs_blob_check = self
             .blob_grants
-            .defer_if_blobs_unproved(repository, client, image, at);
+            .defer_if_blobs_unproved(repository, principal, image_digest, requested_at);
         let outage_grants = &self.outage_grants;
-        // A token outlives a revocation, so it proves access only as of its issue, if that is
-        // known.
-        let at = WallTime::from_instant(client.access_proved_at(at));
-        let scheme = client.scheme();
+        // A token keeps working after its credentials are revoked. So it proves access only as of
+        // the time at which it was issued, if that time is known.
+        let proved_at = WallTime::from_instant(principal.access_proved_at(requested_at));
+        let scheme = principal.scheme();
         self.issued_tokens
-            .record_accepted(repository, client.credential);
+            .record_accepted(repository, principal.credential);
         if !repository.allows_stale() {
             return;
         }
-        // A token that was not fetched through the agent may outlast the revocation of its
-        // credentials by minutes, and the agent would not see the revocation. So such a client gets
-        // no lasting grant for the image itself, and its access in an outage rests on its grant for
-        // the repository.
-        let image =
-            image.filter(|_| !matches!(client.proof, IdentityProof::TokenFetchedElsewhere { .. }));
+        // A token that was not fetched through the agent may keep working for minutes after its
+        // credentials are revoked, and the agent would not see the revocation. So such a client
+        // gets no lasting grant for the image itself, and its access in an outage rests on its
+        // grant for the repository.
+        let image_digest =
+            image_digest.filter(|_| !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. }));
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only manifests.
-        let class = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
-        let image = image.filter(|_| !needs_blob_check);
-        outage_grants.record_grant(repository, client.identity, class, image, at);
-        if !client.identity.is_anonymous() && scheme != SignInScheme::NoSignIn {
-            outage_grants.record(repository, Subject::SignIn(scheme), FactValue::Yes, at);
+        let content_class = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
+        let image_digest = image_digest.filter(|_| !needs_blob_check);
+        outage_grants.record_grant(repository, principal.identity, content_class, image_digest, proved_at);
+        if !principal.identity.is_anonymous() && scheme != SignInScheme::NoSignIn {
+            outage_grants.record(repository, Subject::SignIn(scheme), FactValue::Yes, proved_at);
         }
         // The way of signing in is also recorded for the registry as a whole. Only a token that was
         // fetched through the agent shows that agents can reach the token service, so any other
-        // token is recorded there as no sign-in.
-        let scheme = match client.proof {
+        // token is recorded for the registry as `NoSignIn`.
+        let scheme = match principal.proof {
             IdentityProof::TokenFetchedElsewhere { .. } => SignInScheme::NoSignIn,
             _ => scheme,
         };
-        let root = repository.fact_scope().server_scope();
+        let server_scope = repository.fact_scope().server_scope();
         outage_grants
             .facts
-            .record(&root, Subject::SignIn(scheme), FactValue::Yes, at);
+            .record(&server_scope, Subject::SignIn(scheme), FactValue::Yes, proved_at);
     }
 
     /// Revokes these clients' grants on this node, and their access during an outage on all nodes.
@@ -343,16 +358,16 @@ impl Authorizer {
         // The aliases are this repository under each scheme and host by which its registry is
         // known.
         let aliases = repository.aliases(&self.upstream);
-        let mut refusals = Vec::new();
+        let mut revocations = Vec::new();
         for alias in &aliases {
             for &identity in identities {
                 self.cache()
                     .revoke_client_grants(alias, identity, Instant::now());
                 self.blob_grants.remove(alias, identity);
-                refusals.push(self.outage_grants.revoke_grants(alias, identity));
+                revocations.push(self.outage_grants.revoke_grants(alias, identity));
             }
         }
-        join_all(refusals).await;
+        join_all(revocations).await;
     }
 
     /// Returns the time of the client's cached grant, even if that grant has expired or the client
@@ -365,55 +380,56 @@ impl Authorizer {
     ) -> Option<Instant> {
         let query = AccessQuery::new(
             repository,
-            &self.principal_with_query(request, repository),
+            &self.principal_with_url_query(request, repository),
             item,
         );
         self.cache().granted_at_even_if_ended(&query)
     }
 
-    /// Parses a manifest that the registry served to a request sent `at`, and grants the client its
-    /// blobs for a minute. If the body is not an image's manifest, the result lists no blobs.
+    /// Parses a manifest that the registry has served, and grants the client the manifest's blobs
+    /// for a minute. If the body is not an image's manifest, the result lists no blobs.
     ///
     /// Call this only for the registry's own 200 response to a GET whose URL has no query. A query
     /// may contain credentials.
     pub(crate) fn record_manifest_blob_grants(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         content_type: &str,
         body: &[u8],
-        at: Instant,
+        requested_at: Instant,
     ) -> ImageManifest {
         let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
-        let principal = self.principal(repository, client);
+        let principal = self.principal(repository, request);
         if !manifest.blobs.is_empty() {
-            self.record_served(repository, &principal, None, at);
+            let image_digest = None;
+            self.record_served(repository, &principal, image_digest, requested_at);
         }
-        self.grant_blobs(repository, &principal, &manifest, at);
+        self.grant_blobs(repository, &principal, &manifest, requested_at);
         manifest
     }
 
     /// Records the registry's response about a manifest, and grants the client that manifest for a
-    /// minute. The conditions are those of [`Self::record_manifest_blob_grants`], but a HEAD will
-    /// do.
+    /// minute. Call this only for the registry's own 200 response to a HEAD or GET whose URL has no
+    /// query.
     pub(crate) fn record_manifest_head(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         ResolvedTag { digest, length, .. }: ResolvedTag,
-        response: &HeaderMap,
-        at: Instant,
+        response_headers: &HeaderMap,
+        requested_at: Instant,
     ) {
-        let principal = self.principal(repository, client);
+        let principal = self.principal(repository, request);
         let item = RepositoryItem::manifest(digest);
-        for at in principal.confirmation_times(at) {
-            self.record_content(repository, item, length, response, at);
+        for confirmed_at in principal.confirmation_times(requested_at) {
+            self.record_item_fact(repository, item, length, response_headers, confirmed_at);
         }
-        self.record_served(repository, &principal, Some(digest), at);
+        self.record_served(repository, &principal, Some(digest), requested_at);
         let query = AccessQuery::new(repository, &principal, item);
-        let headers = check::forwarded_headers(response);
+        let headers = check::forwarded_headers(response_headers);
         let access_result = AccessResult::Granted { length, headers };
-        self.cache().insert_response(query, access_result, at, at);
+        self.cache().insert_response(query, access_result, requested_at, requested_at);
     }
 
     /// Like [`Self::record_manifest_head`], for a GET. A successful GET also ends any block of the
@@ -421,33 +437,33 @@ impl Authorizer {
     pub(crate) fn record_manifest_get(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         resolved_tag: ResolvedTag,
-        response: &HeaderMap,
-        at: Instant,
+        response_headers: &HeaderMap,
+        requested_at: Instant,
     ) {
         let ResolvedTag { digest, length, .. } = resolved_tag;
         self.outage_grants.record(
             repository,
             Subject::manifest_get(digest),
             FactValue::Manifest(resolved_tag),
-            WallTime::from_instant(at),
+            WallTime::from_instant(requested_at),
         );
-        self.record_manifest_head(repository, client, resolved_tag, response, at);
-        let query = self.query_for_get(repository, client, digest);
-        let headers = check::forwarded_headers(response);
+        self.record_manifest_head(repository, request, resolved_tag, response_headers, requested_at);
+        let query = self.manifest_get_query(repository, request, digest);
+        let headers = check::forwarded_headers(response_headers);
         let access_result = AccessResult::Granted { length, headers };
-        self.cache().insert_response(query, access_result, at, at);
+        self.cache().insert_response(query, access_result, requested_at, requested_at);
     }
 
     /// Returns the client's grant from a GET of a manifest within the last minute, if it has one.
     pub(crate) fn grant_for_get(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         digest: Digest,
     ) -> Option<GetGrant> {
-        let query = self.query_for_get(repository, client, digest);
+        let query = self.manifest_get_query(repository, request, digest);
         let mut cache = self.cache();
         let AccessResult::Granted { length, headers } =
             cache.access_result(&query, Instant::now())?
@@ -463,9 +479,9 @@ impl Authorizer {
 
     /// Records that the registry refuses the GET of a manifest to a client that may read its
     /// repository. Such a *block* may come from a vulnerability scanner. Until a GET succeeds, no
-    /// node serves the manifest in the registry's place. Other members serve manifests on their
-    /// cached grants whatever `when_registry_down` says. So this fact is replicated to them even if
-    /// that setting is `deny`.
+    /// node serves the manifest in the registry's place. The fact is replicated even if
+    /// `when_registry_down` is `deny`, because under that setting too, other members serve
+    /// manifests to the clients whose grants they have cached.
     pub(crate) fn record_block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);
@@ -478,7 +494,7 @@ impl Authorizer {
         let facts = &self.outage_grants.facts;
         let scope = repository.fact_scope();
         let fetch = facts.fetch_from_homes(&scope, Subject::manifest_get(digest));
-        let _ = timeout(HOMES_TIMEOUT, fetch).await;
+        let _ = timeout(BLOCK_LOOKUP_TIMEOUT, fetch).await;
         self.is_known_as_blocked(repository, digest)
     }
 
@@ -490,27 +506,28 @@ impl Authorizer {
     }
 
     /// Records the grant that the registry gave the same credentials on another node at
-    /// `granted_at`, for a GET if `is_for_get`. A later response to this node takes precedence.
+    /// `granted_at`, either for a GET or a HEAD of the manifest. If the registry has responded to
+    /// this node since, that response takes precedence.
     pub(crate) fn record_grant_from_peer(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         resolved_tag: ResolvedTag,
         granted_at: Instant,
         is_for_get: bool,
     ) {
         let query = AccessQuery {
             needs_get: is_for_get,
-            ..self.manifest_query(repository, client, resolved_tag.digest)
+            ..self.manifest_query(repository, request, resolved_tag.digest)
         };
         if self.cache().last_asked_or_refused_at(&query) >= Some(granted_at) {
             return;
         }
         let headers = default_manifest_headers(&resolved_tag.digest, resolved_tag.media_type);
         if is_for_get {
-            self.record_manifest_get(repository, client, resolved_tag, &headers, granted_at);
+            self.record_manifest_get(repository, request, resolved_tag, &headers, granted_at);
         } else {
-            self.record_manifest_head(repository, client, resolved_tag, &headers, granted_at);
+            self.record_manifest_head(repository, request, resolved_tag, &headers, granted_at);
         }
     }
 
@@ -518,10 +535,10 @@ impl Authorizer {
     pub(crate) fn has_cached_grant_or_refusal(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         digest: Digest,
     ) -> bool {
-        let query = self.manifest_query(repository, client, digest);
+        let query = self.manifest_query(repository, request, digest);
         self.cache().access_result(&query, Instant::now()).is_some()
     }
 
@@ -529,10 +546,10 @@ impl Authorizer {
     pub(crate) fn manifest_granted_at(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         digest: Digest,
     ) -> Option<Instant> {
-        let query = self.manifest_query(repository, client, digest);
+        let query = self.manifest_query(repository, request, digest);
         let mut cache = self.cache();
         cache.access_result(&query, Instant::now())?;
         cache.granted_at_even_if_ended(&query)
@@ -552,8 +569,8 @@ impl Authorizer {
         if was_known {
             self.cache().revoke_item_grants(repository, item);
         }
-        // A manifest is withdrawn even if this node has no fact about it. The withdrawal also ends
-        // the facts that other members have.
+        // A manifest is withdrawn even if this node has no fact about it. The withdrawal also
+        // overrides the facts that other members have about the manifest.
         if was_known || item.is_manifest {
             self.outage_grants.withdraw(repository, item.fact_subject());
         }
@@ -561,30 +578,31 @@ impl Authorizer {
 
     /// Like [`Self::record_manifest_blob_grants`], for a verified manifest that the swarm served.
     ///
-    /// The grants for its blobs date from the registry's grant for the manifest, so a revocation
-    /// takes effect in time. If the client has no such grant, as in an outage, each blob needs its
-    /// own check. The facts about the blobs get the confirmation times of the manifest's fact.
+    /// The grants for its blobs date from the registry's grant for the manifest, so they expire
+    /// with that grant, and a revocation takes effect in time. If the client has no such grant, as
+    /// in an outage, each blob needs its own check. The facts about the blobs get the confirmation
+    /// times of the manifest's fact.
     pub(crate) fn record_cached_manifest(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         digest: Digest,
         content_type: &str,
         body: &[u8],
     ) -> ImageManifest {
         let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
-        let principal = self.principal(repository, client);
+        let principal = self.principal(repository, request);
         let manifest_fact = self
             .outage_grants
             .local_fact(repository, &Subject::Manifest(digest));
         if manifest_fact.value().is_some() {
-            self.record_blobs(repository, &manifest, manifest_fact.first_confirmed_at);
-            self.record_blobs(repository, &manifest, manifest_fact.confirmed_at);
+            self.record_blob_facts(repository, &manifest, manifest_fact.first_confirmed_at);
+            self.record_blob_facts(repository, &manifest, manifest_fact.confirmed_at);
         }
-        match self.manifest_granted_at(repository, client, digest) {
-            Some(at) => self.grant_blobs(repository, &principal, &manifest, at),
+        match self.manifest_granted_at(repository, request, digest) {
+            Some(granted_at) => self.grant_blobs(repository, &principal, &manifest, granted_at),
             // In an outage, the client's access to what the manifest lists may rest on its grant
-            // for the image, so the manifest is recorded as their parent.
+            // for the image, so the manifest is recorded as the parent of each item that it lists.
             None => {
                 self.outage_grants
                     .record_children(repository, principal.identity, digest, body)
@@ -593,34 +611,34 @@ impl Authorizer {
         manifest
     }
 
-    /// Grants the blobs of a manifest that the registry granted `at`. Only `blobs_checked_on_push`
-    /// count, which are those whose presence the registry has checked on push. It need not check
-    /// the blobs of an artifact that is not an image.
+    /// Grants the client the blobs of a manifest, as of the registry's grant for that manifest.
+    /// Only the blobs whose presence the registry has checked when the manifest was pushed are
+    /// granted. A registry need not check the blobs of an artifact that is not an image.
     fn grant_blobs(
         &self,
         repository: &Repository,
         principal: &Principal,
         manifest: &ImageManifest,
-        at: Instant,
+        granted_at: Instant,
     ) {
-        for at in principal.confirmation_times(at) {
-            self.record_blobs(repository, manifest, WallTime::from_instant(at));
+        for confirmed_at in principal.confirmation_times(granted_at) {
+            self.record_blob_facts(repository, manifest, WallTime::from_instant(confirmed_at));
         }
         let mut cache = self.cache();
         for blob in manifest.blobs_checked_on_push().iter().copied() {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
             let length = cache.blob_length(repository, blob);
             let headers = default_blob_headers(&blob.digest);
-            cache.insert_response(query, AccessResult::Granted { length, headers }, at, at);
+            cache.insert_response(query, AccessResult::Granted { length, headers }, granted_at, granted_at);
         }
     }
 
-    /// Records that the repository had the checked blobs of a manifest `at` (see
-    /// [`Self::grant_blobs`]).
-    fn record_blobs(&self, repository: &Repository, manifest: &ImageManifest, at: WallTime) {
+    /// Records that the repository had a manifest's blobs at `confirmed_at`. As in
+    /// [`Self::grant_blobs`], only the blobs that the registry has checked on push count.
+    fn record_blob_facts(&self, repository: &Repository, manifest: &ImageManifest, confirmed_at: WallTime) {
         let outage_grants = &self.outage_grants;
         let scope = repository.fact_scope();
-        let value = |blob: Descriptor| {
+        let fact_value = |blob: Descriptor| {
             FactValue::Blob(blob.digest, self.cache().blob_length(repository, blob))
         };
         // These facts are not replicated, because other members can derive them from the manifest
@@ -629,17 +647,18 @@ impl Authorizer {
             let subject = Subject::Blob(blob.digest);
             outage_grants
                 .facts
-                .record_locally(&scope, subject, value(blob), at);
+                .record_locally(&scope, subject, fact_value(blob), confirmed_at);
         }
         // The first blob becomes the repository's *witness*: after a refusal, a request for it
         // shows whether the client has lost access to the whole repository.
         if let Some(&blob) = manifest.blobs.first() {
-            outage_grants.record(repository, Subject::Witness, value(blob), at);
+            outage_grants.record(repository, Subject::Witness, fact_value(blob), confirmed_at);
         }
     }
 
-    /// Like [`Self::principal`], with the URL's query, which may contain credentials.
-    fn principal_with_query(
+    /// Like [`Self::principal`], but also counts the URL's query string as credentials, because it
+    /// may contain some.
+    fn principal_with_url_query(
         &self,
         request: &UpstreamRequest,
         repository: &Repository,
@@ -651,22 +670,22 @@ impl Authorizer {
     fn manifest_query(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         digest: Digest,
     ) -> AccessQuery {
-        let principal = self.principal(repository, client);
+        let principal = self.principal(repository, request);
         AccessQuery::new(repository, &principal, RepositoryItem::manifest(digest))
     }
 
-    fn query_for_get(
+    fn manifest_get_query(
         &self,
         repository: &Repository,
-        client: &UpstreamRequest,
+        request: &UpstreamRequest,
         digest: Digest,
     ) -> AccessQuery {
         AccessQuery {
             needs_get: true,
-            ..self.manifest_query(repository, client, digest)
+            ..self.manifest_query(repository, request, digest)
         }
     }
 

@@ -1,6 +1,21 @@
 //! Parses a request into a [`ClientRequest`]. Whichever listener it arrives on, this is the one
 //! place that decides which server is contacted, which credentials go there, and whether the swarm
 //! may serve the item.
+//!
+//! A request is *proxied* if its client uses the agent as an HTTP proxy. It then has an absolute
+//! URL, or arrives in an intercepted tunnel. Any other request has only a path, and is for an
+//! endpoint, the agent's realm, a mirrored server or an S3 store.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `inbound` | the connection that a request has arrived on |
+//! | `mesh` | removes the headers that a service mesh adds |
+//! | `mirror` | finds the registry that a mirror's client means, and its pull-through cache |
+//! | `rules` | the operator's rules on which URLs the swarm serves, and which are rewritten |
+//! | `s3`, `stores` | parse a request for an S3 store; the configured S3 stores |
+//! | `node_credentials` | the node's client certificate, identity and registry passwords |
+//! | `sealed_urls` | URLs that carry a client's encrypted credentials |
+//! | `forget` | finds the repositories in which to forget a tag, when the operator asks for that |
 
 pub(crate) mod forget;
 pub(crate) mod inbound;
@@ -37,7 +52,7 @@ use crate::client_request::{ClientRequest, FileHints, Item};
 use crate::endpoint::list::Endpoints;
 use crate::endpoint::parser::{EndpointRequest, Parser, Target};
 use crate::endpoint::{Endpoint, query_suffix};
-use crate::hub::{HubResource, paths as hub};
+use crate::hub::{HubResource, paths as hub_paths};
 use crate::links::{LinkMap, has_ns_parameter};
 use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
@@ -53,8 +68,8 @@ pub(crate) struct RequestIdentifier {
     pub(crate) mirror: Mirror,
     /// Whether the blobs that clients request from the agent as a registry mirror stay out of the
     /// swarm.
-    is_mirror_direct: bool,
-    /// The host names that loopback clients may use for this machine.
+    mirror_bypasses_swarm: bool,
+    /// The names for this machine that loopback clients may send in `Host`.
     own_host_names: HostNames,
     rules: Rules,
     /// The endpoint for the model hub (`/hf`), if there is one.
@@ -94,10 +109,10 @@ impl RequestIdentifier {
         let endpoints = Endpoints::new(&settings.endpoints).map_err(ProxyError::Endpoint)?;
         Ok(Self {
             mirror,
-            is_mirror_direct: settings.mirror.bypasses_swarm,
+            mirror_bypasses_swarm: settings.mirror.bypasses_swarm,
             own_host_names: settings.mirror.accepted_host_names.clone(),
             rules,
-            hub: endpoints.find(hub::PREFIX).map(|(hub, _)| hub.clone()),
+            hub: endpoints.find(hub_paths::PREFIX).map(|(hub, _)| hub.clone()),
             endpoints,
             s3: settings.s3.clone(),
             trusted_registries,
@@ -110,7 +125,8 @@ impl RequestIdentifier {
         })
     }
 
-    /// Returns whether the server is in the configuration. Clients may reach it from anywhere.
+    /// Returns whether the server is in the configuration. Any client may reach such a server
+    /// through the agent, even from another machine.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
         let mut patterns = self
             .trusted_registries
@@ -120,8 +136,8 @@ impl RequestIdentifier {
     }
 
     /// Returns whether the configuration has a registry at this server and path prefix, which is
-    /// what precedes `/v2/`. Anywhere else, a user may have uploaded a file under the path of a
-    /// blob, so a response proves nothing about that digest.
+    /// what precedes `/v2/`. At any other server or prefix, a user may have uploaded a file under
+    /// the path of a blob, so a response proves nothing about that blob's digest.
     fn is_trusted_registry(&self, server: &Server, path: &RegistryPath) -> bool {
         match path.prefix.as_str() {
             "" => self
@@ -132,18 +148,18 @@ impl RequestIdentifier {
         }
     }
 
-    /// Brings a request's URL into one form, and copies its headers out of the connection's buffer.
+    /// Normalises a request's URL, and copies its headers out of the connection's buffer.
     ///
-    /// A user name and password in the URL are removed, because a direct client would not send
-    /// them. An absolute URL that names the agent itself becomes a path. A client writes such a URL
-    /// if the agent is both its proxy and its endpoint, and AWS's C library does so even without a
-    /// proxy.
+    /// A user name and password in the URL are removed, because the client would not send them to
+    /// the server without the agent either. An absolute URL that names the agent itself becomes a
+    /// path. A client writes such a URL if the agent is both its HTTP proxy and the server that it
+    /// asks, and AWS's C library does so even without a proxy.
     pub(crate) fn normalize(&self, head: &mut Parts, inbound: &Inbound) {
         detach_from_read_buffer(&mut head.headers);
         let path = head.uri.path_and_query().map_or("", |path| path.as_str());
         let mut host = head.uri.authority().map(|authority| authority.as_str());
-        // In HTTP/2 and inside a tunnel, credentials in the URL are an error. They stay, so that
-        // the request is refused.
+        // In HTTP/2 and inside a tunnel, credentials in the URL are an error. They are left in the
+        // URL there, so that the request is refused later.
         if head.version < http::Version::HTTP_2 && inbound.intercepted_host.is_none() {
             host = host.and_then(|host| host.rsplit('@').next());
         }
@@ -151,6 +167,7 @@ impl RequestIdentifier {
             (Some(scheme), Some(host)) => format!("{scheme}://{host}{path}").parse().ok(),
             _ => None,
         };
+        // `s3.is_agent` recognises any URL that names this listener, whatever it asks for.
         let is_for_other_server =
             |url: &Uri| inbound.intercepted_host.is_some() || !self.s3.is_agent(url, inbound);
         if let Some(url) = url
@@ -161,9 +178,9 @@ impl RequestIdentifier {
         }
     }
 
-    /// Parses a request. The second result is the same request to a pull-through cache (`via`),
-    /// which is tried first unless it has `is_last_resort`. `hints` has what `darter get` has said
-    /// about a file beyond its URL.
+    /// Parses a request. For a proxied pull from a registry that has a pull-through cache (`via`),
+    /// the second result is the same request to that cache. It is tried first, unless it has
+    /// `is_last_resort`. `hints` has what `darter get` has said about a file beyond its URL.
     pub(crate) fn identify(
         &self,
         mut head: Parts,
@@ -171,9 +188,9 @@ impl RequestIdentifier {
         hints: FileHints,
         inbound: &Inbound,
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
-        // Sealed credentials are meant for the agent alone, so they leave the request before
-        // anything reads it.
-        let url_credentials = sealed_urls::take_credentials(&mut head.uri);
+        // Sealed credentials are meant for the agent alone, so they are taken out of the request
+        // before any other code reads it.
+        let sealed_url_credentials = sealed_urls::take_credentials(&mut head.uri);
         let sealed_password = node_credentials::take_sealed_password(&mut head.headers);
         let url = match (&inbound.intercepted_host, head.uri.scheme_str()) {
             (Some(tunnel), _) => Some(tunnel_url(&head, tunnel)?),
@@ -187,13 +204,15 @@ impl RequestIdentifier {
             }
         };
         let quirks = Quirks::from_headers(&head.headers);
+        // This is the scheme and host at which the client can reach the agent's realm, if it can.
         let realm_origin = inbound.realm_origin(&head, quirks, url.as_ref());
-        let has_gateway = inbound::came_through_gateway(head.version, &head.headers);
+        let came_through_gateway = inbound::came_through_gateway(head.version, &head.headers);
         // Heartbeats are interim responses that a client gets while it waits for an S3 store.
         let has_heartbeats = needs_heartbeats(head.version, &head.headers);
         let client_scheme = inbound.client_scheme(&head.headers);
         // This removes the headers of a service mesh. It may also remove those of a gateway (a
-        // reverse proxy in front of the agent), so everything that reads them comes first.
+        // reverse proxy in front of the agent), so all code that reads a gateway's headers is above
+        // this line.
         mesh::strip(&mut head, inbound);
         let request = RawRequest {
             head,
@@ -230,25 +249,25 @@ impl RequestIdentifier {
             &mut client_request.upstream_request.headers,
             &client_request.contacted_server,
         );
-        // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
-        // and not from the agent's. The first kind uses the agent as an HTTP proxy, so the URLs in
-        // its responses are not rewritten to the agent's paths (`link_map` is `None`), and one of
-        // the operator's `rules` has sent this request to another registry. That rule may not cover
-        // the client's other requests. The second kind never gets a stale response.
-        let is_rewritten = client_request.link_map.is_none()
+        // Without a `realm_origin`, the client fetches its tokens from the registry's token
+        // service, and not from the agent's. One case is a proxied request (whose `link_map` is
+        // `None`) that a rule has sent to another registry, because that rule might not cover the
+        // client's other requests. The other case is a client that never gets a stale response, so
+        // that the agent need not recognise it in an outage.
+        let is_redirected_by_rule = client_request.link_map.is_none()
             && client_request.named_server != client_request.contacted_server;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
             || client_request.configured_bypass == Some(MissReason::Direct);
         client_request.realm_origin =
-            realm_origin.filter(|_| !is_rewritten && !is_never_served_stale);
+            realm_origin.filter(|_| !is_redirected_by_rule && !is_never_served_stale);
         self.choose_credentials(
             &mut client_request,
             inbound,
-            url_credentials,
+            sealed_url_credentials,
             sealed_password,
         )?;
         for request in iter::once(&mut client_request).chain(&mut via) {
-            if node_credentials::may_act_as_node(inbound, has_gateway, request) {
+            if node_credentials::may_act_as_node(inbound, came_through_gateway, request) {
                 request.upstream_request.auth.certificate =
                     self.upstream.client_certificate_for(request.url());
                 if let Some(providers) = &self.credential_providers {
@@ -262,15 +281,16 @@ impl RequestIdentifier {
 
     /// Decides whether the agent signs in for a request, and with whose credentials.
     ///
-    /// Only the agent's own requests (those of a preheat, and those with which `images::confirm`
-    /// asks registries for containerd's images), and credentials that an agent has sealed for this
-    /// URL or server, can lead to a *delegation*, in which the agent signs in on somebody's behalf.
-    /// Every other request keeps the client's headers.
+    /// In a *delegation*, the agent signs in on somebody's behalf. Only two kinds of request can
+    /// get one. The first is the agent's own: that of a preheat, or one with which
+    /// `images::confirm` asks a registry for containerd's images. The second carries credentials
+    /// that an agent has sealed for this URL or server. Every other request keeps the client's
+    /// headers.
     fn choose_credentials(
         &self,
         client_request: &mut ClientRequest,
         inbound: &Inbound,
-        url_credentials: Option<String>,
+        sealed_url_credentials: Option<String>,
         sealed_password: Option<String>,
     ) -> Result<(), Refusal> {
         if inbound.agent_signs_in && !client_request.is_anonymized() {
@@ -278,17 +298,17 @@ impl RequestIdentifier {
                 .upstream_request
                 .delegate_authorization(Owner::Client);
         }
-        if let Some(url_credentials) = url_credentials
+        if let Some(sealed_url_credentials) = sealed_url_credentials
             && client_request.is_get()
         {
             let credentials = self
                 .sealed_urls
-                .unseal(&url_credentials, client_request.url());
+                .unseal(&sealed_url_credentials, client_request.url());
             client_request
                 .upstream_request
                 .restore_credentials(credentials.ok_or(Refusal::ExpiredUrl)?);
         }
-        // A substitute token has the client's sealed credentials for the registry.
+        // A substitute token contains the client's sealed credentials for the registry.
         if matches!(client_request.item, Item::Registry(_)) && client_request.is_read() {
             self.realm_keys.use_substitute_token(
                 &client_request.contacted_server,
@@ -302,7 +322,8 @@ impl RequestIdentifier {
         Ok(())
     }
 
-    /// Handles a request for the agent's own origin: an endpoint, or a mirrored server.
+    /// Handles a request that has only a path. It is for an endpoint, the agent's realm or a
+    /// mirrored server.
     fn identify_by_path(
         &self,
         request: RawRequest,
@@ -318,7 +339,7 @@ impl RequestIdentifier {
         let endpoint = self.endpoints.find(uri.path());
         match endpoint.filter(|(endpoint, _)| endpoint.is_url_configured || !prefers_mirror) {
             Some((endpoint, parse)) if inbound.may_use_endpoints() => {
-                self.at_endpoint(request, endpoint, parse, inbound)
+                self.identify_at_endpoint(request, endpoint, parse, inbound)
             }
             Some(_) => Err(Refusal::EndpointsNotOnThisPort),
             None if inbound.endpoints_only => Err(Refusal::NotAnEndpoint),
@@ -333,10 +354,11 @@ impl RequestIdentifier {
                     .as_ref()
                     .is_some_and(|hub| hub.contains_path(uri.path()));
                 let mut client_request = self.identify_mirrored(request, inbound)?;
-                // Clients choose their credentials by the agent's host name. The credentials may
-                // thus be meant for an endpoint, and must not reach the mirrored server. A request
-                // to a registry's API keeps them. An endpoint counts if the operator has set its
-                // URL, and every endpoint counts if the path begins with `/hf`.
+                // A client chooses its credentials by host name, which is the same for the agent's
+                // endpoints and its mirror. The credentials may thus be meant for an endpoint's
+                // upstream, and must then not reach the mirrored server. This is assumed for an
+                // endpoint whose URL the operator has set, and for every endpoint if the path
+                // begins with `/hf`. A request to a registry's API keeps its credentials.
                 let is_on_other_server = |endpoint: &Arc<Endpoint>| {
                     (endpoint.is_url_configured || has_hub_prefix)
                         && endpoint.server != client_request.contacted_server
@@ -353,7 +375,7 @@ impl RequestIdentifier {
         }
     }
 
-    /// Refuses a request for the agent's own origin that a web page may have caused.
+    /// Refuses a request that is addressed to the agent itself, if a web page may have caused it.
     fn check_not_from_web_page(
         &self,
         headers: &HeaderMap,
@@ -362,7 +384,8 @@ impl RequestIdentifier {
         browsers::refuse_web_page_request(headers)?;
         // An unknown name in `Host` may be that of a web page which has pointed its name at
         // loopback (DNS rebinding). With TLS, the certificate prevents that. Remote clients are
-        // exempt: they get nothing here that they could not get from the upstream.
+        // exempt, because they get nothing from the agent that they could not get from the
+        // upstream.
         if inbound.is_loopback_client
             && !inbound.is_tls
             && !self.own_host_names.is_host_header_allowed(headers)
@@ -372,8 +395,8 @@ impl RequestIdentifier {
         Ok(())
     }
 
-    /// Handles a request to the agent's own token service. Its URL says which registry's challenge
-    /// it answers.
+    /// Handles a request to the agent's own token service. The request's URL says which registry's
+    /// challenge the client is answering.
     fn identify_at_realm(
         &self,
         request: RawRequest,
@@ -384,11 +407,12 @@ impl RequestIdentifier {
         let registry = target.registry.clone();
         let root = format!("{}/v2/", target.path_before_v2);
         let url = registry.url(&root).ok_or(INVALID_PATH)?;
+        let link_map = None;
         let mut client_request = request.into_client_request(
             Item::TokenAtAgentRealm(target.into()),
             registry,
             url,
-            None,
+            link_map,
         )?;
         self.check_may_reach(&mut client_request, inbound)?;
         Ok(client_request)
@@ -402,13 +426,13 @@ impl RequestIdentifier {
         inbound: &Inbound,
     ) -> Result<(), Refusal> {
         let address = client_request.contacted_server.address();
-        let is_tunnelled = inbound
+        let is_intercepted_server = inbound
             .intercepted_host
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
         client_request.is_upstream_trusted = self.is_configured(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server.
-        if !inbound.is_trusted_client && !is_tunnelled && !client_request.is_upstream_trusted {
+        if !inbound.is_trusted_client && !is_intercepted_server && !client_request.is_upstream_trusted {
             let host = address.to_string();
             return Err(Refusal::Forbidden { host });
         }
@@ -416,13 +440,14 @@ impl RequestIdentifier {
     }
 
     /// Handles a request whose path lies below an endpoint's prefix.
-    fn at_endpoint(
+    fn identify_at_endpoint(
         &self,
         mut request: RawRequest,
         endpoint: &Arc<Endpoint>,
         parse: Parser,
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
+        // At an endpoint, the client's description of the file is dropped.
         request.hints = FileHints {
             is_from_darter_get: request.hints.is_from_darter_get,
             ..FileHints::default()
@@ -433,7 +458,7 @@ impl RequestIdentifier {
             headers,
             ..
         } = &mut request.head;
-        let mut links = endpoint.links(agent_origin(request.client_scheme, headers)?);
+        let mut link_map = endpoint.links(agent_origin(request.client_scheme, headers)?);
         let endpoint_request = EndpointRequest {
             method,
             path: &uri.path()[endpoint.prefix.len()..],
@@ -441,11 +466,11 @@ impl RequestIdentifier {
             is_trusted_client: inbound.is_trusted_client,
             headers,
             hints: &mut request.hints,
-            links: &mut links,
+            links: &mut link_map,
         };
         let Target { item, url } = parse(endpoint, endpoint_request)?;
         let mut client_request =
-            request.into_client_request(item, endpoint.server.clone(), url, Some(links))?;
+            request.into_client_request(item, endpoint.server.clone(), url, Some(link_map))?;
         client_request.is_at_endpoint = true;
         // The client's credentials are for the endpoint's upstream, but a path may lead to another
         // server, such as one that a package index links to.
@@ -468,7 +493,7 @@ impl RequestIdentifier {
         let mirrored =
             self.mirror
                 .resolve(uri, request.quirks, inbound.mirror_port_registry.as_ref())?;
-        let decision = if self.is_mirror_direct {
+        let decision = if self.mirror_bypasses_swarm {
             RuleDecision {
                 operator_excludes_swarm: true,
                 ..RuleDecision::UNMATCHED
@@ -478,6 +503,7 @@ impl RequestIdentifier {
                 .decide_mirrored([&mirrored.named_url, &mirrored.contacted_url])
         };
         let is_at_pull_through_cache = mirrored.contacted_url != mirrored.named_url;
+        // `classify` replaces `Item::Other`.
         let mut client_request = request.into_client_request(
             Item::Other,
             mirrored.named_server,
@@ -499,32 +525,32 @@ impl RequestIdentifier {
         Ok(client_request)
     }
 
-    /// Handles a request for an absolute URL.
+    /// Handles a proxied request. The result is as for `identify`.
     fn identify_proxied(
         &self,
         request: RawRequest,
         url: &Uri,
         inbound: &Inbound,
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
-        let named = server_of(url)?;
-        // This is the URL at the pull-through cache, if the registry has one, with the map that
+        let named_server = server_of(url)?;
+        // If the registry has a pull-through cache, this is the URL there, and the `LinkMap` that
         // rewrites the URLs in that cache's responses.
-        let cache = self.mirror.pull_through_url(&named, url);
+        let cache_url_and_links = self.mirror.pull_through_url(&named_server, url);
         let mut decision = self.rules.decide_proxied(url);
         if inbound.is_preheat {
-            // A preheat downloads content ahead of the mirror's clients, so the rules are applied
+            // A preheat downloads content for the mirror's later clients, so the rules are applied
             // as for those clients.
-            let contacted = cache.as_ref().map_or(url, |(url, _)| url);
+            let contacted_url = cache_url_and_links.as_ref().map_or(url, |(url, _)| url);
             let RuleDecision {
                 shares_registry_content,
                 operator_excludes_swarm,
                 ..
-            } = self.rules.decide_mirrored([url, contacted]);
+            } = self.rules.decide_mirrored([url, contacted_url]);
             decision.shares_registry_content = shares_registry_content;
             decision.operator_excludes_swarm = operator_excludes_swarm;
         }
-        // A rule's decision on sharing applies to any request, but its rewrite only to those of a
-        // pull. A push must reach the registry that the client has named.
+        // A rule decides for any request whether the swarm may serve it, but rewrites only the
+        // requests of an image pull. A push must reach the registry that the client has named.
         let method = &request.head.method;
         let headers = &request.head.headers;
         let path = RegistryPath::parse(url.path());
@@ -536,12 +562,12 @@ impl RequestIdentifier {
             pulled_path.as_ref().map(|path| &path.resource),
             Some(Resource::Tag(_))
         );
-        let rewritten = if is_pull {
+        let rewritten_url = if is_pull {
             decision.rewrite(url.clone())
         } else {
             Ok(url.clone())
         };
-        let rewritten = rewritten.map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
+        let rewritten_url = rewritten_url.map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
         let via_request = RawRequest {
             head: request.head.clone(),
             body: None,
@@ -549,40 +575,42 @@ impl RequestIdentifier {
             quirks: request.quirks,
             client_scheme: request.client_scheme,
         };
+        let link_map = None;
+        // `classify` replaces `Item::Other`.
         let mut client_request =
-            request.into_client_request(Item::Other, named.clone(), rewritten, None)?;
+            request.into_client_request(Item::Other, named_server.clone(), rewritten_url, link_map)?;
         self.classify(&mut client_request, &decision, inbound)?;
-        let cache = cache.filter(|_| decision.redirect.is_none());
-        let namespace = self.mirror.pull_through_namespace(&named);
+        let cache_url_and_links = cache_url_and_links.filter(|_| decision.redirect.is_none());
+        let namespace = self.mirror.pull_through_namespace(&named_server);
         client_request.pull_through_cache_request =
-            cache.as_ref().map(|(url, _)| UpstreamRequest {
+            cache_url_and_links.as_ref().map(|(url, _)| UpstreamRequest {
                 namespace: namespace.clone(),
                 ..UpstreamRequest::new(url.clone(), HeaderMap::new())
             });
         // A client of the HTTP proxy also pushes and signs in through the agent, and cannot fall
-        // back to the registry by itself. So the pull-through cache gets only its pulls, without
-        // its credentials, and the registry the rest.
-        let (url, links) = match cache {
-            Some(cache) if pulled_path.is_some() && client_request.is_read() => cache,
+        // back to the registry by itself. So only the client's pulls go to the pull-through cache,
+        // without the client's credentials. All its other requests go to the registry.
+        let (url, links) = match cache_url_and_links {
+            Some(pair) if pulled_path.is_some() && client_request.is_read() => pair,
             _ => return Ok((client_request, None)),
         };
-        let mut via = via_request.into_client_request(Item::Other, named, url, Some(links))?;
+        let mut via = via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
         self.classify(&mut via, &decision, inbound)?;
         via.anonymize();
         // This lets the agent get an anonymous token, which `anonymize` alone does not allow.
         via.upstream_request.auth.credentials = Credentials::Anonymous;
         via.upstream_request.auth.may_use_credentials_file = true;
         via.upstream_request.namespace = namespace;
-        // A pull-through cache's outdated tag could make a client that writes delete or retag the
-        // wrong image.
+        // A pull-through cache may resolve a tag to an outdated digest. A client that then deletes
+        // or retags that digest would change the wrong image.
         via.is_last_resort = is_tag
             && !inbound.is_preheat
             && might_delete_or_retag(&client_request.upstream_request, client_request.quirks);
         Ok((client_request, Some(via)))
     }
 
-    /// Decides the kind of item on a server that is no endpoint, and whether the swarm may serve
-    /// it.
+    /// Decides the kind of item that a proxied or mirrored request is for, and whether the swarm
+    /// may serve that item.
     fn classify(
         &self,
         client_request: &mut ClientRequest,
@@ -595,24 +623,25 @@ impl RequestIdentifier {
             .hints
             .apply_operator_filter(decision.ignored_query_parameters);
         let url = client_request.url();
-        let path = RegistryPath::parse(client_request.url().path());
+        let registry_path = RegistryPath::parse(client_request.url().path());
         let may_use_swarm = client_request.hints.is_from_darter_get
-            || if path.is_some() {
+            || if registry_path.is_some() {
                 decision.shares_registry_content
             } else {
                 decision.shares_files
             };
-        let is_manifest = path.as_ref().is_some_and(RegistryPath::is_manifest);
+        let is_manifest = registry_path.as_ref().is_some_and(RegistryPath::is_manifest);
         let hub = self.hub.as_ref().filter(|hub| {
-            // A preheat's API calls are saved for an outage, like those of the hub's own clients.
+            // A preheat's API calls to the hub are saved for an outage, like those of the clients
+            // of the endpoint `/hf`.
             let is_preheat_read = inbound.is_preheat && HubResource::parse(hub, url).is_some();
-            may_use_swarm && (is_preheat_read || hub::is_file(hub, url))
+            may_use_swarm && (is_preheat_read || hub_paths::is_file(hub, url))
         });
         let is_token_request = client_request.is_get()
             && client_request.is_whole_and_unconditional()
             && !client_request.hints.is_from_darter_get
             && asks_for_token(url, decision.shares_files);
-        client_request.item = match (path, hub) {
+        client_request.item = match (registry_path, hub) {
             (Some(path), _) if path.resource != Resource::Other || !is_token_request => {
                 Item::Registry(path)
             }
@@ -623,9 +652,9 @@ impl RequestIdentifier {
             (_, Some(hub)) => Item::Hub(hub.clone()),
             _ => Item::File,
         };
-        if let Item::Registry(path) = &client_request.item {
+        if let Item::Registry(registry_path) = &client_request.item {
             client_request.is_upstream_trusted =
-                self.is_trusted_registry(&client_request.contacted_server, path);
+                self.is_trusted_registry(&client_request.contacted_server, registry_path);
         }
         // `Direct` means that the operator has excluded the swarm, and `Unruled` that no rule
         // matches.
@@ -635,9 +664,10 @@ impl RequestIdentifier {
             MissReason::Unruled
         };
         client_request.configured_bypass = (!may_use_swarm).then_some(reason);
-        // A client that names the pull-through cache itself must get its challenge at the API's
-        // root (`/v2/`), so `credentials_file` does not apply there. `identify_mirrored` allows it
-        // for a root that `via` has redirected.
+        // The setting `credentials_file` has the agent's own password at a pull-through cache. A
+        // client that names that cache itself must get the cache's challenge at the API's root
+        // (`/v2/`), so the password does not apply there. If the client has named the registry
+        // behind the cache, `identify_mirrored` allows the password at the root too.
         if client_request
             .registry_resource()
             .is_some_and(|resource| *resource != Resource::Root)
@@ -647,8 +677,8 @@ impl RequestIdentifier {
                 .auth
                 .may_use_credentials_file = true;
         }
-        // containerd 2.1.4 adds this range to every request if it fetches in chunks. It accepts a
-        // 200.
+        // containerd 2.1.4 adds `Range: bytes=0-` to every request if it is set to download blobs
+        // in parallel ranges. It accepts a 200 in response.
         // <https://github.com/containerd/containerd/blob/v2.1.4/core/remotes/docker/fetcher.go#L456>
         if may_use_swarm
             && is_manifest
@@ -714,10 +744,10 @@ fn server_of(url: &Uri) -> Result<Server, Refusal> {
     Server::from_url(url).map_err(|_| Refusal::Malformed("the URL's host is invalid"))
 }
 
-/// Returns whether a URL is a token request by the distribution specification. A `scope` names a
-/// resource of a registry. The request of `docker login` has only a `service`. A file may have such
-/// a parameter too, so `service` does not count if the rules let the swarm serve the URL as a file
-/// (`is_file_by_rule`).
+/// Returns whether a URL is a token request by the distribution specification. Such a request
+/// usually has a parameter `scope` that names a resource of a registry. The request of
+/// `docker login` has only a `service`. A file's URL may have a parameter of that name too, so
+/// `service` does not count if the rules let the swarm serve the URL as a file (`is_file_by_rule`).
 fn asks_for_token(url: &Uri, is_file_by_rule: bool) -> bool {
     let mut parameters = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
     parameters.any(|(name, value)| match &*name {

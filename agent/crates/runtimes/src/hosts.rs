@@ -5,10 +5,11 @@
 //! have a subdirectory per registry. A *host* is a server that a `hosts.toml` lists for its
 //! registry, either under `host` or as the top-level `server`.
 //!
-//! Paths are those that containerd sees. `FsRoot::locate` maps one to where this process finds it.
+//! Paths are those that containerd sees. `FsRoot::locate` maps such a path to where this process
+//! finds the file.
 //!
-//! With containerd's image store, docker reads such files in its own directory; see
-//! `docker::trust`.
+//! If docker uses containerd's image store, it reads such files too, from a directory of its own;
+//! see `docker::trust`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -25,14 +26,16 @@ use super::root::FsRoot;
 /// The file in a registry's directory.
 pub(super) const HOSTS_FILE: &str = "hosts.toml";
 
-/// The file name of the agent's CA or certificate in the directories of docker and CRI-O. `--undo`
-/// for docker removes the file, so containerd's settings must not refer to it.
+/// The file name of the agent's CA or certificate in the certificate directories of docker and
+/// CRI-O. `darter node configure --undo` for docker removes the file, so containerd's settings must
+/// not refer to it.
 pub(super) const AGENT_CERT_FILE: &str = "darter.crt";
 
-/// The directory that applies to all registries without one of their own.
+/// The subdirectory whose settings apply to all registries without a subdirectory of their own.
 pub(super) const DEFAULT_FOLDER: &str = "_default";
 
-/// A registry's effective settings and the directory in which to change them.
+/// A registry's effective settings and the directory in which to change them. If the registry
+/// inherits its settings from another directory, they are to be written as a *copy* into its own.
 #[derive(Debug)]
 pub(super) struct HostsConfig {
     /// The registry's own directory, which may not exist.
@@ -44,76 +47,80 @@ pub(super) struct HostsConfig {
     /// empty, or some of it is derived from the certificate files in `source_folder`.
     pub(super) is_from_toml: bool,
     pub(super) document: DocumentMut,
-    /// The permissions for a new file. A copy gets those of its original, because it contains the
-    /// same secrets.
+    /// The permissions for a new `hosts.toml`. A copy gets those of the file that it inherits from,
+    /// because it contains the same secrets.
     pub(super) mode: u32,
 }
 
 impl HostsConfig {
     /// Looks up the registry `name` as containerd does: the first existing directory wins, whatever
-    /// it contains. `folder` is the first directory of `config_path`, and `fallbacks` are the later
-    /// ones. `name` may be `_default`.
+    /// it contains. `first_folder` is the first directory of `config_path`, and `fallback_folders`
+    /// are the later ones. `name` may be `_default`.
     pub(super) fn find(
         root: &FsRoot,
-        folder: &Path,
-        fallbacks: &[PathBuf],
+        first_folder: &Path,
+        fallback_folders: &[PathBuf],
         name: &str,
     ) -> anyhow::Result<Self> {
         // containerd tries `HOST_PORT_`, then `HOST:PORT`, then `_default`.
         let colon = name.rfind(':').filter(|index| *index > 0);
-        let with_port = colon.map(|index| format!("{}_{}_", &name[..index], &name[index + 1..]));
-        let names: Vec<&str> = with_port
+        let name_with_underscores =
+            colon.map(|index| format!("{}_{}_", &name[..index], &name[index + 1..]));
+        let names: Vec<&str> = name_with_underscores
             .as_deref()
             .into_iter()
             .chain([name, DEFAULT_FOLDER])
             .collect();
-        let folders = std::iter::once(folder).chain(fallbacks.iter().map(PathBuf::as_path));
-        let from = folders
+        let folders =
+            std::iter::once(first_folder).chain(fallback_folders.iter().map(PathBuf::as_path));
+        let source_folder = folders
             .flat_map(|folder| names.iter().map(|name| folder.join(name)))
             .find(|candidate| root.locate(candidate).exists());
-        let mut hosts = Self {
-            folder: folder.join(name),
+        let mut config = Self {
+            folder: first_folder.join(name),
             source_folder: None,
             is_from_toml: false,
             document: DocumentMut::new(),
             mode: atomic_file::PUBLIC_MODE,
         };
-        let Some(from) = from else { return Ok(hosts) };
-        let file = from.join(HOSTS_FILE);
+        let Some(source_folder) = source_folder else {
+            return Ok(config);
+        };
+        let file = source_folder.join(HOSTS_FILE);
         match root.read(&file)?.filter(|text| !text.is_empty()) {
             Some(text) => {
-                hosts.is_from_toml = true;
-                hosts.document = parse_toml(&file, Some(&text))?;
+                config.is_from_toml = true;
+                config.document = parse_toml(&file, Some(&text))?;
                 // containerd 1.7.31 and earlier reject a file without a `host` table, and read the
-                // certificate files instead. The agent's entry adds that table, so the file must
-                // then list those certificates. See `getSortedHosts` in
+                // certificate files instead. Adding the agent as a host creates that table, so the
+                // file must then list those certificates itself. See `getSortedHosts` in
                 // <https://github.com/containerd/containerd/blob/v1.7.31/remotes/docker/config/hosts.go>
-                if !hosts.document.contains_key("host") {
-                    for (key, paths) in settings_from_certificate_files(root, &from)?.iter() {
-                        if !hosts.document.contains_key(key) {
-                            hosts.document.insert(key, paths.clone());
-                            hosts.is_from_toml = false;
+                if !config.document.contains_key("host") {
+                    for (key, paths) in settings_from_certificate_files(root, &source_folder)?.iter() {
+                        if !config.document.contains_key(key) {
+                            config.document.insert(key, paths.clone());
+                            config.is_from_toml = false;
                         }
                     }
                 }
             }
-            None => hosts.document = settings_from_certificate_files(root, &from)?,
+            None => config.document = settings_from_certificate_files(root, &source_folder)?,
         }
-        if from.parent() == Some(folder)
-            && (name == DEFAULT_FOLDER || !from.ends_with(DEFAULT_FOLDER))
+        if source_folder.parent() == Some(first_folder)
+            && (name == DEFAULT_FOLDER || !source_folder.ends_with(DEFAULT_FOLDER))
         {
             // The registry already has its own directory below the first directory of
             // `config_path`.
-            hosts.folder.clone_from(&from);
+            config.folder.clone_from(&source_folder);
         } else {
-            // The settings come from `_default` or a fallback, and will be copied to a new
-            // directory.
-            make_table_absolute(hosts.document.as_table_mut(), &from);
-            hosts.mode = fs::metadata(root.locate(&file))
-                .map_or(hosts.mode, |meta| meta.permissions().mode() & 0o777);
+            // The settings come from `_default` or from a later directory of `config_path`, and
+            // will be copied to a new directory.
+            make_certificate_paths_absolute(config.document.as_table_mut(), &source_folder);
+            config.mode = fs::metadata(root.locate(&file))
+                .map_or(config.mode, |meta| meta.permissions().mode() & 0o777);
         }
-        hosts.source_folder = Some(from);
-        Ok(hosts)
+        config.source_folder = Some(source_folder);
+        Ok(config)
     }
 
     /// Removes the entry for the host at `url`, so that a copy of the document does not inherit it.
@@ -132,7 +139,7 @@ impl HostsConfig {
     pub(super) fn inherited_from(&self) -> Option<&Path> {
         self.source_folder
             .as_deref()
-            .filter(|from| *from != self.folder)
+            .filter(|source| *source != self.folder)
     }
 }
 
@@ -144,11 +151,11 @@ pub(super) fn settings_from_certificate_files(
     folder: &Path,
 ) -> anyhow::Result<DocumentMut> {
     let mut document = DocumentMut::new();
-    let trusted = root
+    let ca_files = root
         .files_with_extension(folder, "crt")?
         .into_iter()
         .filter(|path| !path.ends_with(AGENT_CERT_FILE));
-    let trusted: Array = trusted.map(|path| path.display().to_string()).collect();
+    let ca_files: Array = ca_files.map(|path| path.display().to_string()).collect();
     let client_certs = root
         .files_with_extension(folder, "cert")?
         .into_iter()
@@ -162,7 +169,7 @@ pub(super) fn settings_from_certificate_files(
             }
         });
     let client_certs: Array = client_certs.collect();
-    for (key, paths) in [("ca", trusted), ("client", client_certs)] {
+    for (key, paths) in [("ca", ca_files), ("client", client_certs)] {
         if !paths.is_empty() {
             document.insert(key, value(paths));
         }
@@ -170,11 +177,12 @@ pub(super) fn settings_from_certificate_files(
     Ok(document)
 }
 
-/// Makes the paths in a copy absolute, because they are relative to the original's directory.
-fn make_table_absolute(table: &mut Table, folder: &Path) {
+/// Makes the paths of CAs and client certificates absolute, for a copy of the settings. Relative
+/// paths refer to `folder`, the directory of the original.
+fn make_certificate_paths_absolute(table: &mut Table, folder: &Path) {
     for key in ["ca", "client"] {
         if let Some(paths) = table.get_mut(key).and_then(Item::as_value_mut) {
-            make_absolute(paths, folder);
+            make_paths_absolute(paths, folder);
         }
     }
     let hosts = table.get_mut("host").and_then(Item::as_table_mut);
@@ -183,13 +191,13 @@ fn make_table_absolute(table: &mut Table, folder: &Path) {
         .flat_map(Table::iter_mut)
         .filter_map(|(_, host)| host.as_table_mut())
     {
-        make_table_absolute(host, folder);
+        make_certificate_paths_absolute(host, folder);
     }
 }
 
-/// Prefixes `folder` to each relative path in a string or a nested array, and keeps the comments
-/// around it.
-fn make_absolute(paths: &mut Value, folder: &Path) {
+/// Prefixes `folder` to each relative path in a string or a nested array, and keeps the TOML
+/// comments around the path.
+fn make_paths_absolute(paths: &mut Value, folder: &Path) {
     if let Some(path) = paths
         .as_str()
         .filter(|path| !path.starts_with('/'))
@@ -201,12 +209,13 @@ fn make_absolute(paths: &mut Value, folder: &Path) {
     }
     if let Some(array) = paths.as_array_mut() {
         for path in array.iter_mut() {
-            make_absolute(path, folder);
+            make_paths_absolute(path, folder);
         }
     }
 }
 
-/// Returns the registry of a directory: `HOST`, `HOST:PORT` or `HOST_PORT_`.
+/// Returns the registry that a directory is for. The directory's name is `HOST`, `HOST:PORT` or
+/// `HOST_PORT_`.
 pub(super) fn registry_of_folder(folder: &Path) -> Option<HostPort> {
     let name = folder.file_name()?.to_str()?;
     // No registry's name begins with an underscore. Spegel, another peer-to-peer mirror, keeps its
@@ -223,8 +232,9 @@ pub(super) fn registry_of_folder(folder: &Path) -> Option<HostPort> {
     }
 }
 
-/// Returns the hosts in the order in which they are tried. The top-level `server` comes last. Its
-/// URL is empty if the file does not set it, which means the registry itself.
+/// Returns the URL and the settings of each host, in the order in which containerd tries them. The
+/// top-level `server` comes last. Its URL is empty if the file does not set it, which means the
+/// registry itself.
 pub(super) fn hosts_in_order(document: &DocumentMut) -> Vec<(&str, &Table)> {
     let hosts = document
         .get("host")
@@ -241,7 +251,8 @@ pub(super) fn hosts_in_order(document: &DocumentMut) -> Vec<(&str, &Table)> {
         .collect()
 }
 
-/// Returns a host's base URL, which ends in `/v2` unless `override_path` is set.
+/// Returns the base URL of a host's registry API, which ends in `/v2` unless `override_path` is
+/// set.
 pub(super) fn api_base_url(url: &str, host: &Table) -> Option<Uri> {
     let url: Uri = if url.starts_with("http") {
         url.parse()
@@ -250,9 +261,9 @@ pub(super) fn api_base_url(url: &str, host: &Table) -> Option<Uri> {
     }
     .ok()?;
     let path = url.path().trim_end_matches('/');
-    let is_complete =
+    let is_api_base_path =
         path.ends_with("/v2") || host.get("override_path").and_then(Item::as_bool) == Some(true);
-    let path = if is_complete {
+    let path = if is_api_base_path {
         path.to_owned()
     } else {
         format!("{path}/v2")

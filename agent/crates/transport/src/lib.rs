@@ -9,14 +9,15 @@
 //!
 //! Read the modules in this order:
 //!
+//! - `peer` has a peer's ID and address.
 //! - `identity` creates and parses certificates, and `tls` authenticates peers with them.
 //! - `selection` chooses the transport for a stream.
-//! - `quic` configures the UDP socket and its windows. `pool` owns all QUIC connections, and `link`
-//!   is one of them.
-//! - `tcp` is the other transport.
+//! - `quic` configures the UDP socket and QUIC's flow-control windows. `pool` owns all QUIC
+//!   connections, and `link` has the type for one connection.
+//! - `tcp` is the other transport, with a pool of its own.
 //! - `tunnelled` carries QUIC over TCP, on networks that drop UDP.
 //! - `weak_socket` lets the transport free its UDP port at once.
-//! - `keyed` tracks the tokio tasks of both pools.
+//! - `keyed` is a set of tokio tasks, each with a key. Both pools use it.
 //! - `frame` is the framing on both transports.
 //! - `error` has the errors, and `refusals` logs rejected peers.
 //!
@@ -67,16 +68,16 @@ use selection::TrafficClass;
 use tls::TlsConfigs;
 use tunnelled::TunnelledEndpoint;
 
-/// Streams from all peers that are queued for `accept`. Further streams wait in their connection,
-/// and their senders block once the flow-control windows are full.
-const ACCEPT_QUEUE: usize = 256;
-/// `open` requests queued for the pool. Further callers wait.
-const OPEN_QUEUE: usize = 256;
-/// How many times `open` asks the pool for a connection. The first connection may have died
-/// unnoticed.
-const OPEN_ATTEMPTS: usize = 2;
-/// Attempts to find an ephemeral port for both protocols. A port that is free for UDP may be in use
-/// for TCP.
+/// The most streams, from all peers together, that are queued for `accept`. Further streams wait in
+/// their connection, and their senders block once the flow-control windows are full.
+const ACCEPT_QUEUE_MAX: usize = 256;
+/// The most requests to open a stream that are queued for one pool. Further callers wait.
+const OPEN_QUEUE_MAX: usize = 256;
+/// How many times `open_quic` asks the QUIC pool for a connection. The first connection may have
+/// died unnoticed.
+const QUIC_OPEN_ATTEMPTS: usize = 2;
+/// The most attempts to find an ephemeral port that is free for both UDP and TCP. A port that is
+/// free for UDP may be in use for TCP.
 const PORT_ATTEMPTS: usize = 16;
 
 /// One agent's connections to its peers. Clones share the connections, which close when the last
@@ -90,15 +91,16 @@ pub struct Transport {
 struct TransportState {
     #[cfg(test)]
     endpoint: quinn::Endpoint,
-    local: SocketAddr,
+    bound_address: SocketAddr,
     timing: Timing,
     live_connections: Arc<LiveConnections>,
     mode: TransportMode,
     metrics: Arc<Metrics>,
-    /// Sends requests to the QUIC pool.
-    open_tx: mpsc::Sender<QuicOpenRequest>,
-    /// Sends requests to the TCP pool. `None` if TCP is disabled.
+    /// Sends requests for a connection to the QUIC pool.
+    quic_open_tx: mpsc::Sender<QuicOpenRequest>,
+    /// Sends requests for a stream to the TCP pool. `None` if TCP is disabled.
     tcp_open_tx: Option<mpsc::Sender<tcp::TcpOpenRequest>>,
+    /// The streams that peers have opened, until `accept` returns them.
     incoming: Mutex<mpsc::Receiver<IncomingStream>>,
     closing: CancellationToken,
     /// The tokio tasks that run the pools.
@@ -106,8 +108,9 @@ struct TransportState {
 }
 
 impl Transport {
-    /// Listens on `listen` as the member `node` of the cluster of `keys`. Binds UDP, and also TCP
-    /// unless `mode` is QUIC only. An unspecified IPv6 address also accepts IPv4.
+    /// Listens on `listen_address`, as the member that `node_key` identifies in the cluster that
+    /// `keys` identify. Binds UDP, and also TCP unless `mode` is QUIC only. An unspecified IPv6
+    /// address also accepts IPv4.
     ///
     /// # Errors
     /// [`NetError::Bind`] and [`NetError::Certify`].
@@ -115,16 +118,16 @@ impl Transport {
     /// # Panics
     /// Panics outside a tokio runtime.
     pub fn bind(
-        listen: SocketAddr,
+        listen_address: SocketAddr,
         mode: TransportMode,
         keys: Arc<ClusterKeys>,
-        node: &NodeKey,
+        node_key: &NodeKey,
         metrics: Arc<Metrics>,
     ) -> Result<Self, NetError> {
         Self::with_tls(
-            listen,
+            listen_address,
             mode,
-            TlsConfigs::new(keys, node)?,
+            TlsConfigs::new(keys, node_key)?,
             metrics,
             Timing::DEFAULT,
         )
@@ -133,75 +136,75 @@ impl Transport {
     /// Like [`Self::bind`], with the TLS configuration and the timeouts as parameters, so that
     /// tests can replace them.
     fn with_tls(
-        listen: SocketAddr,
+        listen_address: SocketAddr,
         mode: TransportMode,
         tls: TlsConfigs,
         metrics: Arc<Metrics>,
         timing: Timing,
     ) -> Result<Self, NetError> {
         let (UdpEndpoint { endpoint, socket }, listener) =
-            bind_sockets(listen, mode, &tls, &timing)?;
-        let local = endpoint
+            bind_sockets(listen_address, mode, &tls, &timing)?;
+        let bound_address = endpoint
             .local_addr()
-            .map_err(|source| bind_error(listen, source))?;
+            .map_err(|source| bind_error(listen_address, source))?;
         let tls = Arc::new(tls);
-        let (open_tx, requests) = mpsc::channel(OPEN_QUEUE);
-        let (streams, incoming) = mpsc::channel(ACCEPT_QUEUE);
+        let (quic_open_tx, quic_requests) = mpsc::channel(OPEN_QUEUE_MAX);
+        let (incoming_tx, incoming) = mpsc::channel(ACCEPT_QUEUE_MAX);
         let closing = CancellationToken::new();
         let live_connections = Arc::new(LiveConnections::default());
         let mut pools = Vec::new();
         let mut tcp_open_tx = None;
-        let mut tunnelled = None;
+        let mut tunnelled_endpoint = None;
         if let Some(listener) = listener {
-            let endpoint =
-                TunnelledEndpoint::new(local, quic::server_config(tls.server_config()?, &timing)?);
-            let endpoint = endpoint.map_err(|source| bind_error(listen, source))?;
-            let tunnels = tunnelled.insert(endpoint).tunnels.clone();
-            let server = (tls.server_config()?, tls.clone());
+            let quic_server_config = quic::server_config(tls.server_config()?, &timing)?;
+            let endpoint = TunnelledEndpoint::new(bound_address, quic_server_config);
+            let endpoint = endpoint.map_err(|source| bind_error(listen_address, source))?;
+            let tunnels = tunnelled_endpoint.insert(endpoint).tunnels.clone();
+            let tls_configs = (tls.server_config()?, tls.clone());
             let pool = tcp::TcpPool::new(
-                (listener, local, tunnels),
-                server,
+                (listener, bound_address, tunnels),
+                tls_configs,
                 (
                     timing,
                     selection::first_byte_timeout(mode, timing.silence_timeout),
                 ),
                 metrics.clone(),
-                streams.clone(),
+                incoming_tx.clone(),
                 live_connections.clone(),
-                // A child token, because this pool also cancels its token itself, when the last
-                // clone of the `Transport` is dropped.
+                // The TCP pool gets a child token, because it cancels its token itself when the
+                // last clone of the `Transport` is dropped.
                 closing.child_token(),
             );
-            let (open_tx, requests) = mpsc::channel(OPEN_QUEUE);
+            let (open_tx, requests) = mpsc::channel(OPEN_QUEUE_MAX);
             pools.push(AbortOnDropHandle::new(tokio::spawn(pool.run(requests))));
             tcp_open_tx = Some(open_tx);
         }
         let pool = QuicPool::new(
             endpoint.clone(),
-            tunnelled,
+            tunnelled_endpoint,
             tls,
             timing,
             metrics.clone(),
-            streams,
+            incoming_tx,
             live_connections.clone(),
         );
-        let serving = pool.run(requests, closing.clone());
+        let serving = pool.run(quic_requests, closing.clone());
         pools.push(AbortOnDropHandle::new(tokio::spawn(async move {
             serving.await;
-            // The endpoint has only a weak reference to the socket, so dropping this one frees the
-            // port as soon as the pool has closed.
+            // The endpoint has only a weak reference to the socket, so dropping this strong
+            // reference frees the port as soon as the pool has closed.
             drop(socket);
         })));
         Ok(Self {
             shared: Arc::new(TransportState {
                 #[cfg(test)]
                 endpoint,
-                local,
+                bound_address,
                 timing,
                 live_connections,
                 mode,
                 metrics,
-                open_tx,
+                quic_open_tx,
                 tcp_open_tx,
                 incoming: Mutex::new(incoming),
                 closing,
@@ -217,7 +220,7 @@ impl Transport {
 
     /// Returns the bound address, including a port that the system chose.
     pub fn local_addr(&self) -> SocketAddr {
-        self.shared.local
+        self.shared.bound_address
     }
 
     /// Returns the number of packets received from `peer` on its live connections. Over TCP,
@@ -229,14 +232,14 @@ impl Transport {
         self.shared.live_connections.packets_received(peer)
     }
 
-    /// Returns the number of packets sent to `peer` on its live QUIC connections. They show the
-    /// peer that this process is alive.
+    /// Returns the number of packets sent to `peer` on its live QUIC connections. Those packets
+    /// show the peer that this process is alive.
     pub fn quic_packets_sent(&self, peer: NodeId) -> u64 {
         self.shared.live_connections.quic_packets_sent(peer)
     }
 
-    /// Opens a stream for messages to `peer`, and rejects any other member at that address. The
-    /// peer sees the stream once the first bytes are sent.
+    /// Opens a stream for messages to `peer`. Fails if another member responds at the peer's
+    /// address. The peer sees the stream once the first bytes are sent.
     ///
     /// A dial takes at most 3 s, and so does the wait while the peer's limit on streams is reached.
     /// A connection that turns out to be dead is replaced once, but a failed dial is not repeated.
@@ -248,20 +251,20 @@ impl Transport {
         self.open_for(peer, TrafficClass::Control).await
     }
 
-    /// Like [`Self::open`], but for a piece. Uses TCP if it is reachable, unless the mode is QUIC
-    /// only.
+    /// Like [`Self::open`], but for the download of a piece. Uses TCP if the peer is reachable over
+    /// TCP, unless the mode is QUIC only.
     pub async fn open_bulk(&self, peer: Peer) -> Result<PeerStream, NetError> {
         self.open_for(peer, TrafficClass::Bulk).await
     }
 
     /// Dials `peer` ahead of a piece request, so that the connection is ready in time. It dials
-    /// only TCP. It has no effect in QUIC-only mode, if this agent already has a dialled TCP
-    /// connection to the peer, or if TCP to the peer has recently failed.
+    /// only TCP. It has no effect in QUIC-only mode, if this agent already has a TCP connection
+    /// that it has dialled to the peer, or if TCP to the peer has recently failed.
     pub fn preconnect_bulk(&self, peer: Peer) {
-        let wanted = selection::wants_tcp(self.shared.mode, TrafficClass::Bulk)
+        let needs_tcp_dial = selection::wants_tcp(self.shared.mode, TrafficClass::Bulk)
             && !self.shared.live_connections.is_reachable_over_tcp(peer.id);
         if let Some(open_tx) = self.shared.tcp_open_tx.as_ref()
-            && wanted
+            && needs_tcp_dial
         {
             // Without `reply`, the pool connects but opens no stream. If the queue is full, the
             // piece request dials instead.
@@ -269,9 +272,9 @@ impl Transport {
         }
     }
 
-    /// Opens a stream over TCP if `class` prefers that, and falls back to QUIC.
-    async fn open_for(&self, peer: Peer, class: TrafficClass) -> Result<PeerStream, NetError> {
-        if !selection::wants_tcp(self.shared.mode, class) {
+    /// Opens a stream over TCP if `traffic_class` prefers that, and falls back to QUIC.
+    async fn open_for(&self, peer: Peer, traffic_class: TrafficClass) -> Result<PeerStream, NetError> {
+        if !selection::wants_tcp(self.shared.mode, traffic_class) {
             return self.open_quic(peer).await;
         }
         // If this times out, the pool still completes the dial, and a later stream can use it.
@@ -303,7 +306,7 @@ impl Transport {
             .tcp_open_tx
             .as_ref()
             .ok_or(tcp::TcpOpenError::PortClosed)?;
-        let (reply, response) = oneshot::channel();
+        let (reply, reply_receiver) = oneshot::channel();
         open_tx
             .send(tcp::TcpOpenRequest {
                 peer,
@@ -311,7 +314,7 @@ impl Transport {
             })
             .await
             .map_err(|_| tcp::TcpOpenError::TransportClosing)?;
-        response
+        reply_receiver
             .await
             .map_err(|_| tcp::TcpOpenError::TransportClosing)?
     }
@@ -319,16 +322,16 @@ impl Transport {
     /// Opens a stream over QUIC. Calls for one peer share one connection and one dial.
     async fn open_quic(&self, peer: Peer) -> Result<PeerStream, NetError> {
         let mut last_error = NetError::TransportClosed;
-        for _ in 0..OPEN_ATTEMPTS {
-            let (reply, response) = oneshot::channel();
+        for _ in 0..QUIC_OPEN_ATTEMPTS {
+            let (reply, reply_receiver) = oneshot::channel();
             self.shared
-                .open_tx
+                .quic_open_tx
                 .send(QuicOpenRequest { peer, reply })
                 .await
                 .map_err(|_| NetError::TransportClosed)?;
-            let link = response.await.map_err(|_| NetError::TransportClosed)??;
-            // This blocks only while the peer's stream limit is reached. The handshake timeout also
-            // limits that wait.
+            let link = reply_receiver.await.map_err(|_| NetError::TransportClosed)??;
+            // This blocks only while the peer's stream limit is reached. `handshake_timeout` is
+            // reused as the limit for that wait.
             match tokio::time::timeout(
                 self.shared.timing.handshake_timeout,
                 link.connection().open_bi(),
@@ -368,9 +371,9 @@ impl Transport {
     }
 }
 
-/// Binds the UDP socket, and the TCP listener on the same port.
+/// Binds the UDP socket, and the TCP listener on the same port unless `mode` is QUIC only.
 fn bind_sockets(
-    listen: SocketAddr,
+    listen_address: SocketAddr,
     mode: TransportMode,
     tls: &TlsConfigs,
     timing: &Timing,
@@ -378,22 +381,22 @@ fn bind_sockets(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let server = quic::server_config(tls.server_config()?, timing)?;
+        let server_config = quic::server_config(tls.server_config()?, timing)?;
         let endpoint =
-            quic::endpoint(listen, server).map_err(|source| bind_error(listen, source))?;
+            quic::endpoint(listen_address, server_config).map_err(|source| bind_error(listen_address, source))?;
         if mode == TransportMode::Quic {
             return Ok((endpoint, None));
         }
-        let local = endpoint
+        let bound_address = endpoint
             .socket
             .local_addr()
-            .map_err(|source| bind_error(listen, source))?;
-        match tcp::listen(local) {
+            .map_err(|source| bind_error(listen_address, source))?;
+        match tcp::listen(bound_address) {
             Ok(listener) => return Ok((endpoint, Some(listener))),
-            Err(error) if listen.port() == 0 && attempts < PORT_ATTEMPTS => {
+            Err(error) if listen_address.port() == 0 && attempts < PORT_ATTEMPTS => {
                 tracing::debug!(%error, "the port that the system chose for UDP is taken for TCP");
             }
-            Err(source) => return Err(bind_error(listen, source)),
+            Err(source) => return Err(bind_error(listen_address, source)),
         }
     }
 }

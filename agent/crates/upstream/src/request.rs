@@ -1,4 +1,6 @@
 //! A request that the agent sends to an upstream on behalf of a client, possibly many times.
+//!
+//! The module `json` has the form in which a request passes to a successor in a hot restart.
 
 mod json;
 
@@ -21,21 +23,23 @@ use crate::version::FileVersion;
 pub struct UpstreamRequest {
     /// The absolute URL that the client requested.
     pub url: Uri,
-    /// The client's own headers, which may hold its credentials.
+    /// The client's own headers, which may include its credentials.
     pub headers: HeaderMap,
     /// The credentials that the agent adds, and whether the agent or the client answers challenges.
     pub auth: Auth,
-    /// The version that a response must have. With `None`, any will do, as for content named by
-    /// digest, which never changes.
+    /// The version of the file that a response must have. With `None`, any version will do, as for
+    /// content named by digest, which never changes.
     pub version: Option<FileVersion>,
-    /// The URL to which the file's redirects must lead, without its scheme and its signature. Two
-    /// files may have the same validator (`ETag` or `Last-Modified`), so the validator alone does
-    /// not identify a version behind a redirect. With `None`, any URL will do.
+    /// The URL to which the file's redirects must lead, without its scheme and without the
+    /// signature of a presigned URL. Two files may have the same validator (`ETag` or
+    /// `Last-Modified`), so the validator alone does not identify a version behind a redirect. With
+    /// `None`, any URL will do.
     pub destination: Option<String>,
-    /// The slice of the file that is fetched as a task of its own, such as a part of a large file
-    /// or the range that a client has signed. `None` stands for the whole file.
+    /// The slice of the file that is fetched as a task of its own, such as a part of a large file,
+    /// or the range of an S3 request whose signature covers `Range`. `None` stands for the whole
+    /// file.
     pub part: Option<FilePart>,
-    /// Set if a signature covers the headers, so that the agent may not choose its own.
+    /// Set if a signature covers the headers, so that the agent may not change them.
     pub verbatim: Option<VerbatimHeaders>,
     /// Set if the server is a pull-through cache in front of another registry.
     pub namespace: Option<PullThroughNamespace>,
@@ -53,10 +57,10 @@ pub struct PullThroughNamespace {
     pub is_ambiguous: bool,
 }
 
-/// The position of a part in its file.
+/// The position of a slice (`UpstreamRequest::part`) in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct FilePart {
-    /// The part's offset in the file.
+    /// The slice's offset in the file, in bytes.
     pub start: u64,
     /// The length of the whole file.
     #[serde(rename = "of")]
@@ -64,21 +68,22 @@ pub struct FilePart {
 }
 
 /// Says which headers of a request must reach the upstream unchanged, because a signature covers
-/// them, as in S3. `Host` is among them, so the caller must have checked that it cannot select
-/// another virtual host than the authorized one.
+/// them, as in S3. `Host` is among them, so the caller must have checked that the client's `Host`
+/// cannot select another virtual host than the one that the client may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum VerbatimHeaders {
     /// All headers but `Range`.
     ExceptRange,
-    /// All headers. The request can only fetch the client's own range, and only as a whole.
+    /// All headers. The request can only fetch exactly the range that the client has asked for.
     WithRange,
 }
 
 impl UpstreamRequest {
     /// Describes a request for an absolute URL, which forwards a client's `headers`.
     ///
-    /// Every client's headers pass through here. Those that imitate the stored form of an [`Auth`]
-    /// (see [`Self::headers_to_hash_or_seal`]) are dropped.
+    /// Every client's headers pass through here. The agent writes an [`Auth`] as headers where it
+    /// stores one (see [`Self::headers_to_hash_or_seal`]), so a client's headers that imitate those
+    /// are dropped.
     #[must_use]
     pub fn new(url: Uri, mut headers: HeaderMap) -> Self {
         stored_form::remove_forged(&mut headers);
@@ -129,13 +134,14 @@ impl UpstreamRequest {
     }
 
     /// Makes the agent sign in with the client's `Authorization`, or anonymously if there is none.
+    /// `owner` is the party on whose behalf the agent signs in.
     pub fn delegate_authorization(&mut self, owner: Owner) {
         let password = self.headers.remove(AUTHORIZATION);
         self.delegate(Delegation::new(owner, password));
     }
 
-    /// Returns the request as the owner of its delegation would send it, with the password in
-    /// `Authorization`. Returns `None` if it has no delegation.
+    /// Returns the request as the delegation's owner, on whose behalf the agent signs in, would
+    /// send it: with the password in `Authorization`. Returns `None` if it has no delegation.
     #[must_use]
     pub fn as_sent_by_delegation_owner(&self) -> Option<Self> {
         let delegation = self.auth.delegation()?;
@@ -159,23 +165,23 @@ impl UpstreamRequest {
     }
 
     /// Returns the headers with the delegation and the certificate written among them, as input for
-    /// the hashes that name stored facts and files, and for sealed credentials. Those are
-    /// credentials that the agent encrypts, so that a client can carry them and only an agent can
-    /// read them. These headers must not be sent to a server.
+    /// the hashes that name stored facts and files, and for sealed credentials. *Sealed*
+    /// credentials are those that the agent encrypts, so that a client can carry them and only an
+    /// agent can read them. The returned headers must not be sent to a server.
     #[must_use]
     pub fn headers_to_hash_or_seal(&self) -> Cow<'_, HeaderMap> {
         stored_form::embed(&self.headers, &self.auth)
     }
 
-    /// Replaces the credentials with those among another request's
-    /// [`Self::headers_to_hash_or_seal`], which an agent must have sealed (encrypted and
-    /// authenticated), so that no client can have forged them. That request's certificate is not
-    /// restored, because the connection that a request arrives on decides whether it may use one.
-    pub fn restore_credentials(&mut self, mut stored: HeaderMap) {
-        stored_form::take_certificate(&mut stored);
-        let delegation = stored_form::take_delegation(&mut stored);
+    /// Replaces the credentials with those in `unsealed_headers`, which come from another request's
+    /// [`Self::headers_to_hash_or_seal`]. An agent must have sealed them in between, so that no
+    /// client can have forged them. The other request's certificate is not restored, because
+    /// whether a request may use a certificate depends on the connection that it arrives on.
+    pub fn restore_credentials(&mut self, mut unsealed_headers: HeaderMap) {
+        stored_form::take_certificate(&mut unsealed_headers);
+        let delegation = stored_form::take_delegation(&mut unsealed_headers);
         strip_credentials(&mut self.headers);
-        self.headers.extend(stored);
+        self.headers.extend(unsealed_headers);
         if let Some(delegation) = delegation {
             self.delegate(delegation);
         }
@@ -192,9 +198,9 @@ impl UpstreamRequest {
         url.parse().unwrap_or_else(|_| self.url.clone())
     }
 
-    /// Returns the suffix for the name of the request's repository. The suffix is empty unless one
-    /// pull-through cache serves two registries under the same URL, whose repositories must stay
-    /// apart.
+    /// Returns the suffix that the agent appends to the name of the request's repository, in its
+    /// own grants and facts. The suffix is empty unless one pull-through cache serves two
+    /// registries under the same URL, whose repositories must stay apart.
     #[must_use]
     pub fn repository_name_suffix(&self) -> String {
         match &self.namespace {

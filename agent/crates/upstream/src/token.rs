@@ -24,15 +24,15 @@ pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Returns the URL at which to request a token without a scope, if the response has a Bearer
 /// challenge. Such a token gives access to no repository, and only proves the credentials.
 #[must_use]
-pub fn url_without_scope(response: &HeaderMap) -> Option<Uri> {
-    realm_url(&challenge_parameters(response)?, &["service"])
+pub fn url_without_scope(response_headers: &HeaderMap) -> Option<Uri> {
+    realm_url(&challenge_parameters(response_headers)?, &["service"])
 }
 
 /// Returns the URL at which to request a token for the scope of the response's Bearer challenge. If
-/// the challenge has no scope, the URL asks to pull from `repository`, or has no scope either if
-/// `repository` is empty.
-pub(crate) fn url_for_pull(response: &HeaderMap, repository: &str) -> Option<Uri> {
-    let mut parameters = challenge_parameters(response)?;
+/// the challenge has no scope, the URL gets the scope for pulling from `repository`. If
+/// `repository` is empty too, the URL has no scope.
+pub(crate) fn url_for_pull(response_headers: &HeaderMap, repository: &str) -> Option<Uri> {
+    let mut parameters = challenge_parameters(response_headers)?;
     if !repository.is_empty() {
         let scope = parameters.entry("scope".to_owned());
         scope.or_insert(format!("repository:{repository}:pull"));
@@ -40,27 +40,29 @@ pub(crate) fn url_for_pull(response: &HeaderMap, repository: &str) -> Option<Uri
     realm_url(&parameters, &["service", "scope"])
 }
 
-/// Returns whether a Bearer challenge reports this error (RFC 6750, 3.1).
+/// Returns whether a Bearer challenge has `code` as its parameter `error` (RFC 6750, 3.1).
 #[must_use]
-pub fn challenge_has_error(response: &HeaderMap, code: &str) -> bool {
-    let parameters = challenge_parameters(response).unwrap_or_default();
+pub fn challenge_has_error(response_headers: &HeaderMap, code: &str) -> bool {
+    let parameters = challenge_parameters(response_headers).unwrap_or_default();
     parameters.get("error").is_some_and(|error| error == code)
 }
 
-/// Returns the realm of a challenge, with its parameters of these `names` in the query.
-fn realm_url(params: &BTreeMap<String, String>, names: &[&str]) -> Option<Uri> {
-    let realm = params.get("realm")?;
+/// Returns the URL of a challenge's realm. Those of the challenge's `parameters` that are in
+/// `query_names` are added to the URL's query.
+fn realm_url(parameters: &BTreeMap<String, String>, query_names: &[&str]) -> Option<Uri> {
+    let realm = parameters.get("realm")?;
     let separator = if realm.contains('?') { '&' } else { '?' };
-    let pairs = names
+    let pairs = query_names
         .iter()
-        .filter_map(|name| Some((name, params.get(*name)?)));
+        .filter_map(|name| Some((name, parameters.get(*name)?)));
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(pairs)
         .finish();
     format!("{realm}{separator}{query}").parse().ok()
 }
 
-/// Returns the `Authorization` that a token service has issued, or `None` if it refuses.
+/// Returns the `Authorization` with the token in a token service's response, or `None` if the
+/// service has refused the credentials.
 pub(crate) async fn from_response(
     response: Response<Incoming>,
 ) -> Result<Option<HeaderValue>, UpstreamError> {
@@ -73,36 +75,38 @@ pub(crate) async fn from_response(
         let Some(retry_after) = error_class.pause() else {
             return Err(UpstreamError::ServerErrorStatus(status));
         };
-        let mut for_client = None;
+        let mut response_for_client = None;
         if status == StatusCode::TOO_MANY_REQUESTS {
             let mut response = buffer_response(response).await;
-            // The client will treat these headers as the registry's. The credentials may be the
-            // operator's or the node's, so headers such as `Set-Cookie` must not reach it.
+            // The agent's client gets this response as if it were the registry's. The agent may
+            // have sent the operator's or the node's credentials, so headers such as `Set-Cookie`
+            // must not reach the client.
             retain_headers(response.headers_mut(), is_header_safe_for_client);
-            for_client = Some(Box::new(response));
+            response_for_client = Some(Box::new(response));
         }
         return Err(UpstreamError::Busy {
             status,
             retry_after,
-            response: for_client,
+            response: response_for_client,
         });
     }
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
     let body = timeout(RESPONSE_TIMEOUT, body.collect()).await;
     let body = body.ok().and_then(Result::ok);
-    let missing = UpstreamError::InvalidResponse("its token server answered without a token");
+    let no_token_error =
+        UpstreamError::InvalidResponse("its token server answered without a token");
     let token = body.and_then(|body| authorization_from_body(&body.to_bytes()));
-    token.map(Some).ok_or(missing)
+    token.map(Some).ok_or(no_token_error)
 }
 
 /// Returns the `Authorization` with the token in the body of a token service's response. The body
 /// may have it as `token`, as `access_token`, or as both.
 #[must_use]
-pub fn authorization_from_body(response: &[u8]) -> Option<HeaderValue> {
-    let response: Value = serde_json::from_slice(response).ok()?;
+pub fn authorization_from_body(body: &[u8]) -> Option<HeaderValue> {
+    let json: Value = serde_json::from_slice(body).ok()?;
     let token = ["token", "access_token"]
         .into_iter()
-        .filter_map(|name| response[name].as_str())
+        .filter_map(|name| json[name].as_str())
         .find(|token| !token.is_empty())?;
     let mut value = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     value.set_sensitive(true);
@@ -110,23 +114,24 @@ pub fn authorization_from_body(response: &[u8]) -> Option<HeaderValue> {
 }
 
 /// Returns the parameters of a response's Bearer challenge (RFC 9110, 11.2). Like container
-/// runtimes, and unlike the `http-auth` crate, this reads past a flaw such as an unquoted URL.
+/// runtimes, and unlike the `http-auth` crate, this tolerates syntax errors such as an unquoted
+/// URL.
 #[must_use]
-pub fn challenge_parameters(response: &HeaderMap) -> Option<BTreeMap<String, String>> {
-    let values = response.get_all(WWW_AUTHENTICATE).iter();
+pub fn challenge_parameters(response_headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
+    let values = response_headers.get_all(WWW_AUTHENTICATE).iter();
     let mut challenges = values.filter_map(|value| value.to_str().ok()?.trim().split_once(' '));
     let (_, mut rest) = challenges.find(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
-    let mut found = BTreeMap::new();
+    let mut parameters = BTreeMap::new();
     while let Some((name, value)) = rest.split_once('=') {
         let (value, after) = match value.strip_prefix('"') {
             Some(quoted) => quoted.split_once('"')?,
             None => value.split_once(',').unwrap_or((value, "")),
         };
         let name = name.trim_matches([',', ' ']).to_lowercase();
-        found.insert(name, value.to_owned());
+        parameters.insert(name, value.to_owned());
         rest = after;
     }
-    Some(found)
+    Some(parameters)
 }
 
 #[cfg(test)]
@@ -182,11 +187,11 @@ mod tests {
             let expected = expected.map(|pairs| {
                 pairs
                     .into_iter()
-                    .map(|(a, b)| (a.to_owned(), b.to_owned()))
+                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect()
             });
-            let response = HeaderMap::from_iter([(WWW_AUTHENTICATE, challenge.parse().unwrap())]);
-            assert_eq!(challenge_parameters(&response), expected, "{challenge}");
+            let headers = HeaderMap::from_iter([(WWW_AUTHENTICATE, challenge.parse().unwrap())]);
+            assert_eq!(challenge_parameters(&headers), expected, "{challenge}");
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Chooses the run to lease to a member, and the retry delay for a member that gets none.
 //!
-//! A *run* is a range of pieces that its *fetcher* gets from the upstream with one request. A
-//! member is *banned* if the home names it to nobody, because others have complained about it
-//! (`blame`).
+//! A *run* is a range of pieces that its *fetcher* gets from the upstream with one request. The
+//! *caller* is the member that asks for a lease. A member is *banned* if the home lists it as a
+//! holder to nobody, because others have complained about it (see the module `blame`). `Swarm` is
+//! the home's state for one task.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,33 +16,34 @@ use super::Swarm;
 use crate::home::lease::{SOLE_DOWNLOADER_RUNS_MAX, run_length};
 use crate::{run_length, scatter, times};
 
-/// A member keeps up with the upstream if it holds this share of the fetched pieces. The other
-/// pieces may still be on their way to it.
-const MOST_PIECES_SHARE: f64 = 0.75;
+/// A member counts as keeping up with the upstream if it has this share of the pieces that have
+/// been fetched so far. The other pieces may still be on their way to it.
+const KEEPING_UP_SHARE: f64 = 0.75;
 
 /// One member's request for a lease, with the state that decides about it.
 struct LeaseRequest<'a> {
     swarm: &'a Swarm,
     geometry: Geometry,
-    from: NodeId,
+    caller: NodeId,
     request: &'a PullPieceRequest,
-    /// The members that `from` cannot get pieces from.
+    /// The members that `caller` cannot get pieces from.
     distrusted: &'a BTreeSet<NodeId>,
     /// The members that no one can get pieces from.
     banned: BTreeSet<NodeId>,
-    /// The fetcher of each lease that has long waited for a response from a registry other than
-    /// that of `from`. The registry of `from` may work, so these leases do not hold it up.
-    stuck: Vec<NodeId>,
-    /// The run length in pieces that `from` has asked for, or 0.
-    asked_length: u32,
+    /// The fetcher of each lease that has long waited for a response from another registry than the
+    /// caller's. The caller's registry may work, so these leases must not delay the caller.
+    stuck_fetchers: Vec<NodeId>,
+    /// The run length that `caller` has asked for, or 0 if it has asked for none.
+    requested_piece_count: u32,
     /// Whether another home of the task may have active leases, so that this home grants only
     /// single pieces that readers wait for.
     is_deferring: bool,
-    /// Whether the pull of `from` is a *partial read*: it wants only the pieces that it lists as
+    /// Whether the pull of `caller` is a *partial read*: it wants only the pieces that it lists as
     /// lacking, and not the whole blob.
     is_partial_read: bool,
-    /// Whether `from` must get the rest of the blob with its next request. The upstream ignores
-    /// ranges, or may refuse a later request, for example because a token expires.
+    /// Whether `caller` must get the rest of the blob with its next request to the upstream. That
+    /// is so if the upstream ignores ranges, or may refuse a later request, for example because a
+    /// token expires.
     is_last_request: bool,
     cluster_size: usize,
     now: Instant,
@@ -49,10 +51,10 @@ struct LeaseRequest<'a> {
 
 impl LeaseRequest<'_> {
     /// Returns a run that starts at a piece which a reader is waiting for. It is granted regardless
-    /// of the limits on runs, or a client would wait behind pieces that nobody needs yet.
+    /// of the limits on runs. Otherwise a client would wait behind pieces that nobody needs yet.
     fn urgent_run(&self) -> Option<PieceRange> {
         let leases = &self.swarm.leases;
-        let ignored = self.with_stuck(self.distrusted);
+        let ignored_fetchers = self.with_stuck(self.distrusted);
         let scattered = scatter::runs_if_scattered(&self.request.lacking);
         let awaited = self.awaited_by_partial_read(scattered);
         let mut needed = self
@@ -61,36 +63,36 @@ impl LeaseRequest<'_> {
             .into_iter()
             .chain(awaited.iter().copied());
         let first = needed.find(|piece| {
-            !leases.will_deliver(*piece, &ignored, self.now)
+            !leases.will_deliver(*piece, &ignored_fetchers, self.now)
                 && self.is_missing(*piece, self.distrusted)
         })?;
 
         // Because it bypasses the limits, an urgent lease is usually a single piece. Otherwise
-        // every member with a waiting reader could start a long run. It is longer for a partial
-        // read, for the last request of a member that has no lease yet, and in place of a stuck
-        // fetcher, which delivers none of its run.
-        let takes_over = leases.is_leased_excluding(first, self.distrusted)
-            && !leases.is_leased_excluding(first, &ignored);
-        let is_only_request = self.is_last_request && !leases.has(self.from);
-        let needs_more = takes_over || self.is_partial_read || is_only_request;
-        let is_single_piece = self.is_deferring || self.banned.contains(&self.from) || !needs_more;
+        // every member with a waiting reader could start a long run. The lease is longer in three
+        // cases: for a partial read, for the last request of a member that has no lease yet, and in
+        // place of a stuck fetcher, which delivers none of its run.
+        let replaces_stuck_fetcher = leases.is_leased_excluding(first, self.distrusted)
+            && !leases.is_leased_excluding(first, &ignored_fetchers);
+        let is_first_and_last_request = self.is_last_request && !leases.has(self.caller);
+        let needs_several_pieces = replaces_stuck_fetcher || self.is_partial_read || is_first_and_last_request;
+        let is_single_piece = self.is_deferring || self.banned.contains(&self.caller) || !needs_several_pieces;
         if is_single_piece {
             return Some(PieceRange { first, count: 1 });
         }
 
-        let is_free = |piece: PieceIndex| self.is_free(piece, &ignored, self.distrusted);
+        let is_free = |piece: PieceIndex| self.is_free(piece, &ignored_fetchers, self.distrusted);
         if scattered.is_some() {
             // The member wants many short runs, and fetches them with one request. So the lease
             // spans the gaps between the awaited pieces. The home and the fetcher both leave the
-            // gaps out (`scatter`).
+            // gaps out (see the module `scatter`).
             let further = awaited.range(first..).skip_while(|piece| **piece == first);
             let last = further.take_while(|piece| is_free(**piece)).last();
             let count = last.map_or(0, |last| last.0 - first.0) + 1;
             return Some(PieceRange { first, count });
         }
-        let length_max = self.length(self.geometry.pieces());
+        let piece_count_max = self.piece_count_max(self.geometry.pieces());
         let further = (first.0 + 1..)
-            .take(length_max as usize - 1)
+            .take(piece_count_max as usize - 1)
             .map(PieceIndex)
             .take_while(|piece| {
                 is_free(*piece) && (!self.is_partial_read || awaited.contains(piece))
@@ -121,7 +123,7 @@ impl LeaseRequest<'_> {
             .collect()
     }
 
-    /// Returns the first run of pieces that no member holds or fetches, if the limits allow another
+    /// Returns the first run of pieces that no member has or fetches, if the limits allow another
     /// run.
     fn regular_run(&self) -> Option<PieceRange> {
         // A partial read is not made to fetch pieces that it does not want.
@@ -132,78 +134,79 @@ impl LeaseRequest<'_> {
         if self.is_deferring || self.is_at_limit() {
             return None;
         }
-        // The pieces that a banned member fetches would not spread.
-        if self.banned.contains(&self.from) {
+        // No other member would get the pieces that a banned member fetches.
+        if self.banned.contains(&self.caller) {
             return None;
         }
-        // If a holder fails only this member, other peers can supply the piece. So a piece is
-        // fetched again only if all its holders are banned.
-        let ignored = self.with_stuck(&self.banned);
-        let free: Vec<PieceIndex> = (0..self.geometry.pieces())
+        // If only the caller distrusts a holder, other members can get the piece from that holder
+        // and pass it on. So a piece is fetched again only if all its holders are banned.
+        let ignored_fetchers = self.with_stuck(&self.banned);
+        let free_pieces: Vec<PieceIndex> = (0..self.geometry.pieces())
             .map(PieceIndex)
-            .filter(|piece| self.is_free(*piece, &ignored, &self.banned))
+            .filter(|piece| self.is_free(*piece, &ignored_fetchers, &self.banned))
             .collect();
-        let length = self.length(free.len() as u32);
-        let run = PieceRange::gather(free).into_iter().next()?;
+        let piece_count_max = self.piece_count_max(free_pieces.len() as u32);
+        let run = PieceRange::gather(free_pieces).into_iter().next()?;
         Some(PieceRange {
             first: run.first,
-            count: run.count.min(length),
+            count: run.count.min(piece_count_max),
         })
     }
 
-    /// Whether the task or the member has as many runs as it may.
+    /// Whether the task or the caller has as many runs as it may.
     fn is_at_limit(&self) -> bool {
         let leases = &self.swarm.leases;
-        let (total_max, member_max) = self.swarm.runs_max(self.from);
-        // A member that asks for long runs has measured a high latency to the upstream
-        // (`run_length`). It gets one extra lease, so that members which have not measured the
-        // latency cannot crowd it out.
-        let usual_length = self.usual_length(self.geometry.pieces());
-        let total_max = total_max + usize::from(self.asked_length > usual_length);
-        let is_task_full = leases.run_count() - self.stuck.len() >= total_max
+        let (total_max, per_member_max) = self.swarm.runs_max(self.caller);
+        // A member that asks for long runs has measured a high latency to the upstream (see the
+        // module `run_length`). For it, the task's limit is one lease higher, so that members which
+        // have not measured the latency cannot crowd it out.
+        let usual_piece_count = self.usual_piece_count(self.geometry.pieces());
+        let total_max = total_max + usize::from(self.requested_piece_count > usual_piece_count);
+        let is_task_full = leases.run_count() - self.stuck_fetchers.len() >= total_max
             || self.swarm.is_first_alone(self.now);
         // If a member may have several runs, those that are about to end do not count.
-        let is_member_full = if member_max > 1 {
-            leases.count_runs_not_ending(self.from) >= member_max
+        let is_member_full = if per_member_max > 1 {
+            leases.count_runs_not_ending(self.caller) >= per_member_max
         } else {
-            leases.has(self.from)
+            leases.has(self.caller)
         };
         is_task_full || is_member_full
     }
 
-    /// Returns the longest run to grant when `free` pieces are neither held nor leased.
-    fn length(&self, free: u32) -> u32 {
-        // A member's last request covers all that remains, since other members may run out of
-        // requests at the same moment.
+    /// Returns the length of the longest run to grant. `free_piece_count` is the number of pieces
+    /// that have neither a holder nor a lease.
+    fn piece_count_max(&self, free_piece_count: u32) -> u32 {
+        // A member's last request covers all that remains, since the upstream may stop accepting
+        // the other members' requests at the same moment.
         if self.is_last_request {
-            return free;
+            return free_piece_count;
         }
-        // If the upstream limits each connection, long runs must leave pieces for all the other
-        // fetchers.
-        let asked_max = if self.swarm.leases.gains_from_more_runs() {
+        // If the upstream limits the speed of each connection, long runs must leave pieces for all
+        // the other fetchers.
+        let requested_max = if self.swarm.leases.gains_from_more_runs() {
             self.geometry.pieces() / self.swarm.tuning.fetchers_max as u32
         } else {
             u32::MAX
         };
-        self.usual_length(free)
-            .max(self.asked_length.min(asked_max))
+        self.usual_piece_count(free_piece_count)
+            .max(self.requested_piece_count.min(requested_max))
     }
 
-    /// Returns the run length for a member that asks for nothing special.
-    fn usual_length(&self, free: u32) -> u32 {
-        run_length(&self.swarm.tuning, &self.geometry, free, self.cluster_size)
+    /// Returns the run length for a member that has not asked for a length.
+    fn usual_piece_count(&self, free_piece_count: u32) -> u32 {
+        run_length(&self.swarm.tuning, &self.geometry, free_piece_count, self.cluster_size)
     }
 
-    /// Whether the member lacks `piece`, and neither a holder nor another home of the task
-    /// (`bridge`) can supply it. The `ignored_holders` do not count.
+    /// Whether the caller lacks `piece`, and neither a holder nor another home of the task (see the
+    /// module `bridge`) can supply it. The `ignored_holders` do not count.
     fn is_missing(&self, piece: PieceIndex, ignored_holders: &BTreeSet<NodeId>) -> bool {
         self.geometry.contains(piece)
-            && !self.swarm.holds(self.from, piece)
+            && !self.swarm.holds(self.caller, piece)
             && self.swarm.usable_holder_count(piece, ignored_holders) == 0
             && !self.swarm.other_homes.has_active_claim_on(piece, self.now)
     }
 
-    /// Whether `piece` is missing, and is leased to none but the `ignored_fetchers`.
+    /// Whether `piece` is missing, and is not leased to any member outside `ignored_fetchers`.
     fn is_free(
         &self,
         piece: PieceIndex,
@@ -219,16 +222,16 @@ impl LeaseRequest<'_> {
 
     /// Returns `members` together with the stuck fetchers.
     fn with_stuck(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        members.iter().chain(&self.stuck).copied().collect()
+        members.iter().chain(&self.stuck_fetchers).copied().collect()
     }
 }
 
 impl Swarm {
-    /// Returns the run that `from` may fetch now, if any. A piece that a reader is waiting for
+    /// Returns the run that `caller` may fetch now, if any. A piece that a reader is waiting for
     /// comes first.
     pub(super) fn next_run(
         &self,
-        from: NodeId,
+        caller: NodeId,
         request: &PullPieceRequest,
         distrusted: &BTreeSet<NodeId>,
         now: Instant,
@@ -236,17 +239,18 @@ impl Swarm {
     ) -> Option<PieceRange> {
         let geometry = self.geometry?;
         let Added(registry) = request.registry;
-        let stuck = self.leases.fetchers_stuck_on_other_registry(registry, now);
-        let asked_max = run_length::BYTES_MAX / u64::from(geometry.piece_size().bytes());
+        let stuck_fetchers = self.leases.fetchers_stuck_on_other_registry(registry, now);
+        let requested_max = run_length::BYTES_MAX / u64::from(geometry.piece_size().bytes());
         let lease_request = LeaseRequest {
             swarm: self,
             geometry,
-            from,
+            caller,
             request,
             distrusted,
             banned: self.banned(now),
-            stuck: stuck.filter(|node| *node != from).collect(),
-            asked_length: run_length::requested_piece_count(&request.lacking).min(asked_max as u32),
+            stuck_fetchers: stuck_fetchers.filter(|node| *node != caller).collect(),
+            requested_piece_count: run_length::requested_piece_count(&request.lacking)
+                .min(requested_max as u32),
             is_deferring: self.leasing_deferred_until.is_some_and(|until| now < until),
             // A `Mark` is a flag that the member has encoded in its list of lacking pieces.
             is_partial_read: Mark::Only.is_on(&request.lacking),
@@ -259,33 +263,34 @@ impl Swarm {
             .or_else(|| lease_request.regular_run())
     }
 
-    /// Returns the leading pieces of `run` that `from` may fetch although members hold them, to
-    /// measure whether the upstream is faster than those members (`upstream_trial`). One member at
-    /// a time may do that, and only for pieces that have not been fetched since that member
-    /// registered. So members that pull at the same time cost the upstream at most one copy.
+    /// Returns the leading pieces of `run` that `caller` may fetch although members have them, for
+    /// an upstream trial, which measures whether the upstream is faster than those members. One
+    /// member at a time may do that, and only for pieces that have not been fetched since that
+    /// member registered. So the upstream sends each piece at most once to members that pull at the
+    /// same time.
     pub(super) fn allow_upstream_trial(
         &mut self,
-        from: NodeId,
+        caller: NodeId,
         run: PieceRange,
         now: Instant,
     ) -> Option<PieceRange> {
         // Trials are reserved for the member that had the last one, until it has the whole blob or
         // has had no trial for `times::BACKOFF_MAX`.
-        let is_taken = self.trial_fetcher.is_some_and(|(node, at)| {
+        let is_reserved_for_other = self.trial_fetcher.is_some_and(|(node, at)| {
             let is_pulling = self
                 .members
                 .get(&node)
                 .is_some_and(|member| !member.is_complete());
-            node != from && is_pulling && now < at + times::BACKOFF_MAX
+            node != caller && is_pulling && now < at + times::BACKOFF_MAX
         });
-        if is_taken || self.banned(now).contains(&from) {
+        if is_reserved_for_other || self.banned(now).contains(&caller) {
             return None;
         }
         let geometry = self.geometry?;
-        let registered_at = self.members.get(&from)?.registered_at?;
+        let registered_at = self.members.get(&caller)?.registered_at?;
         let is_free = |piece: &PieceIndex| {
             geometry.contains(*piece)
-                && !self.holds(from, *piece)
+                && !self.holds(caller, *piece)
                 && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
                 && self.fetched_at(*piece).is_none_or(|at| at < registered_at)
         };
@@ -293,13 +298,13 @@ impl Swarm {
         if count == 0 {
             return None;
         }
-        self.trial_fetcher = Some((from, now));
+        self.trial_fetcher = Some((caller, now));
         Some(PieceRange { count, ..run })
     }
 
     /// Returns the limits on concurrent runs, in total and per member. If few members are
-    /// downloading, each may have several. A lone one gets a higher limit, because it opens another
-    /// run only if that raises throughput.
+    /// downloading, each may have several. A sole downloader gets a higher limit, because it opens
+    /// another run only if that raises throughput.
     fn runs_max(&self, caller: NodeId) -> (usize, usize) {
         let total_max = if self.leases.gains_from_more_runs() && self.has_most_pieces(caller) {
             self.tuning.fetchers_max
@@ -316,46 +321,47 @@ impl Swarm {
         }
     }
 
-    /// Whether `node` has most of the pieces that have left the upstream. If it has not, the links
-    /// between members are the bottleneck. More runs would then only add pieces that a single
-    /// member holds, and that are lost with it.
+    /// Whether `node` has most of the pieces that members have fetched from the upstream. If it has
+    /// not, the links between members are the bottleneck. More runs would then only add pieces that
+    /// a single member has, and that are lost if that member fails.
     fn has_most_pieces(&self, node: NodeId) -> bool {
-        let have = self
+        let stored_pieces = self
             .members
             .get(&node)
             .and_then(|member| member.have.as_ref());
-        let held = have.map_or(0, Bitmap::count);
+        let stored_count = stored_pieces.map_or(0, Bitmap::count);
         let fetched = self.holder_counts.iter().filter(|holders| **holders > 0);
-        f64::from(held) >= MOST_PIECES_SHARE * fetched.count() as f64
+        f64::from(stored_count) >= KEEPING_UP_SHARE * fetched.count() as f64
     }
 
-    /// Leases all pieces of `runs` that have no holder to `node`, whose registry serves the blob
-    /// only whole. Returns `None` if there is no such piece, or such a lease exists already.
+    /// Leases all pieces of `runs` that have no holder to `node`, whose upstream ignores ranges and
+    /// so serves the blob only whole. Returns `None` if there is no such piece, or such a lease
+    /// exists already.
     pub(super) fn lease_for_rangeless_upstream(
         &mut self,
         node: NodeId,
         runs: &[PieceRange],
-        next_lease: &mut u64,
+        last_lease_id: &mut u64,
         now: Instant,
     ) -> Option<Lease> {
-        let total = self.holder_counts.len() as u32;
-        let mut unheld = Bitmap::new(total);
+        let piece_count = self.holder_counts.len() as u32;
+        let mut pieces_without_holder = Bitmap::new(piece_count);
         for piece in runs
             .iter()
-            .flat_map(|run| run.iter().take_while(|piece| piece.0 < total))
-            .take(total as usize)
+            .flat_map(|run| run.iter().take_while(|piece| piece.0 < piece_count))
+            .take(piece_count as usize)
         {
             if self.holder_counts[piece.0 as usize] == 0 {
-                unheld.insert(piece);
+                pieces_without_holder.insert(piece);
             }
         }
-        if unheld.is_empty() {
+        if pieces_without_holder.is_empty() {
             return None;
         }
         self.leases.expire(now);
-        *next_lease += 1;
+        *last_lease_id += 1;
         self.leases
-            .grant_all_missing_pieces(LeaseId(*next_lease), node, unheld, now)
+            .grant_all_missing_pieces(LeaseId(*last_lease_id), node, pieces_without_holder, now)
     }
 
     /// Whether the first fetcher is still fetching the first piece alone. Every client waits for
@@ -372,18 +378,20 @@ impl Swarm {
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
         // Other members should start fetching as soon as the first fetcher no longer has to fetch
         // alone.
-        let base = if self.is_first_alone(now) {
+        let delay = if self.is_first_alone(now) {
             times::REPEAT_DELAY_MIN
         } else if self.zones.count() > 1 {
-            // Pieces enter a zone only when one of the zone's members calls this home.
+            // Pieces enter a zone only when one of the zone's members calls this home, so members
+            // call often.
             times::PULSE
         } else {
-            // This is the ordinary interval at which a waiting member polls.
+            // The ordinary interval at which a waiting member polls has the length of
+            // `times::SILENCE`.
             times::SILENCE
         };
         // The member asks sooner if the limit on concurrent runs may be about to rise.
-        let base = base.min(self.leases.retry_delay_max(now).unwrap_or(base));
+        let delay = delay.min(self.leases.retry_delay_max(now).unwrap_or(delay));
         // Longer delays in a large swarm bound the rate of calls to this home.
-        base.max(times::POLL_INTERVAL_PER_MEMBER * self.members.len() as u32)
+        delay.max(times::POLL_INTERVAL_PER_MEMBER * self.members.len() as u32)
     }
 }

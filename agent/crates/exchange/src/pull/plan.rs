@@ -2,9 +2,9 @@
 //!
 //! A range is read in the [`Form`] in which this node or another member has it. If nobody has it,
 //! the whole blob's task is used, provided that rounding the range up to that task's pieces adds
-//! little. Long reads and whole downloads then share their bytes. Otherwise the blob's *excerpt* is
-//! used, which is a second task with the same bytes in small pieces. [`continuation`] decides where
-//! a read goes after an interruption.
+//! few bytes. Long ranges and downloads of the whole blob then share the same pieces. If rounding
+//! adds too much, the blob's *excerpt* is used, which is a second task with the same bytes in small
+//! pieces. [`continuation`] decides where a read goes after an interruption.
 
 pub(super) mod continuation;
 #[cfg(test)]
@@ -17,17 +17,18 @@ use darter_common::sizes::Sizes;
 use super::request::{BlobRequest, Intent};
 
 /// Rounding a range up to the whole blob's pieces fetches extra bytes from the upstream. That is
-/// accepted if they are at most the range's length divided by this.
-const SURPLUS_DIVISOR: u64 = 4;
+/// accepted if the extra bytes are at most the range's length divided by this constant.
+const EXTRA_BYTES_DIVISOR: u64 = 4;
 
 /// A form in which the cluster stores the bytes of a blob or file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// One task.
+    /// One task for the whole blob.
     Whole,
-    /// A task for each *part*, a slice of a large file or layer. That needs less space.
+    /// A task for each *part*, a slice of a large file or layer. This form needs less cache space
+    /// at a time.
     Parts,
-    /// A second task with small pieces. That fetches less for a short range.
+    /// A second task with small pieces. This form fetches fewer extra bytes for a short range.
     Excerpt,
 }
 
@@ -43,8 +44,7 @@ pub(super) struct RangeRead {
     /// Whether the task is itself a range of its upstream's file: a part, or the range of an S3
     /// request whose signature covers the `Range` header.
     pub(super) is_slice: bool,
-    /// What the client's headers say about its purpose. `has_sent_no_cache` means `no-cache`.
-    /// `waits_for_slow_disk` means that the client reads in order to fill the cache.
+    /// What the client's request says about its purpose.
     pub(super) intent: Intent,
 }
 
@@ -58,30 +58,31 @@ pub(super) struct Knowledge {
     pub(super) is_pulling_whole_blob: bool,
     /// Whether gossip knows of another member's copy that has matched its digest.
     pub(super) is_verified_elsewhere: bool,
-    /// Whether this node serves no byte before the digest has matched.
+    /// Whether this node is set to serve no byte of the blob before its digest has matched.
     pub(super) verifies_before_stream: bool,
     /// Whether the upstream ignores ranges, and so sends only the whole blob.
     pub(super) upstream_ignores_ranges: bool,
     /// Whether this node has every byte before the range.
     pub(super) has_bytes_before_range: bool,
-    /// Whether any member has about as many bytes as lie before the range, and so may have served
-    /// them to the client.
+    /// Whether any member has about as many of the blob's bytes as lie before the range. That
+    /// member may have served the client the start of a download that the client now resumes.
     pub(super) member_may_have_served_start: bool,
     /// Whether the range is the rest of a blob that this node stopped storing because of a slow
     /// disk.
     pub(super) is_rest_of_truncated_blob: bool,
     /// The length in bytes of the *scan* that the range continues. A scan is a series of requests
-    /// for consecutive ranges. The length is `None` for a whole download, for one of several ranges
-    /// of a request, and after a failure.
+    /// for consecutive ranges. The field is `None` for a download of the whole blob, for one of
+    /// several ranges of a request, and after a form has failed.
     pub(super) scanned_bytes: Option<u64>,
     /// The bytes that the upstream would have to send for the range: first if it is read in the
-    /// form of a whole download ([`RangeRead::whole_download_form`]), and second if it is read from
-    /// the excerpt. It is `None` if the range does not suit an excerpt, or if a form has no valid
-    /// piece layout.
+    /// *usual* form, which is that of a download of the whole blob
+    /// ([`RangeRead::whole_download_form`]), and second if it is read from the excerpt. The field
+    /// is `None` if the range does not suit an excerpt, or if a form has no valid piece layout.
     pub(super) usual_and_excerpt_upstream_bytes: Option<(u64, u64)>,
     /// The forms in which this node has the range.
     pub(super) local_forms: Vec<Form>,
-    /// The forms that the members have been asked for, and whether they have the range in each.
+    /// The forms about which the other members have been asked, and for each form whether any of
+    /// them has the range in it.
     pub(super) members_have_form: Vec<(Form, bool)>,
     /// The forms that have failed, oldest first.
     pub(super) failed: Vec<(Form, Failure)>,
@@ -92,7 +93,7 @@ pub(super) struct Knowledge {
 pub(super) enum Failure {
     /// The upstream ignores ranges.
     UpstreamIgnoresRanges,
-    /// The cache has no room, and the client has no byte yet.
+    /// The cache has too little space, and the client has not received any byte yet.
     NoRoom,
     /// Neither the upstream nor a peer delivers, or the cache has filled up during the read.
     Unavailable,
@@ -102,19 +103,22 @@ pub(super) enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     None,
-    /// The client has sent `no-cache`, and a second copy of the range exists in this form. Other
-    /// clients may read that copy, so it is compared with the bytes that this client gets.
+    /// The client has sent `no-cache`, and the cluster also has the range in the given form, which
+    /// is not the one that is served. Other clients may read that copy, so it is compared with the
+    /// bytes that this client gets.
     CompareWithOtherCopy(Form),
-    /// The client resumes a download. The end is withheld until the agent has checked that no wrong
-    /// bytes are known among those that the client received earlier.
+    /// The client resumes a download. The end of the response is withheld until the agent has
+    /// checked that no wrong bytes are known among those that the client received earlier.
     WithholdResumedEnd(Reread),
 }
 
-/// Whether the agent reads the whole file for a resumed download, to compare it with its digest.
+/// Whether the agent reads the whole file for a resumed download, to check the file against its
+/// digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reread {
     Never,
-    /// Only if a search finds a member that may have served the client the start of the file.
+    /// The file is read only if a search finds a member that may have served the client the start
+    /// of the file.
     IfMemberMayHaveServedStart,
     Always,
 }
@@ -124,27 +128,29 @@ pub(super) enum Reread {
 pub(super) enum Next {
     /// Find out whether the members have the range in this form, and plan again.
     AskMembers(Form),
+    /// Serve the range from this form, with this check.
     Serve(Form, Check),
     /// Every form that could serve the range has failed.
     Refuse,
 }
 
-/// A request for the rest of a file, from a client that may not verify the result.
+/// A request for the rest of a file, from a client that might not verify the whole file afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resumption {
-    /// An open-ended range.
+    /// A range without an end, such as `bytes=100-`.
     OpenEndedRange,
-    /// A range that names the last byte, and is too long for an archive's table of contents or
-    /// comes from a program that is known to resume in this way.
+    /// A range that explicitly ends at the file's last byte. Either it is too long to be the table
+    /// of contents at the end of an archive, or it comes from a program that is known to resume in
+    /// this way.
     ClosedRange,
-    /// A short range that names the last byte: a table of contents, or the last request of a client
-    /// that downloads the file in many short ranges.
+    /// A short range that explicitly ends at the file's last byte: an archive's table of contents,
+    /// or the last request of a client that downloads the file in many short ranges.
     ShortFinalRange,
 }
 
 impl Resumption {
     /// Returns the kind of resumption that a range may be, if any. `Sizes::short_tail_bytes_max` is
-    /// the greatest length at which a range may still be a table of contents.
+    /// the greatest length at which a range may still be an archive's table of contents.
     pub(super) fn classify(
         intent: Intent,
         range: &Range<u64>,
@@ -177,11 +183,11 @@ impl RangeRead {
         }
     }
 
-    fn bytes(&self) -> u64 {
+    fn range_bytes(&self) -> u64 {
         self.range.end - self.range.start
     }
 
-    /// Returns the form of a whole download.
+    /// Returns the form in which a download of the whole blob is stored.
     pub(super) fn whole_download_form(&self, sizes: &Sizes) -> Form {
         if self.is_file && sizes.exceeds_split_threshold(self.length) {
             Form::Parts
@@ -197,14 +203,14 @@ impl RangeRead {
         self.has_digest
             && self.intent.is_open_ended
             && self.range.end == self.length
-            && self.bytes() > sizes.short_tail_bytes_max
+            && self.range_bytes() > sizes.short_tail_bytes_max
     }
 
     pub(super) fn resumption(&self, sizes: &Sizes) -> Option<Resumption> {
         Resumption::classify(self.intent, &self.range, self.length, sizes)
     }
 
-    /// Returns whether the cache must keep its copy, however slow its disk is.
+    /// Returns whether the blob must be stored, and not only streamed, however slow the disk is.
     pub(super) fn needs_stored_copy(&self, sizes: &Sizes) -> bool {
         // The bytes that a resuming client got earlier can only be checked by comparing the stored
         // blob with its digest.
@@ -213,15 +219,15 @@ impl RangeRead {
 
     /// Returns whether the range is of a kind that an excerpt can serve.
     pub(super) fn suits_excerpt(&self, sizes: &Sizes) -> bool {
-        // A range from the start may begin a download that resumes later, so the digest must cover
-        // its bytes. The module `audit` compares excerpts with digests, but not for a file in
-        // parts.
-        let needs_digest = self.range.start == 0
+        // A range from the start may begin a download that resumes later, so its bytes must be
+        // checked against the digest. The module `audit` does that for an excerpt, but not for the
+        // excerpt of a file that is stored in parts.
+        let would_miss_digest_check = self.range.start == 0
             && self.has_digest
             && self.whole_download_form(sizes) == Form::Parts;
-        (1..=sizes.excerpt_range_bytes_max).contains(&self.bytes())
-            && self.bytes() != self.length
-            && !needs_digest
+        (1..=sizes.excerpt_range_bytes_max).contains(&self.range_bytes())
+            && self.range_bytes() != self.length
+            && !would_miss_digest_check
             && !self.is_slice
             && !self.is_long_open_ended_with_digest(sizes)
             && self
@@ -236,7 +242,8 @@ pub(super) fn plan(read: &RangeRead, known: &Knowledge, sizes: &Sizes) -> Next {
     planner.next().unwrap_or_else(Next::AskMembers)
 }
 
-/// A decision, or the form that the members must be asked for first.
+/// A decision, or as `Err` the form about which the members must be asked before the planner can
+/// decide.
 type Decided<T> = Result<T, Form>;
 
 struct Planner<'a> {
@@ -250,7 +257,7 @@ impl Planner<'_> {
         let form = match self.known.failed.last() {
             Some(failed) => self.form_after_failure(*failed)?,
             None if self.prefers_excerpt()? => Some(Form::Excerpt),
-            None => Some(self.blob_form()?),
+            None => Some(self.non_excerpt_form()?),
         };
         Ok(match form {
             Some(form) => Next::Serve(form, self.check(form)?),
@@ -268,7 +275,7 @@ impl Planner<'_> {
     }
 
     /// Returns whether this node or another member has the range in this form.
-    fn is_held(&self, form: Form) -> Decided<bool> {
+    fn cluster_has(&self, form: Form) -> Decided<bool> {
         Ok(self.known.local_forms.contains(&form) || self.members_have(form)?)
     }
 
@@ -278,66 +285,70 @@ impl Planner<'_> {
     }
 
     /// Returns the form to use if the excerpt is not used.
-    fn blob_form(&self) -> Decided<Form> {
+    fn non_excerpt_form(&self) -> Decided<Form> {
         Ok(match self.read.whole_download_form(self.sizes) {
-            // A member of release 0.1.0 stores a file of any length whole. That release shares no
-            // file under a digest, so the members are asked only about other files.
+            // A member of release 0.1.0 stores every file as one task, however long it is. That
+            // release shares no file under a digest, so the members are asked only about files
+            // without one.
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
             _ if self.known.is_rest_of_truncated_blob
                 && self.sizes.is_longer_than_two_parts(self.read.length) =>
             {
                 Form::Parts
             }
-            usual => usual,
+            usual_form => usual_form,
         })
     }
 
     fn prefers_excerpt(&self) -> Decided<bool> {
         let Self { read, known, sizes } = self;
-        let usual = read.whole_download_form(sizes);
+        let usual_form = read.whole_download_form(sizes);
         let has_blob = known.has_whole_blob
             || known.is_pulling_whole_blob
-            || known.local_forms.contains(&usual);
+            || known.local_forms.contains(&usual_form);
         if !self.may_use_excerpt() || has_blob {
             return Ok(false);
         }
         if known.local_forms.contains(&Form::Excerpt) {
-            // A copy that has matched its digest is worth more than an unverified excerpt.
+            // Another member's copy that has matched its digest is preferred to this node's
+            // unverified excerpt.
             return Ok(!known.is_verified_elsewhere);
         }
-        let Some((in_blob, in_excerpt)) = known.usual_and_excerpt_upstream_bytes else {
+        let Some((usual_upstream_bytes, excerpt_upstream_bytes)) = known.usual_and_excerpt_upstream_bytes else {
             return Ok(false);
         };
-        let affordable = read.bytes() + read.bytes() / SURPLUS_DIVISOR;
-        // A client that scans is expected to read on, and so to use the extra bytes. The blob may
-        // therefore cost as much more as the scan has read so far.
-        let is_blob_cheap = known
+        let affordable_bytes = read.range_bytes() + read.range_bytes() / EXTRA_BYTES_DIVISOR;
+        // A client that scans is expected to read on, and so to use the extra bytes. The usual form
+        // may therefore fetch as many further extra bytes as the scan has read so far.
+        let is_usual_form_cheap = known
             .scanned_bytes
-            .is_some_and(|scanned| in_blob <= in_excerpt.max(affordable + scanned));
-        // An excerpt that a member already has is used for a short range even if the blob is cheap.
-        let is_worthwhile = (!is_blob_cheap && !known.upstream_ignores_ranges)
-            || (read.bytes() <= sizes.short_tail_bytes_max && self.members_have(Form::Excerpt)?);
-        Ok(is_worthwhile && !self.members_have(usual)?)
+            .is_some_and(|scanned| usual_upstream_bytes <= excerpt_upstream_bytes.max(affordable_bytes + scanned));
+        // An excerpt that a member already has is used for a short range even if the usual form is
+        // cheap.
+        let is_excerpt_worthwhile = (!is_usual_form_cheap && !known.upstream_ignores_ranges)
+            || (read.range_bytes() <= sizes.short_tail_bytes_max && self.members_have(Form::Excerpt)?);
+        Ok(is_excerpt_worthwhile && !self.members_have(usual_form)?)
     }
 
-    /// Returns the form to turn to after a failure. None is tried twice.
+    /// Returns the form to turn to after a failure, if any. No form is tried twice.
     fn form_after_failure(&self, failed: (Form, Failure)) -> Decided<Option<Form>> {
         let is_untried = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
-        // A blob counts as splittable if it is longer than two parts. Streaming it in parts then
-        // needs less space than storing it whole.
+        // If a blob is longer than two parts, streaming it in parts needs less cache space than
+        // storing it whole.
         let can_split = self.sizes.is_longer_than_two_parts(self.read.length)
             && !self.known.verifies_before_stream;
-        let parts = Some(Form::Parts).filter(|form| can_split && is_untried(form));
+        let untried_parts_form = Some(Form::Parts).filter(|form| can_split && is_untried(form));
         match failed {
             (Form::Excerpt, Failure::UpstreamIgnoresRanges) => {
-                Ok(Some(self.blob_form()?).filter(is_untried))
+                Ok(Some(self.non_excerpt_form()?).filter(is_untried))
             }
-            (Form::Whole, Failure::NoRoom) if parts.is_some() => Ok(parts),
+            (Form::Whole, Failure::NoRoom) if untried_parts_form.is_some() => Ok(untried_parts_form),
             (_, Failure::NoRoom | Failure::Unavailable) if self.may_use_excerpt() => {
-                // Members without room for all of a layer have it in parts.
+                // Parts are tried too, because a member that lacks the cache space for a whole
+                // layer has that layer in parts.
                 let forms = [self.read.whole_download_form(self.sizes), Form::Excerpt];
-                for form in forms.into_iter().filter(is_untried).chain(parts) {
-                    if self.is_held(form)? {
+                for form in forms.into_iter().filter(is_untried).chain(untried_parts_form) {
+                    if self.cluster_has(form)? {
                         return Ok(Some(form));
                     }
                 }
@@ -347,23 +358,25 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns the check that the range needs if it is served from `form`.
     fn check(&self, form: Form) -> Decided<Check> {
         let Self { read, known, sizes } = self;
-        // Without a digest, a reread would have nothing to compare with.
+        // A reread checks the whole file against its digest, so it is of no use without one, or if
+        // this node already has the whole blob.
         let has_unchecked_digest = read.has_digest && !known.has_whole_blob;
         if read.intent.has_sent_no_cache && self.may_use_excerpt() && known.failed.is_empty() {
-            let other = match form {
+            let other_form = match form {
                 Form::Excerpt => read.whole_download_form(sizes),
                 _ => Form::Excerpt,
             };
-            if self.is_held(other)? {
-                return Ok(Check::CompareWithOtherCopy(other));
+            if self.cluster_has(other_form)? {
+                return Ok(Check::CompareWithOtherCopy(other_form));
             }
         }
         let reread = match read.resumption(sizes) {
             None => return Ok(Check::None),
             Some(Resumption::ShortFinalRange) if !has_unchecked_digest => return Ok(Check::None),
-            // This node has all earlier bytes, so the reread fetches none of them.
+            // This node has all earlier bytes, so the reread needs to download none of them.
             Some(Resumption::ShortFinalRange)
                 if known.has_bytes_before_range && form == Form::Whole =>
             {

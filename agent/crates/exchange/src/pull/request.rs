@@ -18,7 +18,7 @@ use super::error::PullError;
 /// names must stay as they are.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct BlobRequest {
-    /// The blob.
+    /// The task of the blob.
     pub task: TaskId,
     /// The length in bytes, according to the upstream or a manifest.
     pub length: u64,
@@ -37,19 +37,22 @@ pub struct BlobRequest {
     /// What the client's ranges and other headers say about its purpose.
     #[serde(default)]
     pub intent: Intent,
-    /// Whether the client can no longer be sent an error status. If the upstream keeps failing, a
-    /// committed read waits as long as the pull does. An uncommitted read gives up before the proxy
-    /// has to send the response's headers.
+    /// Whether the client can no longer be sent an error status. If the upstream keeps failing, the
+    /// read then waits as long as the pull keeps trying. Otherwise the read gives up before the
+    /// proxy has to send the response's headers.
     #[serde(rename = "holds_out")]
     pub is_response_committed: bool,
     /// Whether the client gets no byte until the whole range has been read and checked. Reading the
-    /// first bytes then does not begin the response, so the read can still give up in time.
+    /// first bytes then does not begin the response, so the read can still give up in time for the
+    /// client to get an error status.
     #[serde(skip)]
     pub is_withheld_entirely: bool,
-    /// The client, if it can be identified. Layers of manifests that it received may be prefetched.
+    /// The client, if it can be identified. The agent may prefetch the layers of the manifests that
+    /// this client has received.
     #[serde(skip)]
     pub client: Option<ClientIdentity>,
-    /// Set if the upstream may finish the response. It applies only to a request for one range.
+    /// Set if the rest of the response may come directly from the upstream. It has an effect only
+    /// if the request has a single range.
     #[serde(skip)]
     pub upstream_takeover: Option<Arc<UpstreamTakeover>>,
 }
@@ -82,32 +85,33 @@ impl BlobRequest {
 /// Lets the upstream send the rest of a response, with one request, when the swarm cannot finish
 /// it.
 ///
-/// This is for signed requests, such as those to S3, whose signature expires. An upstream's
-/// response that has begun outlasts the signature, but a pull keeps sending new requests, which the
-/// upstream would then refuse.
+/// This is for signed requests, such as those to S3, whose signature expires. The upstream finishes
+/// a response that has begun, even after the signature has expired. But a pull keeps sending new
+/// requests, which the upstream would then refuse.
 #[derive(Debug)]
 pub struct UpstreamTakeover {
     deadline: Option<Instant>,
-    /// Whether the upstream also takes over after a failure, and not only at `deadline`.
-    follows_failures: AtomicBool,
+    /// Whether the upstream also takes over if the read from the swarm fails, and not only at
+    /// `deadline`.
+    is_allowed_after_failure: AtomicBool,
     has_started: AtomicBool,
 }
 
 impl UpstreamTakeover {
-    /// Has the upstream take over at `deadline`, if there is one.
+    /// Makes the upstream take over at `deadline`, if there is one.
     #[must_use]
     pub fn new(deadline: Option<Instant>) -> Self {
         Self {
             deadline,
-            follows_failures: AtomicBool::new(false),
+            is_allowed_after_failure: AtomicBool::new(false),
             has_started: AtomicBool::new(false),
         }
     }
 
-    /// Has the upstream also take over after a failure. Call this once the response has begun.
-    /// Until then, the caller can forward the whole request instead.
+    /// Makes the upstream also take over if the read from the swarm fails. Call this once the
+    /// response has begun. Until then, the caller can forward the whole request instead.
     pub fn allow_after_failure(&self) {
-        self.follows_failures.store(true, Ordering::Relaxed);
+        self.is_allowed_after_failure.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the upstream has taken over.
@@ -121,7 +125,7 @@ impl UpstreamTakeover {
     }
 
     pub(super) fn is_allowed_after_failure(&self) -> bool {
-        self.follows_failures.load(Ordering::Relaxed)
+        self.is_allowed_after_failure.load(Ordering::Relaxed)
     }
 
     pub(super) fn record_start(&self) {
@@ -142,8 +146,8 @@ pub struct Intent {
     /// `bytes=100-199`.
     #[serde(rename = "resumes_closed")]
     pub resumes_with_closed_range: bool,
-    /// Whether the client has sent `no-cache`. It then gets the upstream's bytes, unless the
-    /// cluster's are verified by a digest.
+    /// Whether the client has sent `no-cache`. It then gets its bytes from the upstream, unless a
+    /// digest verifies the cluster's copy.
     #[serde(rename = "is_fresh")]
     pub has_sent_no_cache: bool,
     /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
@@ -152,16 +156,17 @@ pub struct Intent {
     pub waits_for_slow_disk: bool,
 }
 
-/// The identity of a client, as far as it can be determined: a repository and a credential.
+/// The identity of a client, as far as it can be determined: the repository that it reads, and its
+/// credentials.
 #[derive(Clone, Debug)]
 pub struct ClientIdentity {
-    /// The registry that it reads from.
+    /// The registry that the client reads from.
     pub registry: Server,
     /// The repository at that registry.
     pub repository: String,
-    /// The credential that it sends.
+    /// The hash of the credentials that the client sends.
     pub credential: CredentialHash,
-    /// The quirks of the client's program. Comparisons ignore them.
+    /// The quirks of the client's program. They are ignored when two identities are compared.
     pub quirks: Quirks,
 }
 

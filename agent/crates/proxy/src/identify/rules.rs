@@ -1,10 +1,14 @@
-//! Decides which requests the swarm may serve, and which are rewritten.
+//! Applies the operator's `rules`, which decide which requests the swarm may serve, and which have
+//! their URL rewritten.
 //!
-//! The semantics are those of Dragonfly v1's `proxies`, whose configuration darter imports. Rules
-//! are matched in order, unanchored, against the full URL. The first match wins, and its rewrite
-//! also applies to direct requests. A *direct* request is one whose rule sets `direct`, and it
-//! bypasses the swarm. So does a proxied request that matches no rule. Without any rules, the swarm
-//! serves every blob requested by digest. A rule can send any file to the swarm.
+//! The semantics are those of the setting `proxies` of Dragonfly v1, another peer-to-peer
+//! distributor whose configuration darter imports. Rules are matched in order, unanchored, against
+//! the full URL. The first match wins. A request is *direct* if its rule sets `direct`. It then
+//! bypasses the swarm, but the rule's rewrite still applies.
+//!
+//! A request is *proxied* if its client uses the agent as an HTTP proxy. If there are rules, a
+//! proxied request that matches none of them bypasses the swarm too. If there are no rules at all,
+//! the swarm serves every blob that is requested by digest. A rule can send any file to the swarm.
 
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_config::{HostPattern, HostPort, RuleConfig};
@@ -15,13 +19,13 @@ use http::uri::Scheme;
 /// A placeholder digest for matching rules against a repository's blobs.
 const ANY_BLOB: Digest = Digest::Sha256([0; 32]);
 
-/// A URL that nobody requests. A rule that matches it is a catch-all: it sets the default for the
-/// proxy's clients, and says nothing about any particular image.
-const ANY_URL: &str = "https://host.invalid/";
+/// A URL that nobody requests. A rule that matches it is a catch-all: it sets the default for
+/// proxied requests, and says nothing about any particular image.
+const UNRELATED_URL: &str = "https://host.invalid/";
 
-/// Suffixes of packages, which the swarm serves to the mirror's clients without a rule. A package
-/// repository's indexes and checksum files bypass the swarm, because they are small or compressed
-/// in transit.
+/// The file name suffixes of software packages. The swarm serves such files to the mirror's clients
+/// without a rule. A package repository's indexes and checksum files bypass the swarm, because they
+/// are small or compressed in transit.
 const PACKAGE_SUFFIXES: [&str; 14] = [
     ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2",
     ".tar.gz", ".tgz", ".whl", ".zip",
@@ -53,7 +57,7 @@ pub(crate) struct RuleDecision<'a> {
 }
 
 impl RuleDecision<'_> {
-    /// Bypasses the swarm and rewrites nothing.
+    /// The decision if no rule matches. It bypasses the swarm and rewrites nothing.
     pub(crate) const UNMATCHED: Self = Self {
         shares_registry_content: false,
         shares_files: false,
@@ -62,7 +66,8 @@ impl RuleDecision<'_> {
         redirect: None,
         ignored_query_parameters: None,
     };
-    /// Serves blobs from the swarm and rewrites nothing.
+    /// The decision if there are no rules. It serves a registry's content from the swarm and
+    /// rewrites nothing.
     pub(crate) const SWARM: Self = Self {
         shares_registry_content: true,
         ..Self::UNMATCHED
@@ -73,14 +78,14 @@ impl RuleDecision<'_> {
     /// # Errors
     /// If the result is not a valid URL. Validation of the configuration prevents this.
     pub(crate) fn rewrite(&self, url: Uri) -> Result<Uri, http::Error> {
-        let mut parts = url.into_parts();
+        let mut url_parts = url.into_parts();
         if self.use_https {
-            parts.scheme = Some(Scheme::HTTPS);
+            url_parts.scheme = Some(Scheme::HTTPS);
         }
         if let Some(host) = self.redirect {
-            parts.authority = Some(host.to_string().parse()?);
+            url_parts.authority = Some(host.to_string().parse()?);
         }
-        Ok(Uri::from_parts(parts)?)
+        Ok(Uri::from_parts(url_parts)?)
     }
 }
 
@@ -112,14 +117,14 @@ impl Rules {
     }
 
     /// Matches a request of a client that uses the agent as an HTTP proxy. A rule for a
-    /// repository's blobs also covers its manifests, unless another rule matches them. Users who
-    /// write rules for blobs mean whole images.
+    /// repository's blobs also covers its manifests, because operators who write rules for blobs
+    /// mean whole images. A rule that matches the manifest's own URL takes precedence.
     pub(crate) fn decide_proxied(&self, url: &Uri) -> RuleDecision<'_> {
         let text = url.to_string();
-        match sample_blob_url(url) {
-            Some(blob) if !self.rules.iter().any(|rule| rule.regex.is_match(&text)) => {
+        match placeholder_blob_url(url) {
+            Some(blob_url) if !self.rules.iter().any(|rule| rule.regex.is_match(&text)) => {
                 RuleDecision {
-                    shares_registry_content: self.decide(&blob).shares_registry_content,
+                    shares_registry_content: self.decide(&blob_url).shares_registry_content,
                     ..RuleDecision::UNMATCHED
                 }
             }
@@ -127,35 +132,38 @@ impl Rules {
         }
     }
 
-    /// Matches a mirror request. `urls` are the URL that the client means and the one that is
-    /// contacted, and a rule may match either. The swarm serves images and packages without a rule.
-    /// Nothing is rewritten.
+    /// Matches a request of a client that uses the agent as a mirror. `urls` has the URL at the
+    /// server that the client has named, and the URL that the agent contacts. A rule may match
+    /// either. The swarm serves images and packages without a rule. Nothing is rewritten.
     pub(crate) fn decide_mirrored(&self, urls: [&Uri; 2]) -> RuleDecision<'_> {
         let first_match = |texts: &[String]| {
             let matches = |rule: &&RuleConfig| texts.iter().any(|text| rule.regex.is_match(text));
             self.rules.iter().find(matches)
         };
-        let is_specific = |rule: &&RuleConfig| !rule.regex.is_match(ANY_URL);
-        let rule = first_match(&urls.map(Uri::to_string));
-        let blob_urls: Vec<String> = urls.into_iter().filter_map(sample_blob_url).collect();
+        let is_not_catch_all = |rule: &&RuleConfig| !rule.regex.is_match(UNRELATED_URL);
+        let url_rule = first_match(&urls.map(Uri::to_string));
+        let blob_urls: Vec<String> = urls.into_iter().filter_map(placeholder_blob_url).collect();
         let blob_rule = first_match(&blob_urls);
         // A catch-all rule does not keep the images of a mirror's clients out of the swarm.
-        let image_rule = rule.filter(is_specific).or(blob_rule.filter(is_specific));
-        let [client_url, _] = urls;
+        let image_rule = url_rule
+            .filter(is_not_catch_all)
+            .or(blob_rule.filter(is_not_catch_all));
+        let [named_url, _] = urls;
         let is_package = PACKAGE_SUFFIXES
             .iter()
-            .any(|suffix| client_url.path().ends_with(suffix));
+            .any(|suffix| named_url.path().ends_with(suffix));
         RuleDecision {
             shares_registry_content: !image_rule.is_some_and(|rule| rule.direct),
-            shares_files: rule.map_or(is_package, |rule| !rule.direct),
-            operator_excludes_swarm: rule.or(image_rule).is_some_and(|rule| rule.direct),
-            ignored_query_parameters: rule.and_then(|rule| rule.ignored_query_params.as_deref()),
+            shares_files: url_rule.map_or(is_package, |rule| !rule.direct),
+            operator_excludes_swarm: url_rule.or(image_rule).is_some_and(|rule| rule.direct),
+            ignored_query_parameters: url_rule
+                .and_then(|rule| rule.ignored_query_params.as_deref()),
             ..RuleDecision::UNMATCHED
         }
     }
 
-    /// Returns the redirect targets of the rules. They count as trusted registries, like those that
-    /// the configuration lists.
+    /// Returns the hosts with which the rules replace a URL's host. They count as trusted
+    /// registries, like those that the configuration lists.
     pub(crate) fn redirect_hosts(&self) -> impl Iterator<Item = HostPattern> {
         let hosts = self
             .rules
@@ -166,7 +174,7 @@ impl Rules {
 }
 
 /// Returns the URL of a placeholder blob in the same repository, if `url` is that of a manifest.
-fn sample_blob_url(url: &Uri) -> Option<String> {
+fn placeholder_blob_url(url: &Uri) -> Option<String> {
     RegistryPath::parse(url.path()).filter(RegistryPath::is_manifest)?;
     Some(sibling_url(url, Resource::Blob(ANY_BLOB))?.to_string())
 }
@@ -176,20 +184,34 @@ fn sample_blob_url(url: &Uri) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn rule(regex: &str, direct: bool, use_https: bool) -> RuleConfig {
+    fn swarm_rule(regex: &str) -> RuleConfig {
         RuleConfig {
             regex: regex.parse().unwrap(),
-            direct,
-            use_https,
+            direct: false,
+            use_https: false,
             replacement_host: None,
             ignored_query_params: None,
         }
     }
 
-    fn redirect(regex: &str, direct: bool, use_https: bool, host: &str) -> RuleConfig {
+    fn direct_rule(regex: &str) -> RuleConfig {
+        RuleConfig {
+            direct: true,
+            ..swarm_rule(regex)
+        }
+    }
+
+    fn with_https(rule: RuleConfig) -> RuleConfig {
+        RuleConfig {
+            use_https: true,
+            ..rule
+        }
+    }
+
+    fn with_redirect(rule: RuleConfig, host: &str) -> RuleConfig {
         RuleConfig {
             replacement_host: Some(host.parse().unwrap()),
-            ..rule(regex, direct, use_https)
+            ..rule
         }
     }
 
@@ -207,14 +229,14 @@ mod tests {
         let blob = format!("blobs/{ANY_BLOB}");
         for (rules, uses_swarm) in [
             (vec![], true),
-            (vec![rule("[.]deb$", false, false)], true),
-            (vec![rule("", true, false)], true),
-            (vec![rule(".", true, false)], true),
-            (vec![rule("/team/", true, false)], false),
-            (vec![rule("//cache/", true, false)], false),
-            (vec![rule("//r/v2/team/app/blobs", true, false)], false),
+            (vec![swarm_rule("[.]deb$")], true),
+            (vec![direct_rule("")], true),
+            (vec![direct_rule(".")], true),
+            (vec![direct_rule("/team/")], false),
+            (vec![direct_rule("//cache/")], false),
+            (vec![direct_rule("//r/v2/team/app/blobs")], false),
             (
-                vec![rule("/app/", false, false), rule("/team/", true, false)],
+                vec![swarm_rule("/app/"), direct_rule("/team/")],
                 true,
             ),
         ] {
@@ -234,98 +256,95 @@ mod tests {
         }
     }
 
-    /// Dragonfly v1's TestMatch, plus behaviour of its code that the test does not cover.
+    /// Has the cases of Dragonfly v1's test `TestMatch`, and cases for behaviour of Dragonfly's
+    /// code which that test does not cover.
     #[test]
     fn rules_match_as_in_dragonfly_v1() {
         const SWARM: bool = true;
         const DIRECT: bool = false;
-        let blobs = [rule("/blobs/sha256/", false, false)];
-        let five = [
-            rule("/a/d", false, true),
-            rule("/a/b", true, false),
-            rule("/a", false, false),
-            rule("/a/c", true, false),
-            rule("/a/e", false, true),
+        let blobs_only = [swarm_rule("/blobs/sha256/")];
+        let overlapping = [
+            with_https(swarm_rule("/a/d")),
+            direct_rule("/a/b"),
+            swarm_rule("/a"),
+            direct_rule("/a/c"),
+            with_https(swarm_rule("/a/e")),
         ];
-        let moved = [redirect("/a/f", false, false, "r")];
-        let narrow = [
-            rule("^http://plain\\.example/", true, true),
-            redirect(
-                "^http://old\\.example(:80)?/",
-                true,
-                false,
-                "new.example:5000",
-            ),
-            redirect("//both\\.example/", false, true, "new.example"),
-            rule("[?&]swarm=yes$", false, false),
-            rule("(?i)CASE", false, false),
+        let redirecting = [with_redirect(swarm_rule("/a/f"), "r")];
+        let assorted = [
+            with_https(direct_rule("^http://plain\\.example/")),
+            with_redirect(direct_rule("^http://old\\.example(:80)?/"), "new.example:5000"),
+            with_redirect(with_https(swarm_rule("//both\\.example/")), "new.example"),
+            swarm_rule("[?&]swarm=yes$"),
+            swarm_rule("(?i)CASE"),
         ];
-        for (rules, url, swarm, becomes) in [
+        // `rewritten_url` is `None` if the URL stays as it is.
+        for (rules, url, uses_swarm, rewritten_url) in [
             // A pattern matches anywhere in the URL. Without a match, the request is direct.
             (
-                &blobs[..],
+                &blobs_only[..],
                 "http://index.docker.io/v2/blobs/sha256/xxx",
                 SWARM,
                 None,
             ),
-            (&blobs, "http://index.docker.io/v2/auth", DIRECT, None),
+            (&blobs_only, "http://index.docker.io/v2/auth", DIRECT, None),
             (
-                &blobs,
+                &blobs_only,
                 "http://h/v2/a/manifests/1?at=/blobs/sha256/",
                 SWARM,
                 None,
             ),
-            (&blobs, "http://h/v2/BLOBS/SHA256/", DIRECT, None),
+            (&blobs_only, "http://h/v2/BLOBS/SHA256/", DIRECT, None),
             // The first match wins, and later rules add nothing.
-            (&five, "http://h/a", SWARM, None),
-            (&five, "http://h/a/b", DIRECT, None),
-            (&five, "http://h/a/c", SWARM, None),
-            (&five, "http://h/a/d", SWARM, Some("https://h/a/d")),
-            (&five, "http://h/a/e", SWARM, None),
-            (&five, "http://h/x/a", SWARM, None),
-            (&five, "http://h/other", DIRECT, None),
-            (&moved, "http://h/a/f", SWARM, Some("http://r/a/f")),
+            (&overlapping, "http://h/a", SWARM, None),
+            (&overlapping, "http://h/a/b", DIRECT, None),
+            (&overlapping, "http://h/a/c", SWARM, None),
+            (&overlapping, "http://h/a/d", SWARM, Some("https://h/a/d")),
+            (&overlapping, "http://h/a/e", SWARM, None),
+            (&overlapping, "http://h/x/a", SWARM, None),
+            (&overlapping, "http://h/other", DIRECT, None),
+            (&redirecting, "http://h/a/f", SWARM, Some("http://r/a/f")),
             // Rewrites also apply to direct requests. Scheme, path and query are kept by default.
             (
-                &narrow,
+                &assorted,
                 "http://plain.example/v2/",
                 DIRECT,
                 Some("https://plain.example/v2/"),
             ),
-            (&narrow, "http://plainXexample/v2/", DIRECT, None),
-            (&narrow, "http://h/?to=http://plain.example/", DIRECT, None),
+            (&assorted, "http://plainXexample/v2/", DIRECT, None),
+            (&assorted, "http://h/?to=http://plain.example/", DIRECT, None),
             (
-                &narrow,
+                &assorted,
                 "http://old.example/v2/a?b=c",
                 DIRECT,
                 Some("http://new.example:5000/v2/a?b=c"),
             ),
             (
-                &narrow,
+                &assorted,
                 "http://old.example:80/v2/a",
                 DIRECT,
                 Some("http://new.example:5000/v2/a"),
             ),
             (
-                &narrow,
+                &assorted,
                 "http://both.example/v2/a",
                 SWARM,
                 Some("https://new.example/v2/a"),
             ),
             (
-                &narrow,
+                &assorted,
                 "https://both.example/v2/a",
                 SWARM,
                 Some("https://new.example/v2/a"),
             ),
-            (&narrow, "http://h:8080/file?swarm=yes", SWARM, None),
-            (&narrow, "http://h:8080/file?swarm=yes&more", DIRECT, None),
-            (&narrow, "http://h/case", SWARM, None),
+            (&assorted, "http://h:8080/file?swarm=yes", SWARM, None),
+            (&assorted, "http://h:8080/file?swarm=yes&more", DIRECT, None),
+            (&assorted, "http://h/case", SWARM, None),
         ] {
             let rules = Rules::new(rules);
             assert_eq!(
                 outcome(&rules, url),
-                (swarm, becomes.unwrap_or(url).to_owned()),
+                (uses_swarm, rewritten_url.unwrap_or(url).to_owned()),
                 "{url}"
             );
         }

@@ -1,4 +1,5 @@
-//! Recognises and parses the requests for S3 stores.
+//! Recognises and parses the requests for *stores*, which here are the S3 servers that the
+//! configuration lists.
 
 use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirk;
@@ -26,35 +27,37 @@ impl RequestIdentifier {
         url: Option<&Uri>,
         inbound: &Inbound,
     ) -> Result<Option<Server>, Refusal> {
-        // The agent's own downloads (preheats) and `darter get` fetch a plain file by its URL and
-        // digest, so that clients which do not speak S3 can share it.
-        let is_file =
+        // The agent's own downloads (preheats) and `darter get` treat a store's object as a plain
+        // file, with a URL and a digest. Clients that do not speak S3 can then share the same file.
+        let is_plain_file_download =
             inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
         // S3 is open to the same clients as the endpoints.
-        if !inbound.may_use_endpoints() || is_file {
+        if !inbound.may_use_endpoints() || is_plain_file_download {
             return Ok(None);
         }
         let Parts { uri, headers, .. } = &request.head;
-        // Whether this listener also serves images.
-        let has_registries = !inbound.endpoints_only;
+        let serves_images = !inbound.endpoints_only;
         let is_signed = signature::is_signed(uri, headers);
         // An object's key may look like the path of an image. Only a signature tells them apart.
-        let is_image = has_registries && !is_signed && RegistryPath::parse(uri.path()).is_some();
+        let is_image_request =
+            serves_images && !is_signed && RegistryPath::parse(uri.path()).is_some();
         if let Some(url) = url {
             let store = self.s3.store_at(url, is_signed)?;
-            return Ok(if is_image { None } else { store });
+            return Ok(if is_image_request { None } else { store });
         }
-        // The links of a package index, and those of a mirrored server, may be presigned too. So a
-        // signature in the query does not override another meaning of the path. `has_ns_parameter`
-        // finds the parameter in which a mirror's client names its registry.
-        let has_other_meaning = is_image
-            || has_registries && (inbound.mirror_port_registry.is_some() || has_ns_parameter(uri))
-            || has_registries && uri.path().starts_with("/v2/")
+        // A request that has only a path may instead be for an image, a mirrored server, the
+        // agent's realm or an endpoint. The URLs of a package index or a mirrored server may be
+        // presigned too, so a signature in the query does not make such a request one for the
+        // store. `has_ns_parameter` finds the parameter in which a mirror's client names its
+        // registry.
+        let has_other_meaning = is_image_request
+            || serves_images && (inbound.mirror_port_registry.is_some() || has_ns_parameter(uri))
+            || serves_images && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || self.endpoints.find(uri.path()).is_some();
         // If the operator or the request has chosen a server to mirror, an unsigned request is for
         // that server, unless its client is known to speak S3.
-        let is_mirrored = has_registries
+        let is_mirrored = serves_images
             && self.mirror.is_server_specified(uri)
             && !is_signed
             && !request.quirks.has(Quirk::SpeaksS3);
@@ -78,7 +81,7 @@ impl RequestIdentifier {
         // the same signature as the store.
         strip_hop_by_hop(headers);
         match url {
-            Some(url) => check_host(url, headers)?,
+            Some(url) => check_host_header_matches_url(url, headers)?,
             None => {
                 // The request is addressed to the agent itself, so a web page may have caused it.
                 self.check_not_from_web_page(headers, inbound)?;
@@ -97,8 +100,8 @@ impl RequestIdentifier {
         // A description of the file from `darter get` does not apply to a store's object.
         request.hints = FileHints::default();
         let mut client_request = request.into_client_request(Item::S3, store, url, None)?;
-        // All headers but `Range` must reach the store unchanged. The adapter changes this to
-        // `WithRange` when it pulls a range that the client has signed.
+        // All headers but `Range` must reach the store unchanged. The S3 adapter changes this to
+        // `WithRange` when it pulls a range whose `Range` header the client has signed.
         client_request.upstream_request.verbatim = Some(VerbatimHeaders::ExceptRange);
         // The store is in the configuration, or `s3_store_for` would not have returned it.
         client_request.is_upstream_trusted = true;
@@ -107,12 +110,12 @@ impl RequestIdentifier {
     }
 }
 
-/// Checks that `Host` is that of the URL. The header is forwarded unchanged, because the client has
-/// signed its spelling.
-fn check_host(url: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
+/// Checks that `Host` names the same server as the URL. The agent cannot rewrite the header,
+/// because the client's signature covers its exact text.
+fn check_host_header_matches_url(url: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
     let is_url_host = |host: &str| {
-        let written = format!("{}://{host}", url.scheme_str().unwrap_or_default());
-        written.parse::<Server>() == Server::from_url(url)
+        let header_origin = format!("{}://{host}", url.scheme_str().unwrap_or_default());
+        header_origin.parse::<Server>() == Server::from_url(url)
     };
     let mut hosts = headers.get_all(HOST).iter();
     if hosts.all(|host| host.to_str().is_ok_and(is_url_host)) {

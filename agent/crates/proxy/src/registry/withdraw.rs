@@ -1,20 +1,20 @@
-//! Forgets what a registry has refused, deleted or blocked, so that neither a cache nor an outage
-//! brings it back.
+//! Forgets what a registry has refused, deleted or blocked, so that the agent serves it neither
+//! from a cache nor as a stale response.
 //!
-//! A refusal ends the client's grants, and a 404 ends a tag or manifest, on all nodes. But some
-//! registries also send 404 to hide a repository, and 403 to block a single image. The agent tells
-//! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
-//! repository is known to have.
+//! A *denial* is any such response of a registry to a read. A refusal ends the client's grants, and
+//! a 404 withdraws a tag or manifest, on all nodes. But some registries also send 404 to hide a
+//! repository, and 403 to block a single image. The agent tells these cases apart by requesting,
+//! with the client's credentials, a *witness*: a blob that the repository is known to have.
 //!
 //! The *principal* is the client, as its credentials identify it. Its *identity* is the one under
-//! which its grants are recorded for outages. An identity's *equivalents* are refused along with
-//! it: both anonymous identities for either of them, and otherwise only itself.
+//! which its grants are recorded for outages. There are two anonymous identities, with and without
+//! a token, and a refusal of one applies to both.
 //!
 //! A registry's vulnerability scanner may refuse the GET of a manifest, and still allow its HEAD.
 //! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
 //!
-//! The agent's requests in this module have no header of the client but its credentials. One
-//! client's unusual request therefore cannot make the cluster forget what other clients need.
+//! The agent's requests in this module have none of the client's headers except its credentials.
+//! One client's unusual request therefore cannot make the cluster forget what other clients need.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -43,9 +43,9 @@ use crate::outcome::Failure;
 
 /// How long a refused client waits for each of the agent's own requests: the one for a witness, and
 /// any that repeats the client's request.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of tags of one push that are forgotten. Further ones stay cached until they expire.
+/// The most tags that are forgotten after one push. Further tags stay cached until they expire.
 const PUSHED_TAGS_MAX: usize = 256;
 
 /// What a registry's refusal of a read may mean.
@@ -58,11 +58,12 @@ pub(super) enum Denial {
     Missing,
     /// The item is blocked, or the client is refused.
     BlockedOrRefused,
-    /// The item is blocked, as Harbor does with vulnerable images.
+    /// The item is blocked, as vulnerable images are by Harbor.
     Blocked,
 }
 
-/// The registry's response to an ordinary request for an item that it has denied.
+/// The result of a *retest*, in which the agent asks again for an item that the registry has
+/// denied, with ordinary headers.
 #[derive(PartialEq, Eq)]
 enum Retest {
     /// The registry has denied the item again, or the denial was not worth testing.
@@ -71,6 +72,7 @@ enum Retest {
     Inconclusive,
     /// The registry serves another manifest than the one that the cluster knows.
     Moved,
+    /// The registry serves the item, so the denial was due to the client's unusual request.
     Served,
 }
 
@@ -85,14 +87,13 @@ impl Denial {
         if let Failure::NoUsableResponse(error) = failure
             && matches!(**error, UpstreamError::CredentialsFile { .. })
         {
-            // The registry has rejected the node's credentials, on which anonymous clients also
-            // rely.
-            let all = OutageIdentity::ANONYMOUS
+            // The password in the operator's `credentials_file` has failed. Anonymous clients also
+            // rely on that password.
+            let identities = OutageIdentity::ANONYMOUS
                 .into_iter()
                 .chain([principal.identity]);
-            return Some(Self::Refused(all.collect()));
+            return Some(Self::Refused(identities.collect()));
         }
-        // A push begins with a HEAD of each blob, and a 404 for a new blob is expected.
         let authorizer = &request.services.authorizer;
         let repository = &request.repository;
         let is_known =
@@ -101,6 +102,7 @@ impl Denial {
             Resource::Blob(digest) => !is_known(digest),
             _ => false,
         };
+        // A push begins with a HEAD of each blob, and a 404 for a new blob is expected.
         let is_before_push =
             is_new_blob && !client_request.is_get() && !principal.identity.is_anonymous();
         match failure.upstream_refusal_status()?.as_u16() {
@@ -124,18 +126,19 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     if let Denial::Refused(identities) = &denial {
         return revoke(request, identities).await;
     }
-    let mut has_access = has_access(request).await;
+    // This is `None` while it is unknown whether the client may read the repository.
+    let mut has_access = may_read_witness(request).await;
     let mut refused_digest = None;
-    // A successful HEAD names the image behind a tag. It also shows that the client has access, if
-    // the witness has given no result.
+    // After a refused GET, a successful HEAD names the image behind a tag. It also shows that the
+    // client has access, if the request for the witness has given no result.
     let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
     if is_refused_get(request, &denial)
         && needs_head
-        && let Some(head) = repeat(request, &Method::HEAD).await
-        && head.status.is_success()
+        && let Some(response_head) = repeat_with_only_credentials(request, &Method::HEAD).await
+        && response_head.status.is_success()
     {
         has_access = Some(true);
-        refused_digest = named_digest(&head.headers).filter(|_| request.tag().is_some());
+        refused_digest = named_digest(&response_head.headers).filter(|_| request.tag().is_some());
     }
     let grants = request.outage_grants();
     let had_access =
@@ -148,15 +151,15 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
         // A client that never had access may get a 404 for anything, which says nothing about the
         // item.
         (Denial::Missing, None) => !request.repository.allows_stale() || had_access().await,
-        // The repository is hidden from this client, or was deleted. Ending the client's grants is
-        // enough in both cases, except under `when_registry_down: allow`, which serves clients
+        // The repository is hidden from this client, or was deleted. Either way, ending the
+        // client's grants is enough, except under `when_registry_down: allow`, which serves clients
         // without a grant.
         (Denial::Missing, Some(false)) => {
             request.repository.when_registry_down == WhenRegistryDown::Allow && had_access().await
         }
         _ => false,
     };
-    // If the witness gives no result, a 403 is taken to be about the client, and a 404 about the
+    // If the client's access is unknown, a 403 is taken to be about the client, and a 404 about the
     // item.
     let is_client_refused = match has_access {
         Some(has_access) => !has_access && denial != Denial::Blocked,
@@ -169,14 +172,17 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     if !is_about_item {
         return;
     }
+    // A registry may be known under several schemes and hosts. These are the same request under
+    // each of those names.
     let aliases = request.at_each_registry_alias();
     match (retest(request, refused_digest).await, request.tag()) {
         (result @ (Retest::Denied | Retest::Inconclusive), _) => {
             // A block is recorded only if the retest was denied too. Forgetting needs less
             // evidence, because any client's HEAD restores what was forgotten.
             let is_blocked = result == Retest::Denied && is_refused_get(request, &denial);
-            let forget = |alias| forget(alias, &denial, refused_digest, is_blocked);
-            join_all(aliases.iter().map(forget)).await;
+            let forget_at =
+                |alias| forget_item_or_tag(alias, &denial, refused_digest, is_blocked);
+            join_all(aliases.iter().map(forget_at)).await;
         }
         (Retest::Moved, Some(tag)) => {
             join_all(aliases.iter().map(|alias| alias.forget_tag(tag))).await;
@@ -185,14 +191,15 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     }
 }
 
-/// Returns whether the registry has refused the GET of a manifest that may exist.
+/// Returns whether the denial is of a GET of a manifest, and does not say that the manifest is
+/// missing.
 fn is_refused_get(request: &RegistryRequest<'_>, denial: &Denial) -> bool {
     request.path.is_manifest() && request.client_request.is_get() && *denial != Denial::Missing
 }
 
 /// Forgets the requested item or tag, under one of the registry's names. `refused_digest` is the
 /// manifest that the tag points to, if the registry has named it.
-async fn forget(
+async fn forget_item_or_tag(
     request: &RegistryRequest<'_>,
     denial: &Denial,
     refused_digest: Option<Digest>,
@@ -227,8 +234,8 @@ pub(super) async fn forget_pushed_or_deleted(request: &RegistryRequest<'_>) {
     let client_request = request.client_request;
     // A push by digest names its tags in the query.
     let query = form_urlencoded::parse(client_request.url().query().unwrap_or_default().as_bytes());
-    let pushed = query.filter_map(|(name, tag)| (name == "tag").then_some(tag));
-    let tags = request.tag().map(Cow::from).into_iter().chain(pushed);
+    let tags_in_query = query.filter_map(|(name, tag)| (name == "tag").then_some(tag));
+    let tags = request.tag().map(Cow::from).into_iter().chain(tags_in_query);
     let tags: Vec<_> = tags.take(PUSHED_TAGS_MAX).collect();
     let deleted = request
         .item_by_digest()
@@ -271,20 +278,20 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
     let is_now_private = identities.contains(&OutageIdentity::AnonymousToken)
         || (was_public && identities.contains(&OutageIdentity::NoCredentials));
     if is_now_private && request.repository.allows_stale() {
-        // Members that run the release of commit 13a7c7a record a public repository as a tag with
-        // an empty name. That tag's home must forget it too.
-        let public = TagQuery::for_any_accept_header(&request.repository, "").tag;
+        // Members of an earlier release (commit 13a7c7a) record that a repository is public as a
+        // tag with an empty name. The home of that tag must forget the tag too.
+        let public_marker_tag = TagQuery::for_any_accept_header(&request.repository, "").tag;
         request
             .state
             .tags
             .homes
-            .tell(public, TagUpdate::Forget)
+            .tell(public_marker_tag, TagUpdate::Forget)
             .await;
     }
 }
 
-/// Ends the client's grants in all repositories of the registry, if a 401 with these headers turns
-/// out to be a rejection of its password.
+/// Ends the client's grants in all repositories of the registry, if a 401 with the headers
+/// `challenge` turns out to be a rejection of its password.
 pub(super) async fn revoke_if_password_rejected(
     request: &RegistryRequest<'_>,
     challenge: &HeaderMap,
@@ -296,8 +303,9 @@ pub(super) async fn revoke_if_password_rejected(
         return;
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
-    // registry then refuses. A right password may lack access too, so under `Restricted` the
-    // password counts as wrong only if it fails the test.
+    // registry then refuses. But the token for a right password may lack access too. So the agent
+    // tests the password at the token service. With the reason `Restricted`, the password counts as
+    // wrong only if it fails that test.
     if matches!(
         principal.proof,
         IdentityProof::TokenFetchedThroughAgent { .. }
@@ -331,7 +339,7 @@ pub(super) async fn revoke_if_password_rejected(
 
 /// Asks the registry whether the client may read the repository's witness. Returns `None` if there
 /// is no witness, or if the response does not tell.
-async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
+async fn may_read_witness(request: &RegistryRequest<'_>) -> Option<bool> {
     let authorizer = &request.services.authorizer;
     let repository = &request.repository;
     if !repository.allows_stale() {
@@ -340,11 +348,12 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
     let witness = authorizer.outage_grants.witness(repository).await?;
     let upstream_request =
         with_only_credentials(request.request_for(RepositoryItem::blob(witness))?);
-    let by_get = true;
-    let check = check_file(&request.services.upstream, &upstream_request, by_get);
-    match timeout(WITNESS_TIMEOUT, check).await.ok()? {
+    let uses_get = true;
+    let check = check_file(&request.services.upstream, &upstream_request, uses_get);
+    match timeout(FOLLOW_UP_TIMEOUT, check).await.ok()? {
         AccessResult::Granted { .. } | AccessResult::UnknownLength { .. } => Some(true),
-        // The registry shows the repository to this client, and has deleted the witness too.
+        // The registry has deleted the witness. Its error says so, which shows that the client may
+        // see the repository.
         AccessResult::Refused(response) if is_blob_unknown(&response) => Some(true),
         AccessResult::Refused(response) => {
             let refused = request
@@ -359,12 +368,12 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
 }
 
 /// Finds out whether the denial is due to something unusual in the client's request, by sending an
-/// ordinary one with the same credentials. `refused_digest` is as for [`forget`].
+/// ordinary one with the same credentials. `refused_digest` is as for [`forget_item_or_tag`].
 ///
 /// CNCF Distribution, for example, sends 404 if `Accept` lacks the type of an OCI manifest:
 /// <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
 async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -> Retest {
-    let known = match (request.tag(), request.item_by_digest()) {
+    let known_facts = match (request.tag(), request.item_by_digest()) {
         // Under `when_registry_down: deny`, no outage needs the facts, so the denial is not tested.
         _ if !request.repository.allows_stale() => return Retest::Denied,
         (Some(tag), _) => request.fetch_tag_facts(tag).await.into(),
@@ -378,39 +387,41 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
         }
         _ => Vec::new(),
     };
-    // The cluster knows nothing about the item, so a wrong denial would remove no fact, and is not
-    // worth a request.
-    if refused_digest.is_none() && known.iter().all(|fact| fact.value().is_none()) {
+    // The cluster knows nothing about the item, so believing a misleading denial would remove no
+    // fact. A retest is then not worth a request.
+    if refused_digest.is_none() && known_facts.iter().all(|fact| fact.value().is_none()) {
         return Retest::Denied;
     }
-    let Some(head) = repeat(request, &request.client_request.method).await else {
+    let Some(response_head) = repeat_with_only_credentials(request, &request.client_request.method).await else {
         return Retest::Inconclusive;
     };
-    if matches!(head.status.as_u16(), 403 | 404 | 410 | 412 | 451) {
+    if matches!(response_head.status.as_u16(), 403 | 404 | 410 | 412 | 451) {
         return Retest::Denied;
     }
-    if !head.status.is_success() {
+    if !response_head.status.is_success() {
         return Retest::Inconclusive;
     }
-    let mut manifests = known.iter().filter_map(Fact::manifest);
-    match named_digest(&head.headers) {
-        Some(current) if manifests.all(|manifest| manifest.digest != current) => Retest::Moved,
+    let mut manifests = known_facts.iter().filter_map(Fact::manifest);
+    match named_digest(&response_head.headers) {
+        Some(digest) if manifests.all(|manifest| manifest.digest != digest) => Retest::Moved,
         _ => Retest::Served,
     }
 }
 
-/// Requests the client's URL with only its credentials. Returns the head of the response.
-async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts> {
+/// Requests the client's URL again, with none of its headers except its credentials. Returns the
+/// response's status and headers.
+async fn repeat_with_only_credentials(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts> {
     let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
     let forwarder = &request.services.forwarder;
     let follows_redirects = true;
     let pending = forwarder.send_without_body(method, &upstream_request, follows_redirects);
-    let upstream_response = timeout(WITNESS_TIMEOUT, pending).await.ok()?.ok()?;
-    let (head, _) = upstream_response.response.into_parts();
-    Some(head)
+    let upstream_response = timeout(FOLLOW_UP_TIMEOUT, pending).await.ok()?.ok()?;
+    let (response_head, _) = upstream_response.response.into_parts();
+    Some(response_head)
 }
 
-/// Replaces all of the client's headers but its credentials with the agent's own.
+/// Keeps only the client's credentials among the request's headers, and adds the agent's own
+/// `User-Agent` and `Accept`.
 pub(super) fn with_only_credentials(mut upstream_request: UpstreamRequest) -> UpstreamRequest {
     let headers = &mut upstream_request.headers;
     retain_only_credentials(headers);

@@ -1,5 +1,6 @@
-//! Handles blobs that have failed their digest. Their next pull uses only the upstream, and the
-//! right copy then shows which members had signed for wrong pieces.
+//! Handles blobs that have not matched their digest. The next pull of such a blob uses only the
+//! upstream. Comparing the copy from that pull with the wrong one shows the *culprits*: the members
+//! that had signed the hashes of wrong pieces, or vouched for wrong data about them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,16 +26,16 @@ pub(in crate::pull) fn discard_poisoned(pulls: &Pulls, blob: &Blob) {
         .context
         .metrics
         .record_fallback(FallbackReason::Poisoned);
-    // The *statements* are what members have signed about each piece. They are kept until the
-    // right copy can be compared with them.
+    // The *statements* are what members have signed about each piece. They are kept until they can
+    // be compared with a verified copy.
     pulls
         .integrity
         .avoid_peers(task, || blob.signed_piece_statements());
     pulls.context.store.discard(&task);
 }
 
-/// Lets the pulls of a blob use peers again, now that it has been verified. The members that signed
-/// for its wrong copy are reported to its home in the background.
+/// Lets the pulls of a blob use peers again, now that it has been verified. If an earlier copy was
+/// wrong, its culprits are reported to the blob's home in the background.
 pub(in crate::pull) fn record_verified(pulls: &Arc<Pulls>, blob: &Arc<Blob>) {
     // There are statements only if an earlier copy of the blob was wrong.
     if let Some(statements) = pulls.integrity.trust_peers(blob.task()) {
@@ -43,31 +44,32 @@ pub(in crate::pull) fn record_verified(pulls: &Arc<Pulls>, blob: &Arc<Blob>) {
     }
 }
 
-/// Compares the `statements` about the wrong copy with the `verified` copy. Reports the members
-/// that have signed something wrong.
+/// Compares the `statements` about the wrong copy with the verified copy. Reports the culprits to
+/// the blob's home.
 async fn report_culprits(
     pulls: Arc<Pulls>,
-    verified: Arc<Blob>,
+    verified_blob: Arc<Blob>,
     statements: Vec<SignedPieceStatement>,
 ) {
-    let _open_files = verified.keep_files_open().await;
-    let mut culprits = BTreeMap::new();
+    let _open_files = verified_blob.keep_files_open().await;
+    let mut wrong_piece_by_culprit = BTreeMap::new();
     for statement in statements {
         let piece = statement.piece;
-        if let Some(culprit) = find_culprit(&pulls, &verified, statement).await {
-            culprits.insert(culprit, piece);
+        if let Some(culprit) = find_culprit(&pulls, &verified_blob, statement).await {
+            wrong_piece_by_culprit.insert(culprit, piece);
         }
         tokio::task::yield_now().await;
     }
-    let task = *verified.task();
+    let task = *verified_blob.task();
     let tracker = &pulls.context.tracker;
-    let Some(home) = tracker.home(&task).filter(|_| !culprits.is_empty()) else {
+    let has_culprits = !wrong_piece_by_culprit.is_empty();
+    let Some(home) = tracker.home(&task).filter(|_| has_culprits) else {
         return;
     };
     // A home accepts complaints only from members that are registered for the task.
     let may_gossip = false;
     pulls.register_stored(home, task, may_gossip).await;
-    for (peer, piece @ PieceIndex(index)) in culprits {
+    for (peer, piece @ PieceIndex(index)) in wrong_piece_by_culprit {
         tracing::warn!(%task, piece = index, %peer, "a member has signed for wrong bytes");
         let complaint = ClientErrorRequest {
             task,
@@ -81,35 +83,35 @@ async fn report_culprits(
     }
 }
 
-/// Compares what members have signed about a piece with the `verified` copy. Returns the member
-/// that has signed something wrong. That is either the *fetcher*, which got the piece from the
-/// upstream and signed its hash in the proof, or the *guarantor*, which has vouched for that proof.
+/// Compares what members have signed about a piece with the verified copy. Returns the piece's
+/// culprit, if it has one. That is either the *fetcher*, which got the piece from the upstream and
+/// signed its hash in the proof, or the *guarantor*, which has vouched for that proof.
 async fn find_culprit(
     pulls: &Pulls,
-    verified: &Arc<Blob>,
+    verified_blob: &Arc<Blob>,
     statement: SignedPieceStatement,
 ) -> Option<NodeId> {
     let SignedPieceStatement { piece, proof, .. } = statement;
-    let (right_proof, bytes) = verified.read_piece(piece).await.ok()?;
-    if proof.digest != right_proof.digest {
+    let (verified_proof, bytes) = verified_blob.read_piece(piece).await.ok()?;
+    if proof.digest != verified_proof.digest {
         let keys = &pulls.context.keys;
         return match verify_proof_signature(
             keys,
-            verified.task(),
-            verified.geometry(),
+            verified_blob.task(),
+            verified_blob.geometry(),
             piece,
             &proof,
         ) {
             Ok(()) => Some(proof.signer.node()),
-            // The fetcher has not signed this, so the guarantor has vouched for a forged proof.
+            // The fetcher's signature is invalid, so the guarantor has vouched for a forged proof.
             Err(_) => statement.guarantor,
         };
     }
     // The piece was right, but the guarantor may have sent wrong midstates (states of SHA-256
-    // within the piece) with it. Those make the blob's digest fail too.
+    // within the piece) with it. Wrong midstates also make the check of the blob's digest fail.
     let midstates = statement.midstates?;
-    let are_right = run_hashing(bytes.len(), move || midstates.matches(&bytes));
-    if are_right.await.ok()? {
+    let midstates_match = run_hashing(bytes.len(), move || midstates.matches(&bytes));
+    if midstates_match.await.ok()? {
         None
     } else {
         statement.guarantor
