@@ -2,16 +2,17 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! The libraries are in `crates/`. `proxy` accepts a request. `exchange` pulls the data, from other
-//! members through `transport` and from registries through `upstream`. `store` verifies and caches
-//! it. `config` parses the configuration, and `runtimes` configures container runtimes. `tools` has
-//! the commands that run outside the agent and the helpers that commands share, and `common` has
-//! utilities for all crates.
+//! The libraries are in `agent/crates/`, and ARCHITECTURE.md lists all of them. `proxy` accepts a
+//! request. `exchange` pulls the data, from other members through `transport` and from registries
+//! through `upstream`. `store` verifies and caches the data. `config` parses the configuration, and
+//! `runtimes` configures container runtimes. `tools` has the commands that run outside the agent
+//! and the helpers that commands share, and `common` has utilities for all crates.
 //!
 //! In this crate, [`app`] starts and stops the components, [`admin`] serves operators and their
-//! tools, [`preheat`] fetches images ahead of time, and [`hold`] keeps on the node the images,
-//! models and files that the configuration lists. `rollout` reads the state of the agents' pods
-//! from Kubernetes. [`cli`] defines the command line, and [`program`] dispatches it.
+//! tools, [`preheat`] fetches images ahead of time, and [`hold`] makes sure that the node always
+//! has the images, models and files that the configuration lists. `rollout` reads the state of the
+//! agents' pods from Kubernetes. [`cli`] defines the command line, and [`program`] runs the command
+//! that it names.
 
 pub mod admin;
 pub mod app;

@@ -1,13 +1,15 @@
 //! Finds the first members of a cluster: a stream of bootstrap addresses from any number of
 //! sources.
 //!
-//! Suggested reading order: `index` (the union of all sources), `backoff` (retry delays), `list`
-//! (addresses from the configuration, a `file` or a `web` server), then [`dns`] and [`kubernetes`].
-//! [`Discovery`] owns the sources' tasks, and [`Seeds`] is gossip's handle to it.
+//! Suggested reading order: `index` (the union of all sources), `backoff` (retry delays), `fixed`
+//! (the syntax of an address), `list` (addresses from the configuration, a `file` or a `web`
+//! server), then [`dns`] with `refresh` (the delay between its queries), and [`kubernetes`]. Each
+//! source sends its results as an `update`. [`Discovery`] owns the sources' tokio tasks, and
+//! [`Seeds`] is gossip's handle to it.
 //!
 //! A *bootstrap address* is a gossip address that an agent contacts to join the cluster. The agent
-//! at that address must still prove its membership. Gossip, members and configuration files are
-//! handled elsewhere.
+//! at that address must still prove its membership. Other crates handle gossip, membership and the
+//! configuration file.
 //!
 //! The names in this crate, such as [`Seeds`], [`SeedSource`] and [`SeedAddress`], call a bootstrap
 //! address a *seed*. That has nothing to do with an agent in the role of a seed, which stores blobs
@@ -50,7 +52,7 @@ use update::SourceUpdate;
 
 /// How long a source without a result can delay the *first round*, which ends when every source has
 /// answered once. A node whose DNS is down is still a working proxy, so its agent must become ready
-/// within a kubelet's first probes.
+/// in time for the kubelet's first readiness probes.
 pub const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The earlier name of [`FIRST_ROUND_TIMEOUT`].
@@ -95,7 +97,7 @@ pub enum SeedSource {
 pub use self::SeedSource as Source;
 
 /// Limit on the addresses that are shown in the description of a list.
-const SHOWN_MAX: usize = 4;
+const DESCRIBED_ADDRESSES_MAX: usize = 4;
 
 impl SeedSource {
     /// Whether the source is expected to find members. Remembered members and a deliberately empty
@@ -114,10 +116,10 @@ impl SeedSource {
             Self::Fixed { addresses } | Self::Remembered { addresses } => {
                 let shown: Vec<_> = addresses
                     .iter()
-                    .take(SHOWN_MAX)
+                    .take(DESCRIBED_ADDRESSES_MAX)
                     .map(ToString::to_string)
                     .collect();
-                let more = if addresses.len() > SHOWN_MAX {
+                let more = if addresses.len() > DESCRIBED_ADDRESSES_MAX {
                     ", ..."
                 } else {
                     ""
@@ -132,7 +134,7 @@ impl SeedSource {
     }
 }
 
-/// An agent's sources and the tasks that query them. Dropping it stops the tasks immediately.
+/// An agent's sources and the tokio tasks that query them. Dropping it stops the tasks immediately.
 #[derive(Debug)]
 pub struct Discovery {
     /// The bootstrap addresses of all sources, without the agent's own. The channel also signals a
@@ -148,20 +150,21 @@ pub struct Discovery {
 impl Discovery {
     /// Starts one task per source.
     ///
-    /// `own` lists this agent's addresses, which never count as bootstrap addresses. A source's
-    /// loopback addresses are ignored unless one of `own` is on loopback. An unspecified address in
-    /// `own`, such as `0.0.0.0:8002`, stands for that port on every address of this host.
+    /// `own_addresses` lists this agent's addresses, which never count as bootstrap addresses. A
+    /// source's loopback addresses are ignored unless one of `own_addresses` is on loopback. An
+    /// unspecified address in `own_addresses`, such as `0.0.0.0:8002`, stands for that port on
+    /// every address of this host.
     ///
     /// Must be called within a tokio runtime. This cannot fail, since a failing source is retried.
     #[must_use]
-    pub fn start(sources: Vec<SeedSource>, own: Vec<SocketAddr>) -> Self {
+    pub fn start(sources: Vec<SeedSource>, own_addresses: Vec<SocketAddr>) -> Self {
         let (seeds_tx, seeds) = watch::channel(BTreeSet::new());
         let (first_round_tx, first_round) = watch::channel(sources.is_empty());
         let (updates_tx, updates) = mpsc::channel(UPDATES_QUEUED_MAX);
         let mut tasks = JoinSet::new();
-        let waiting: BTreeSet<SourceId> = (0..sources.len()).map(SourceId).collect();
+        let pending_sources: BTreeSet<SourceId> = (0..sources.len()).map(SourceId).collect();
         // A source that is expected to find members counts as empty until it returns an address.
-        let (empty_sources, optional_sources) = waiting
+        let (empty_sources, optional_sources) = pending_sources
             .iter()
             .copied()
             .partition(|&SourceId(position)| sources[position].expects_members());
@@ -175,9 +178,9 @@ impl Discovery {
             sources: sources.clone().into(),
             joined: watch::Sender::new(false),
         };
-        for (at, source) in sources.into_iter().enumerate() {
+        for (position, source) in sources.into_iter().enumerate() {
             let updates = updates_tx.clone();
-            let id = SourceId(at);
+            let id = SourceId(position);
             match source {
                 SeedSource::Fixed { addresses } | SeedSource::Remembered { addresses } => {
                     tasks.spawn(SeedList::new(id, updates).run_fixed(addresses))
@@ -195,15 +198,15 @@ impl Discovery {
                 )),
             };
         }
-        let wildcard_ports = own
+        let wildcard_ports = own_addresses
             .iter()
-            .filter(|own| own.ip().is_unspecified())
+            .filter(|address| address.ip().is_unspecified())
             .map(SocketAddr::port)
             .collect();
         let collector = SeedCollector {
-            index: SeedIndex::new(own),
+            index: SeedIndex::new(own_addresses),
             wildcard_ports,
-            waiting,
+            pending_sources,
             optional_sources,
             seeds: seeds_tx,
             results: results_tx,
@@ -221,7 +224,7 @@ impl Discovery {
     /// Waits until every source has answered or [`FIRST_ROUND_TIMEOUT`] has passed.
     pub async fn first_round(&self) {
         // An error means that the tasks have ended.
-        let _ = self.first_round.clone().wait_for(|over| *over).await;
+        let _ = self.first_round.clone().wait_for(|is_over| *is_over).await;
     }
 
     /// Stops all tasks and waits for them.
@@ -230,15 +233,15 @@ impl Discovery {
     }
 }
 
-/// Owns the [`SeedIndex`]. It applies updates, publishes the union when it changes, and ends the
-/// first round.
+/// Owns the [`SeedIndex`]. It applies the sources' updates, publishes the union of their addresses
+/// when that changes, and ends the first round.
 struct SeedCollector {
     index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
     wildcard_ports: BTreeSet<u16>,
     /// The sources that have not sent a complete update yet: one for which all of the source's
     /// queries were answered. `FIRST_ROUND_TIMEOUT` empties the set.
-    waiting: BTreeSet<SourceId>,
+    pending_sources: BTreeSet<SourceId>,
     /// Sources that are not expected to find members.
     optional_sources: BTreeSet<SourceId>,
     seeds: watch::Sender<BTreeSet<SocketAddr>>,
@@ -257,18 +260,19 @@ impl SeedCollector {
                     Some(update) => self.apply(update),
                     None => return,
                 },
-                () = tokio::time::sleep_until(deadline), if !self.waiting.is_empty() => {
+                () = tokio::time::sleep_until(deadline), if !self.pending_sources.is_empty() => {
                     tracing::warn!(
-                        sources = self.waiting.len(),
+                        sources = self.pending_sources.len(),
                         "discovery has found nothing yet, continuing"
                     );
-                    self.waiting.clear();
+                    self.pending_sources.clear();
                 }
             }
-            if self.waiting.is_empty() {
-                // This is published after the addresses, so that a waiter finds them in place.
+            if self.pending_sources.is_empty() {
+                // The end of the first round is published after the addresses, so that whoever
+                // waits for it finds the addresses in place.
                 self.first_round
-                    .send_if_modified(|over| !std::mem::replace(over, true));
+                    .send_if_modified(|is_over| !std::mem::replace(is_over, true));
             }
         }
     }
@@ -276,24 +280,24 @@ impl SeedCollector {
     /// Applies a source's update, and publishes what has changed.
     fn apply(&mut self, update: SourceUpdate) {
         if update.complete {
-            self.waiting.remove(&update.source);
+            self.pending_sources.remove(&update.source);
         }
         let mut seeds = update.seeds;
-        let is_empty = seeds.is_empty() && !self.optional_sources.contains(&update.source);
-        let own = take_own_addresses(&mut seeds, &self.wildcard_ports);
-        let union = self.index.apply(update.source, seeds);
+        let is_unexpectedly_empty = seeds.is_empty() && !self.optional_sources.contains(&update.source);
+        let own_addresses = remove_own_addresses(&mut seeds, &self.wildcard_ports);
+        let changed_union = self.index.apply(update.source, seeds);
         let found = self
             .index
             .found(|source| !self.optional_sources.contains(source));
-        let changed = self.results.send_if_modified(|results| {
-            let empty_changed = if is_empty {
+        let results_changed = self.results.send_if_modified(|results| {
+            let empty_changed = if is_unexpectedly_empty {
                 results.empty_sources.insert(update.source)
             } else {
                 results.empty_sources.remove(&update.source)
             };
-            let own_before = results.own_addresses.len();
-            results.own_addresses.extend(own);
-            let own_changed = results.own_addresses.len() != own_before;
+            let own_count_before = results.own_addresses.len();
+            results.own_addresses.extend(own_addresses);
+            let own_changed = results.own_addresses.len() != own_count_before;
             let found_changed = results.found != found;
             results.found = found;
             found_changed || empty_changed || own_changed
@@ -301,13 +305,14 @@ impl SeedCollector {
         self.results.send_modify(|results| {
             results.answered_at.insert(update.source, Instant::now());
         });
-        match union {
+        match changed_union {
             Some(union) => {
                 tracing::info!(seeds = union.len(), "seed addresses changed");
                 self.seeds.send_replace(union);
             }
-            // The union is the same, but `results` has changed. `Seeds::changed` reports that too.
-            None if changed => self.seeds.send_modify(|_| {}),
+            // The union is the same, but `results` has changed. The empty modification makes
+            // `Seeds::changed` report that too.
+            None if results_changed => self.seeds.send_modify(|_| {}),
             None => {}
         }
     }
@@ -317,23 +322,24 @@ impl SeedCollector {
 /// plus an allowance for the host's own addresses.
 const LOCAL_CHECKS_MAX: usize = index::SEEDS_PER_SOURCE_MAX + 64;
 
-/// Removes and returns the addresses that point at this agent, which listens on `ports` on all of
-/// the host's addresses.
-fn take_own_addresses(seeds: &mut BTreeSet<SocketAddr>, ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
-    if ports.is_empty() {
+/// Removes and returns the addresses that point at this agent, which listens on `wildcard_ports` on
+/// all of the host's addresses.
+fn remove_own_addresses(seeds: &mut BTreeSet<SocketAddr>, wildcard_ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
+    if wildcard_ports.is_empty() {
         return Vec::new();
     }
     let candidates = seeds.iter().take(LOCAL_CHECKS_MAX);
-    let own: Vec<_> = candidates
-        .filter(|seed| ports.contains(&seed.port()) && is_local(**seed))
+    let own_addresses: Vec<_> = candidates
+        .filter(|seed| wildcard_ports.contains(&seed.port()) && is_local(**seed))
         .copied()
         .collect();
-    seeds.retain(|seed| !own.contains(seed));
-    own
+    seeds.retain(|seed| !own_addresses.contains(seed));
+    own_addresses
 }
 
-/// Whether an address is local, meaning that packets to it would also come from it. A test by
-/// binding would accept every address if `ip_nonlocal_bind` is set.
+/// Whether an address belongs to this host, in which case the kernel chooses it as the source
+/// address for packets to itself. Binding a socket to the address would not tell, since that always
+/// succeeds if the sysctl `ip_nonlocal_bind` is set.
 fn is_local(seed: SocketAddr) -> bool {
     route::source_address(seed.ip()) == Some(seed.ip())
 }

@@ -16,63 +16,66 @@ use darter_tracker::NodeId;
 use crate::backoff::backoff;
 use crate::times;
 
-/// Members that must fail in a row to trigger isolation. In a smaller cluster, all of them must
-/// fail.
+/// The number of members that must fail in a row to trigger isolation. If this node has fewer
+/// peers, all of its peers must fail.
 pub const THRESHOLD_MAX: usize = 5;
 
-/// A single failing member proves nothing about this node, even if it is the only other one.
+/// The fewest members that must fail to trigger isolation. A single failing member proves nothing
+/// about this node, even if it is the only peer.
 const THRESHOLD_MIN: usize = 2;
 
 /// A node's isolation state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Isolation {
     /// Members that have failed since the last response, and since the last isolation began.
-    failed: BTreeSet<NodeId>,
-    until: Option<Instant>,
-    /// Isolation periods since the last response.
-    periods: u32,
+    failed_members: BTreeSet<NodeId>,
+    period_end: Option<Instant>,
+    /// The isolation periods that have begun since the last response.
+    period_count: u32,
 }
 
 impl Isolation {
     /// Records that a member was unreachable or did not respond, and returns whether this starts an
-    /// isolation. `others` is the number of members besides this node.
-    pub fn record_failure(&mut self, member: NodeId, others: usize, now: Instant) -> bool {
+    /// isolation.
+    pub fn record_failure(&mut self, member: NodeId, peer_count: usize, now: Instant) -> bool {
         if self.is_isolated(now) {
             return false;
         }
-        self.failed.insert(member);
+        self.failed_members.insert(member);
         // After an isolation period, one more failure shows that nothing has changed.
-        let threshold = if self.periods > 0 {
+        let threshold = if self.period_count > 0 {
             1
         } else {
-            others.clamp(THRESHOLD_MIN, THRESHOLD_MAX)
+            peer_count.clamp(THRESHOLD_MIN, THRESHOLD_MAX)
         };
-        if self.failed.len() < threshold {
+        if self.failed_members.len() < threshold {
             return false;
         }
-        // The first period lasts `times::STALE`, the time for which an observation stays valid.
-        // Each further one is twice as long, up to `times::BACKOFF_MAX`.
-        self.until = Some(now + backoff(times::STALE, self.periods, times::BACKOFF_MAX));
-        self.periods = self.periods.saturating_add(1);
-        self.failed.clear();
+        // The first period lasts `times::STALE`, after which the failures are too old to prove
+        // anything. Each further period is twice as long as the one before, up to
+        // `times::BACKOFF_MAX`.
+        self.period_end = Some(now + backoff(times::STALE, self.period_count, times::BACKOFF_MAX));
+        self.period_count = self.period_count.saturating_add(1);
+        self.failed_members.clear();
         true
     }
 
-    /// Records a response and returns whether it is the first since an isolation.
+    /// Records a response from any member, which resets the state. Returns whether it is the first
+    /// since an isolation.
     pub fn record_response(&mut self) -> bool {
-        std::mem::take(self).periods > 0
+        std::mem::take(self).period_count > 0
     }
 
     /// The end of the current or latest isolation period, unless a member has responded since.
     #[must_use]
     pub fn until(&self) -> Option<Instant> {
-        self.until
+        self.period_end
     }
 
     /// Whether the node should use only the upstream.
     #[must_use]
     pub fn is_isolated(&self, now: Instant) -> bool {
-        self.until.is_some_and(|until| now < until)
+        self.period_end.is_some_and(|end| now < end)
     }
 }
 
@@ -92,17 +95,17 @@ mod tests {
     #[test]
     fn a_node_that_reaches_nobody_isolates_itself() {
         let now = Instant::now();
-        for (others, threshold) in [(1, 2), (2, 2), (4, 4), (5, 5), (100, 5)] {
+        for (peer_count, threshold) in [(1, 2), (2, 2), (4, 4), (5, 5), (100, 5)] {
             let mut isolation = Isolation::default();
             for member in 1..threshold {
-                assert!(!isolation.record_failure(node(member), others, now));
+                assert!(!isolation.record_failure(node(member), peer_count, now));
                 assert!(
-                    !isolation.record_failure(node(member), others, now),
+                    !isolation.record_failure(node(member), peer_count, now),
                     "one member counts once"
                 );
             }
             assert!(!isolation.is_isolated(now));
-            assert!(isolation.record_failure(node(threshold), others, now));
+            assert!(isolation.record_failure(node(threshold), peer_count, now));
             assert!(isolation.is_isolated(now));
         }
     }
@@ -111,9 +114,10 @@ mod tests {
     fn one_response_resets_the_failure_count() {
         let now = Instant::now();
         let mut isolation = Isolation::default();
+        let peer_count = 100;
         for round in 0..10 {
             for member in 0..4 {
-                assert!(!isolation.record_failure(node(round * 4 + member), 100, now));
+                assert!(!isolation.record_failure(node(round * 4 + member), peer_count, now));
             }
             assert!(!isolation.record_response());
         }
@@ -123,24 +127,25 @@ mod tests {
     fn isolation_periods_grow_until_a_member_responds() {
         let mut now = Instant::now();
         let mut isolation = Isolation::default();
-        isolation.record_failure(node(1), 2, now);
-        assert!(isolation.record_failure(node(2), 2, now));
+        let peer_count = 2;
+        isolation.record_failure(node(1), peer_count, now);
+        assert!(isolation.record_failure(node(2), peer_count, now));
         for period in [10, 20, 40, 80, 160, 300, 300, 300] {
             now += Duration::from_secs(period) - Duration::from_millis(1);
             assert!(isolation.is_isolated(now), "{period}");
             assert!(
-                !isolation.record_failure(node(1), 2, now),
+                !isolation.record_failure(node(1), peer_count, now),
                 "it is isolated already"
             );
             now += Duration::from_millis(1);
             assert!(!isolation.is_isolated(now), "{period}");
             assert!(
-                isolation.record_failure(node(1), 2, now),
+                isolation.record_failure(node(1), peer_count, now),
                 "one more suffices"
             );
         }
         assert!(isolation.record_response());
         assert!(!isolation.is_isolated(now));
-        assert!(!isolation.record_failure(node(1), 2, now), "it begins anew");
+        assert!(!isolation.record_failure(node(1), peer_count, now), "it begins anew");
     }
 }

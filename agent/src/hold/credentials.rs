@@ -11,7 +11,7 @@ use darter_discovery::kubernetes;
 use darter_kubelet::{PullSecretError, pull_secret_passwords};
 use tokio::task::spawn_blocking;
 
-use crate::preheat::docker_credentials::basic;
+use crate::preheat::docker_credentials::basic as basic_authorization;
 
 /// The size limit for a file with credentials, which is also the limit for a Kubernetes Secret.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -19,10 +19,11 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The Helm chart sets an entry's `login_file` to ENTRY/SECRET/KEY below this directory, which
 /// names a Secret and a key in it. If the file is missing, the agent reads the Secret from the API
 /// server, so that a new entry needs no new mount, and hence no new pod. The chart mounts the
-/// Secret there only for releases up to 0.4.0, which cannot do that.
-const CHART_CREDENTIALS: &str = "/etc/darter/logins/";
+/// Secret at that path only for releases up to 0.4.0, which cannot read it from the API server.
+const CHART_CREDENTIALS_DIR: &str = "/etc/darter/logins/";
 
-/// The key under which a pull Secret has its data. It is the chart's default key for an image.
+/// The key under which a pull Secret has its data. It is the chart's default KEY for an entry that
+/// holds an image.
 const PULL_SECRET_KEY: &str = ".dockerconfigjson";
 
 /// The key of a pull Secret of the older type `kubernetes.io/dockercfg`.
@@ -31,52 +32,55 @@ const LEGACY_PULL_SECRET_KEY: &str = ".dockercfg";
 /// The credentials of all entries.
 #[derive(Default)]
 pub(super) struct EntryCredentials {
-    /// The last value of each Secret, which is used while the API server is unavailable.
-    secrets: LruTable<PathBuf, Vec<u8>, ENTRIES_MAX>,
+    /// The value last read from each Secret, by the entry's `login_file`. It is used while the API
+    /// server is unavailable.
+    cached_secrets: LruTable<PathBuf, Vec<u8>, ENTRIES_MAX>,
 }
 
 impl EntryCredentials {
-    /// Returns the `Authorization` headers to try for `source`, in order. Only a pull Secret can
-    /// have more than one. No error quotes the credentials.
+    /// Returns the `Authorization` headers to try, in order, for the entry's image or model,
+    /// `source`. `file` is the entry's `login_file`. Only a pull Secret can yield more than one
+    /// header. No error quotes the credentials.
     pub(super) async fn read_authorization_headers(
         &self,
         file: &Path,
         source: &HoldSource,
     ) -> Result<Vec<String>, String> {
-        let authorization = async {
-            let bytes = self.content(file).await?;
+        let read_headers = async {
+            let bytes = self.read_file_or_secret(file).await?;
             if bytes.len() as u64 > FILE_BYTES_MAX {
                 return Err("it is longer than 1 MiB".to_owned());
             }
             let text = str::from_utf8(&bytes).map_err(|_| "it is not text")?;
-            parse(text.trim(), source)
+            parse_credentials(text.trim(), source)
         };
-        authorization.await.map_err(|reason| match secret_of(file) {
+        read_headers.await.map_err(|reason| match secret_name_and_key(file) {
             Some((name, _)) => format!("the Secret {name} cannot be used: {reason}"),
             None => format!("the login in {} cannot be used: {reason}", file.display()),
         })
     }
 
     /// Returns the contents of `file`, or of the Secret that it stands for.
-    async fn content(&self, file: &Path) -> Result<Vec<u8>, String> {
+    async fn read_file_or_secret(&self, file: &Path) -> Result<Vec<u8>, String> {
         let path = file.to_owned();
-        let read = spawn_blocking(move || read_limited(&path)).await;
-        let read = read.unwrap_or_else(|error| Err(error.into()));
-        match (read, secret_of(file)) {
+        let contents = spawn_blocking(move || read_limited(&path)).await;
+        let contents = contents.unwrap_or_else(|error| Err(error.into()));
+        match (contents, secret_name_and_key(file)) {
             (Err(error), Some((name, key))) if error.kind() == io::ErrorKind::NotFound => {
-                self.secret(file, name, key).await
+                self.read_secret(file, name, key).await
             }
-            (read, _) => read.map_err(|error| error.to_string()),
+            (contents, _) => contents.map_err(|error| error.to_string()),
         }
     }
 
-    /// Reads a key of a Secret. The cached value is dropped if the Secret is gone or forbidden.
-    async fn secret(&self, file: &Path, name: &str, key: &str) -> Result<Vec<u8>, String> {
+    /// Reads a key of a Secret. The value is cached under `file`, and dropped from the cache if the
+    /// Secret or its key is gone, or if the agent may not read the Secret.
+    async fn read_secret(&self, file: &Path, name: &str, key: &str) -> Result<Vec<u8>, String> {
         let mut response = kubernetes::secret_value(name, key).await;
         if key == PULL_SECRET_KEY && matches!(response, Ok(None)) {
             response = kubernetes::secret_value(name, LEGACY_PULL_SECRET_KEY).await;
         }
-        let mut cached = self.secrets.lock();
+        let mut cached = self.cached_secrets.lock();
         let reason = match response {
             Ok(Some(value)) => {
                 cached.put(file.to_owned(), value.clone());
@@ -94,7 +98,8 @@ impl EntryCredentials {
     }
 }
 
-/// Reads a file, up to one byte more than is allowed. Blocking.
+/// Reads a file, up to one byte more than `FILE_BYTES_MAX`, so that the caller can detect a longer
+/// file. Blocking.
 fn read_limited(file: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut limited = File::open(file)?.take(FILE_BYTES_MAX + 1);
@@ -102,23 +107,24 @@ fn read_limited(file: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the name and the key of the Secret, if `file` is one of the chart's.
-fn secret_of(file: &Path) -> Option<(&str, &str)> {
+/// Returns the name and the key of the Secret, if `file` has the form that `CHART_CREDENTIALS_DIR`
+/// describes.
+fn secret_name_and_key(file: &Path) -> Option<(&str, &str)> {
     let (_entry, rest) = file
         .to_str()?
-        .strip_prefix(CHART_CREDENTIALS)?
+        .strip_prefix(CHART_CREDENTIALS_DIR)?
         .split_once('/')?;
     rest.split_once('/')
 }
 
 /// Converts a token, `USER:PASSWORD` or a pull Secret into `Authorization` headers.
-fn parse(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
+fn parse_credentials(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
     match (text.split_once(':'), source) {
         (_, HoldSource::Image(image)) if text.starts_with('{') => {
             let name = image.full_name();
             match pull_secret_passwords(text, name.qualified_repository()) {
-                Ok(passwords) => {
-                    let texts = passwords.iter().flat_map(|password| password.to_str());
+                Ok(headers) => {
+                    let texts = headers.iter().flat_map(|header| header.to_str());
                     Ok(texts.map(str::to_owned).collect())
                 }
                 Err(PullSecretError::NoPassword) => Err(format!(
@@ -131,7 +137,7 @@ fn parse(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
         _ if text.is_empty() || text.starts_with('{') || text.contains(char::is_control) => {
             Err("it must be one line, with a token or USER:PASSWORD".to_owned())
         }
-        (Some((user, password)), _) => Ok(vec![basic(user, password)]),
+        (Some((user, password)), _) => Ok(vec![basic_authorization(user, password)]),
         (None, _) => Ok(vec![format!("Bearer {text}")]),
     }
 }
@@ -144,26 +150,27 @@ mod tests {
     #[test]
     fn only_a_path_of_the_chart_names_a_secret() {
         let file = Path::new("/etc/darter/logins/llama/hub/token");
-        assert_eq!(secret_of(file), Some(("hub", "token")));
-        assert_eq!(secret_of(Path::new("/etc/darter/llama/hub/token")), None);
+        assert_eq!(secret_name_and_key(file), Some(("hub", "token")));
+        assert_eq!(secret_name_and_key(Path::new("/etc/darter/llama/hub/token")), None);
     }
 
     #[test]
     fn an_upstream_gets_only_its_own_credentials() {
         let image = HoldSource::Image("r.example/app".parse().unwrap());
         let model = HoldSource::Model("hf://org/model".parse().unwrap());
-        let config = |host| format!(r#"{{"auths": {{"{host}": {{"auth": "YTpi"}}}}}}"#);
-        for (text, source, authorization) in [
+        // `YTpi` is `a:b` in Base64.
+        let pull_secret = |host| format!(r#"{{"auths": {{"{host}": {{"auth": "YTpi"}}}}}}"#);
+        for (text, source, expected_header) in [
             ("a:b", &image, Some("Basic YTpi")),
-            (&config("r.example"), &image, Some("Basic YTpi")),
-            (&config("other.example"), &image, None),
-            (&config("r.example"), &model, None),
+            (&pull_secret("r.example"), &image, Some("Basic YTpi")),
+            (&pull_secret("other.example"), &image, None),
+            (&pull_secret("r.example"), &model, None),
             ("hf_token", &model, Some("Bearer hf_token")),
             ("two\nlines", &model, None),
             ("", &model, None),
         ] {
-            let parsed = parse(text, source).ok().map(|headers| headers.concat());
-            assert_eq!(parsed.as_deref(), authorization, "{text}");
+            let parsed = parse_credentials(text, source).ok().map(|headers| headers.concat());
+            assert_eq!(parsed.as_deref(), expected_header, "{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Requests to the API server, and their failures.
+//! Requests to the Kubernetes API server, and their failures.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::update::format_error_chain;
 /// The longest backoff that a server can request.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum size of an error body that is parsed.
+/// Maximum size of an error response's body that is parsed as a Kubernetes `Status`.
 pub(super) const STATUS_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum size of one object. etcd stores no larger one.
+/// Maximum size of one Kubernetes object. etcd stores no larger one.
 pub(super) const OBJECT_BYTES_MAX: usize = 2 << 20;
 
 /// The connect timeout, which counts towards `RESPONSE_TIMEOUT`.
@@ -28,15 +28,16 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// server is overloaded, and retrying later puts less load on it.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A failed request to the API server. The list-and-watch loop retries after every failure, though
-/// some need different credentials to succeed.
+/// A failed request to the API server. The list-and-watch loop retries after every failure, even
+/// after one that only the operator can fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RequestError {
-    /// The server's address is not configured, or the credentials cannot be read.
+    /// The server's address is not configured, the credentials cannot be read, or the request
+    /// cannot be built.
     #[error("the Kubernetes API cannot be used from here: {0}")]
     Configuration(String),
-    /// The server rejects the agent's credentials (401), or its account lacks permission (403). The
-    /// operator must fix this.
+    /// The server rejects the agent's credentials (401), or the agent's service account lacks
+    /// permission (403). The operator must fix this.
     #[error("the API server denied access to the agent's account ({code}): {message}")]
     Forbidden { code: u16, message: String },
     /// The resource version has expired. This is normal, since the API server keeps its history for
@@ -88,24 +89,24 @@ impl RequestError {
 /// Creates a client. Its default namespace comes from the credentials. Without `kubeconfig`, it
 /// uses the defaults of `kubectl`, or else the pod's service account.
 pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, RequestError> {
-    let unusable =
+    let configuration_error =
         |error: &dyn std::error::Error| RequestError::Configuration(format_error_chain(error));
     let mut config = match kubeconfig {
         Some(path) => {
-            let read = Kubeconfig::read_from(path).map_err(|error| unusable(&error))?;
+            let parsed = Kubeconfig::read_from(path).map_err(|error| configuration_error(&error))?;
             let options = KubeConfigOptions::default();
-            Config::from_custom_kubeconfig(read, &options)
+            Config::from_custom_kubeconfig(parsed, &options)
                 .await
-                .map_err(|error| unusable(&error))?
+                .map_err(|error| configuration_error(&error))?
         }
-        None => Config::infer().await.map_err(|error| unusable(&error))?,
+        None => Config::infer().await.map_err(|error| configuration_error(&error))?,
     };
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // The callers decide about retries, so the client must not retry by itself.
     config.default_retry = false;
     // Connect directly, ignoring any proxy that is configured for registries.
     config.proxy_url = None;
-    Client::try_from(config).map_err(|error| unusable(&error))
+    Client::try_from(config).map_err(|error| configuration_error(&error))
 }
 
 /// Sends a request and returns the body of a successful response.
@@ -131,7 +132,8 @@ pub(super) async fn send(
     let body = body
         .map(http_body_util::Collected::to_bytes)
         .unwrap_or_default();
-    // The responder may not be an API server, so the code must be enough without a status body.
+    // The response may come from something other than an API server, and have no `Status` in its
+    // body. The HTTP status code alone then classifies the error.
     let status = serde_json::from_slice::<Status>(&body).unwrap_or_default();
     Err(classify_error(code, &status, retry_after))
 }

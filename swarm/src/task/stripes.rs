@@ -1,11 +1,11 @@
 //! Divides a blob among the few neighbours that have all of it, so that together they send each
 //! piece once.
 //!
-//! In this module, a *holder* is such a neighbour. With each *turn* (offer to upload), a holder
-//! suggests a piece. Holders do not know each other, and all suggest the pieces in the same order.
-//! The receivers therefore assign every n-th piece to each of n holders, in the order of their ids.
-//! The pieces of one holder are its *stripe*. A holder continues its suggestions after the piece
-//! that a receiver has chosen ([`crate::upload::Uploads::take_turn`]).
+//! In this module, a *holder* is such a neighbour. With each turn that it gives to a receiver, a
+//! holder suggests a piece. Holders do not know each other, and all suggest the pieces in the same
+//! order. The receivers therefore assign every n-th piece to each of n holders, in the order of the
+//! holders' ids. The pieces of one holder are its *stripe*. A holder continues its suggestions
+//! after the piece that a receiver has chosen ([`crate::upload::Uploads::take_turn`]).
 
 use std::time::Instant;
 
@@ -17,29 +17,30 @@ use crate::times;
 
 impl Downloader {
     /// Returns the number of stripes, which is one per neighbour that has the whole blob. Returns 0
-    /// if most neighbours have it, since their uplinks are then not the bottleneck.
-    fn stripes(&self) -> u32 {
+    /// if most neighbours have the whole blob, since the holders' uplinks are then not the
+    /// bottleneck.
+    fn stripe_count(&self) -> u32 {
         let neighbours = self.neighbours.values();
-        let holders = neighbours
+        let holder_count = neighbours
             .filter(|neighbour| neighbour.offered().is_full())
             .count();
-        if holders > self.neighbours.len().div_ceil(2) {
+        if holder_count > self.neighbours.len().div_ceil(2) {
             return 0;
         }
-        holders as u32
+        holder_count as u32
     }
 
-    /// Whether the blob is striped and only its holders offer `piece`. The next piece is then in
-    /// another holder's stripe, so a batch must not include it.
+    /// Whether the blob is striped and only its holders offer `piece`. The piece after it is then
+    /// in another holder's stripe, so a batch must end with `piece`.
     pub(super) fn is_striped(&self, piece: PieceIndex) -> bool {
-        let stripes = self.stripes();
-        stripes > 1 && self.pieces.offer_count(piece) == stripes
+        let stripe_count = self.stripe_count();
+        stripe_count > 1 && self.pieces.offer_count(piece) == stripe_count
     }
 
     /// Chooses a piece that only the holders have, for a turn in which `peer` suggests `suggested`.
-    /// A piece that a reader has long waited for comes first, whoever else has it. Returns `None`
-    /// if there is no piece of either kind, if `peer` lacks part of the blob, or if the blob has no
-    /// stripes.
+    /// A piece that a reader has long waited for takes precedence, even if other neighbours have it
+    /// too. Returns `None` if there is no piece of either kind, if `peer` lacks part of the blob,
+    /// or if the blob has no stripes.
     pub(super) fn next_of_stripe(
         &mut self,
         peer: NodeId,
@@ -51,36 +52,36 @@ impl Downloader {
             .neighbours
             .iter()
             .filter(|(_, neighbour)| neighbour.offered().is_full());
-        let stripe = holders.position(|(holder, _)| *holder == peer)? as u32;
-        let stripes = self.stripes();
-        if stripes == 0 {
+        let peer_stripe = holders.position(|(holder, _)| *holder == peer)? as u32;
+        let stripe_count = self.stripe_count();
+        if stripe_count == 0 {
             return None;
         }
-        let only_at_holders = || {
+        let pieces_only_at_holders = || {
             wanted
                 .iter()
-                .filter(|piece| self.pieces.offer_count(*piece) == stripes)
+                .filter(|piece| self.pieces.offer_count(*piece) == stripe_count)
         };
-        // The holder of another stripe, or the member that took a piece from that holder, may fail
-        // to deliver the piece. A reader therefore takes its piece from any stripe after half the
-        // longest wait for an offered piece (`stall`). After the whole wait, this node would blame
-        // all holders. The blob's first piece is taken from any stripe much sooner, after
-        // `SILENCE`, if a neighbour that is no holder offers it too.
-        let wait_min = self.stalled.timeout(&self.tuning) / 2;
-        let first_is_stuck =
-            |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripes;
-        if let Some(piece) = self.first_awaited_piece(peer, wanted, wait_min, now) {
+        // A piece of another stripe may never arrive, because its holder fails, or the member that
+        // should pass it on does. So a piece is taken from any holder once a reader has waited for
+        // half of `stalled.timeout`. After the whole timeout, this node would blame all holders.
+        // The blob's first piece is taken from any holder after only `SILENCE`, if a neighbour
+        // other than the holders offers it too.
+        let half_stall_timeout = self.stalled.timeout(&self.tuning) / 2;
+        let is_first_and_offered_by_non_holder =
+            |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripe_count;
+        if let Some(piece) = self.first_awaited_piece(peer, wanted, half_stall_timeout, now) {
             return Some(piece);
         }
         if let Some(piece) = self.first_awaited_piece(peer, wanted, times::SILENCE, now)
-            && first_is_stuck(&piece)
+            && is_first_and_offered_by_non_holder(&piece)
         {
             return Some(piece);
         }
-        let in_stripe =
-            only_at_holders().find(|piece| *piece >= suggested && piece.0 % stripes == stripe);
+        let next_in_peer_stripe =
+            pieces_only_at_holders().find(|piece| *piece >= suggested && piece.0 % stripe_count == peer_stripe);
         // A holder that has finished its stripe helps the others. A random piece is unlikely to be
         // on its way to another receiver already.
-        in_stripe.or_else(|| only_at_holders().choose(&mut self.rng))
+        next_in_peer_stripe.or_else(|| pieces_only_at_holders().choose(&mut self.rng))
     }
 }

@@ -1,6 +1,8 @@
-//! Environment overrides: `DARTER_<SECTION>_<KEY>` replaces a single value of the file.
+//! Environment overrides: `DARTER_<SECTION>_<KEY>` replaces a single value of the configuration
+//! file.
 //!
-//! An empty variable counts as unset, as in shells and compose files. Use `null` to clear a value.
+//! An empty variable counts as unset, as in shells and compose files. The value `null` clears the
+//! file's value.
 
 use regex::Regex;
 
@@ -16,16 +18,17 @@ const PREFIX: &str = "DARTER_";
 /// container may export any of them to the agent, so they are not reported as unknown.
 const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"];
 
-/// The variables by which the Helm chart gives keys a default. They lack [`PREFIX`], because the
-/// chart also runs older releases, which would refuse an unknown variable with that prefix.
+/// The variables by which the Helm chart gives configuration keys a default, each with the path of
+/// its key. Their names lack [`PREFIX`], because the chart also runs older releases, which would
+/// refuse an unknown variable with that prefix.
 const CHART_VARIABLES: [(&str, &str); 3] = [
     ("CLUSTER_RESOLV_CONF", "node.cluster_resolv_conf"),
     ("POD_DARTER_IMAGE", "node.image"),
     ("POD_DARTER_MOUNT_TABLE", "cache.mount_table"),
 ];
 
-/// Applies the variables to the file's tree. An unknown variable is a problem, because a silently
-/// ignored typo is worse than a failed start.
+/// Applies the variables to `root`, the file's YAML tree. An unknown variable with darter's prefix
+/// is added to `problems`, because a silently ignored typo is worse than a failed start.
 pub(super) fn overlay(
     root: &mut YamlNode,
     variables: impl Iterator<Item = (String, String)>,
@@ -37,7 +40,7 @@ pub(super) fn overlay(
             && !value.is_empty()
             && root.at_path(path).is_none()
         {
-            set(root, path, &variable, value);
+            set_key(root, path, &variable, value);
             continue;
         }
         if !variable.starts_with(PREFIX)
@@ -64,13 +67,13 @@ pub(super) fn overlay(
                 ));
             }
             Some(_) if value.is_empty() => {}
-            Some(KeyDefinition { path, .. }) => set(root, path, &variable, value),
+            Some(KeyDefinition { path, .. }) => set_key(root, path, &variable, value),
             None => {
-                let known = KEYS
+                let known_variables = KEYS
                     .iter()
                     .filter(|key| key.scalar)
                     .map(|key| defaults::env_variable_name(key.path));
-                let hint = match closest_name(&variable, known) {
+                let hint = match closest_name(&variable, known_variables) {
                     Some(name) => format!(", did you mean {name}?"),
                     None => ": variables are named DARTER_SECTION_KEY, after the keys that darter \
                          config default prints"
@@ -96,18 +99,19 @@ pub fn is_known_variable(name: &str) -> bool {
             .any(|key| defaults::env_variable_name(key.path) == name)
 }
 
-/// Returns whether Kubernetes injected this variable for a service named darter or
-/// darter-something. Such variables must not prevent a start, and no variable for a configuration
-/// key looks like them.
+/// Returns whether this variable is a *service link*: one that Kubernetes injects into pods with
+/// the address of a Service, here of one named darter or darter-something. Such variables must not
+/// prevent a start, and no variable for a configuration key looks like them.
 fn is_service_link(variable: &str, value: &str) -> bool {
-    const LINK: &str =
+    const SERVICE_LINK_PATTERN: &str =
         "_(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?)$";
     (variable.ends_with("_PORT") && value.contains("://"))
-        || Regex::new(LINK).is_ok_and(|link| link.is_match(variable))
+        || Regex::new(SERVICE_LINK_PATTERN).is_ok_and(|link| link.is_match(variable))
 }
 
-/// Sets a key from a variable. A section that is not a mapping is left alone and reported later.
-fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
+/// Sets the key at `path` from a variable. If a section on that path is not a mapping, nothing is
+/// set, and the later check of the tree reports the section.
+fn set_key(root: &mut YamlNode, path: &str, variable: &str, value: String) {
     let location = ConfigLocation::Environment(variable.to_owned());
     let value = if matches!(value.as_str(), "null" | "~") {
         YamlValue::Null
@@ -116,7 +120,7 @@ fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
     };
     let mut node = root;
     for key in path.split('.') {
-        let Some(next) = child(node, key, &location) else {
+        let Some(next) = child_or_insert(node, key, &location) else {
             return;
         };
         node = next;
@@ -125,7 +129,7 @@ fn set(root: &mut YamlNode, path: &str, variable: &str, value: String) {
 }
 
 /// Returns the value of a mapping's key, inserting it if missing. Null counts as an empty mapping.
-fn child<'a>(
+fn child_or_insert<'a>(
     node: &'a mut YamlNode,
     key: &str,
     location: &ConfigLocation,

@@ -34,14 +34,15 @@ mod tests {
     }
 
     #[test]
-    fn detected_addresses_are_local() {
+    fn the_host_has_a_name_and_its_outward_address_is_local() {
         assert!(!name().is_empty());
-        for (v4, v6) in [(true, false), (false, true), (true, true)] {
-            if let Some(ip) = outward_address(v4, v6) {
+        for (allows_ipv4, allows_ipv6) in [(true, false), (false, true), (true, true)] {
+            if let Some(ip) = outward_address(allows_ipv4, allows_ipv6) {
                 assert!(has_address(ip) && !ip.is_loopback(), "{ip}");
-                assert!(if ip.is_ipv4() { v4 } else { v6 });
+                assert!(if ip.is_ipv4() { allows_ipv4 } else { allows_ipv6 });
             }
         }
-        assert_eq!(outward_address(false, false), None);
+        let (allows_ipv4, allows_ipv6) = (false, false);
+        assert_eq!(outward_address(allows_ipv4, allows_ipv6), None);
     }
 }

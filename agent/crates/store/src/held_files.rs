@@ -1,11 +1,10 @@
 //! Serves blobs from *held files*: the files outside the cache that the agent writes for the
-//! configuration's `hold` list, such as those in the folder of a model. That list names the content
-//! that a node must always have. A blob is one range of such a file.
+//! configuration's `hold` list, such as those in the folder of a model. A blob's bytes are one
+//! range of a held file.
 //!
 //! Such a blob is *external*, like a blob in the container runtime's store: its bytes are outside
-//! the cache. The path and the offset of its bytes are recorded beside its journal, the file in the
-//! cache that has the proofs of its pieces. The blob uses no cache space, never expires, and
-//! disappears with its file.
+//! the cache. The path and the offset of its bytes are recorded beside its journal, which stays in
+//! the cache. The blob uses no cache space, never expires, and disappears with its file.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -31,7 +30,8 @@ impl Store {
     }
 
     /// Drops the cache's complete copy of a task, if it has one, and serves its bytes from
-    /// `location`. They are checked against the copy's proofs whenever they are read.
+    /// `location`. The proofs of the copy's pieces are retained, and the bytes are checked against
+    /// them whenever they are read.
     ///
     /// # Errors
     /// Fails if the cache's disk fails, or the agent is shutting down. The copy then stays.
@@ -42,14 +42,14 @@ impl Store {
     ) -> Result<(), StoreError> {
         let store = Arc::clone(self);
         let replace = move || match store.find(&task) {
-            Some(blob) => store.replace_blob(&blob, &location),
+            Some(blob) => store.replace_with_held_file_blocking(&blob, &location),
             None => Ok(()),
         };
         self.context.blocking(replace).await?
     }
 
-    /// Does the work of [`Self::replace_with_held_file`]. Blocking.
-    fn replace_blob(&self, blob: &Blob, location: &FileLocation) -> Result<(), StoreError> {
+    /// Does the work of [`Self::replace_with_held_file`].
+    fn replace_with_held_file_blocking(&self, blob: &Blob, location: &FileLocation) -> Result<(), StoreError> {
         let task = *blob.task();
         let geometry = *blob.geometry();
         let directory = &self.context.directory;
@@ -57,12 +57,12 @@ impl Store {
             let (status, area) = blob.with_state(|state| (state.status(), state.area));
             (status == BlobStatus::Complete && area != CacheArea::External).then_some(area)
         };
-        let _writing = lock(&blob.write_lock);
+        let _write_guard = lock(&blob.write_lock);
         let Some(cache_files) = area_if_complete_in_cache().and_then(|_| blob.files().ok()) else {
             return Ok(());
         };
         let proofs = cache_files.proofs().unwrap_or_default();
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_guard = lock(&self.context.disk_lock);
         let has_all_proofs = proofs.len() == geometry.pieces() as usize;
         // The blob may have changed while its proofs were read, so it is checked again under the
         // disk lock.
@@ -81,14 +81,14 @@ impl Store {
         {
             // Reads in progress finish with the cache's files, which they have open. Later reads
             // open the held file.
-            let mut open = lock(&blob.files);
+            let mut open_files = lock(&blob.files);
             blob.with_state(|state| {
                 state.area = CacheArea::External;
                 state.held_file_offset = Some(location.offset);
             });
             // From now on, damage that a read finds in the cache's files does not affect the blob.
             cache_files.set_replaced();
-            *open = Weak::new();
+            *open_files = Weak::new();
         }
         if let Err(error) = directory.remove(area, task.digest()) {
             tracing::warn!(%task, %error, "a file of the cache was left behind");
@@ -97,7 +97,8 @@ impl Store {
     }
 
     /// Serves a task from `location`, whose bytes the caller has verified, and signs its pieces
-    /// with `sign`. Returns `false` if the store has all of the task, or a partial copy in use.
+    /// with `sign`. Returns `false`, and changes nothing, if the store already has all of the task,
+    /// or has an incomplete copy that is in use.
     ///
     /// # Errors
     /// Fails if the file cannot be read, the cache's disk fails, or the agent is shutting down.
@@ -123,7 +124,8 @@ impl Store {
                 file.read_exact_at(&mut bytes, offset).map_err(unreadable)?;
                 proofs.push((piece, sign(piece, PieceDigest::of(&bytes))));
             }
-            store.insert_external(task, geometry, &proofs, &[], Some(&location))
+            let no_midstates = &[];
+            store.insert_external(task, geometry, &proofs, no_midstates, Some(&location))
         };
         self.context.blocking(import).await?
     }

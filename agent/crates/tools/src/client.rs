@@ -1,8 +1,9 @@
 //! Simulates a container runtime: pulls an image as docker does, directly or through an agent, and
 //! verifies every digest. The demo, the tests and `darter node configure` use it.
 //!
-//! It fetches the manifest by tag, the configuration, and then three layers at a time. Bodies are
-//! hashed and discarded. Unlike a runtime it never retries, so that the first failure is visible.
+//! It fetches the manifest by tag, the image's configuration, and then three layers at a time.
+//! Bodies are hashed and discarded. Unlike a runtime it never retries, so that the first failure is
+//! visible.
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -91,7 +92,7 @@ pub struct RegistryClient {
     pub credentials: Option<BasicCredentials>,
 }
 
-/// The progress of a pull, shared with the code that displays it.
+/// The progress of an image pull, shared with the code that displays it.
 #[derive(Debug, Default)]
 pub struct TransferProgress {
     expected_bytes: AtomicU64,
@@ -99,7 +100,7 @@ pub struct TransferProgress {
 }
 
 impl TransferProgress {
-    /// Returns the total blob size from the manifest, or 0 before it arrives.
+    /// Returns the total blob size from the manifest, or 0 before the manifest arrives.
     #[must_use]
     pub fn expected_bytes(&self) -> u64 {
         self.expected_bytes.load(Ordering::Relaxed)
@@ -125,13 +126,13 @@ impl TransferProgress {
 pub struct PulledImage {
     /// The number of verified blobs, including the configuration.
     pub digests_checked: usize,
-    /// Their total size.
+    /// The total size of those blobs.
     pub blob_bytes: u64,
     /// The time from the first connection to the last byte.
     pub elapsed: Duration,
 }
 
-/// A failed pull. The error is opaque, because no caller acts on the cause.
+/// A failed pull or request. The error is opaque, because no caller acts on the cause.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct ImagePullError(#[from] anyhow::Error);
@@ -164,7 +165,7 @@ impl RegistryClient {
         }
     }
 
-    /// Pulls `repository:tag` and reports progress to `transfer`.
+    /// Pulls `repository:tag` and updates `progress` as bytes arrive.
     ///
     /// # Errors
     /// Returns the first error and drops the other downloads.
@@ -172,16 +173,16 @@ impl RegistryClient {
         &self,
         repository: &str,
         tag: &str,
-        transfer: &TransferProgress,
+        progress: &TransferProgress,
     ) -> Result<PulledImage, ImagePullError> {
         let started = Instant::now();
         let (config, layers) = self.fetch_manifest(repository, tag).await?;
         let blob_bytes = config.bytes + layers.iter().map(|layer| layer.bytes).sum::<u64>();
-        transfer.set_expected(blob_bytes);
-        self.fetch_blob(repository, &config, transfer).await?;
+        progress.set_expected(blob_bytes);
+        self.fetch_blob(repository, &config, progress).await?;
         let fetches: Vec<_> = layers
             .iter()
-            .map(|layer| self.fetch_blob(repository, layer, transfer))
+            .map(|layer| self.fetch_blob(repository, layer, progress))
             .collect();
         stream::iter(fetches)
             .buffer_unordered(LAYERS_AT_ONCE)
@@ -206,7 +207,7 @@ impl RegistryClient {
     ) -> Result<Response<Bytes>, ImagePullError> {
         let mut response = self.send_request(method, path, headers).await?;
         let mut body = BytesMut::new();
-        while let Some(bytes) = next_bytes(&mut response, path).await? {
+        while let Some(bytes) = next_chunk(&mut response, path).await? {
             if body.len() + bytes.len() > SMALL_BODY_BYTES_MAX {
                 return Err(
                     anyhow::anyhow!("{path} is larger than {SMALL_BODY_BYTES_MAX} bytes").into(),
@@ -225,22 +226,22 @@ impl RegistryClient {
     ) -> anyhow::Result<(ListedBlob, Vec<ListedBlob>)> {
         let path = format!("/v2/{repository}/manifests/{tag}");
         let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(MANIFEST_TYPE))]);
-        let reply = self.request(Method::GET, &path, headers).await?;
-        if reply.status() != StatusCode::OK {
-            bail!("{path} was answered {}", reply.status());
+        let response = self.request(Method::GET, &path, headers).await?;
+        if response.status() != StatusCode::OK {
+            bail!("{path} was answered {}", response.status());
         }
-        let digest = sha256(reply.body());
-        let declared = reply
+        let digest = sha256(response.body());
+        let declared_digest = response
             .headers()
             .get("docker-content-digest")
             .and_then(|value| value.to_str().ok());
-        if declared != Some(digest.to_string().as_str()) {
+        if declared_digest != Some(digest.to_string().as_str()) {
             bail!(
                 "the manifest is wrong: it is {digest}, not {}",
-                declared.unwrap_or("named in the head")
+                declared_digest.unwrap_or("named in the head")
             );
         }
-        let manifest = Manifest::parse(reply.body()).context("the manifest is wrong")?;
+        let manifest = Manifest::parse(response.body()).context("the manifest is wrong")?;
         let listed_blob = |blob: &ManifestEntry| {
             let digest = blob
                 .digest
@@ -263,26 +264,26 @@ impl RegistryClient {
     async fn fetch_blob(
         &self,
         repository: &str,
-        wanted: &ListedBlob,
-        transfer: &TransferProgress,
+        blob: &ListedBlob,
+        progress: &TransferProgress,
     ) -> anyhow::Result<()> {
-        let path = format!("/v2/{repository}/blobs/{}", wanted.digest);
+        let path = format!("/v2/{repository}/blobs/{}", blob.digest);
         let mut response = self
             .send_request(Method::GET, &path, HeaderMap::new())
             .await?;
         if response.status() != StatusCode::OK {
             bail!("{path} was answered {}", response.status());
         }
-        let mut hash = DigestHasher::for_digest(&wanted.digest);
+        let mut hasher = DigestHasher::for_digest(&blob.digest);
         let mut received_bytes = 0;
-        while let Some(bytes) = next_bytes(&mut response, &path).await? {
-            hash.update(&bytes);
+        while let Some(bytes) = next_chunk(&mut response, &path).await? {
+            hasher.update(&bytes);
             received_bytes += bytes.len() as u64;
-            transfer.add(bytes.len() as u64);
+            progress.add(bytes.len() as u64);
         }
-        let got = hash.finish();
-        if got != wanted.digest || received_bytes != wanted.bytes {
-            let digest = wanted.digest;
+        let got = hasher.finish();
+        if got != blob.digest || received_bytes != blob.bytes {
+            let digest = blob.digest;
             bail!("{digest} came with {received_bytes} bytes that hash to {got}");
         }
         Ok(())
@@ -299,9 +300,9 @@ impl RegistryClient {
             Ok(address) => format!("[{address}]:{}", self.port),
             Err(_) => format!("{}:{}", self.host, self.port),
         };
-        // A request to a plain HTTP proxy uses the absolute URL.
-        let is_absolute_form = self.proxy.is_some() && self.tls.is_none();
-        let uri = if is_absolute_form {
+        // A plain HTTP request through a proxy has the absolute URL as its target.
+        let needs_absolute_url = self.proxy.is_some() && self.tls.is_none();
+        let uri = if needs_absolute_url {
             format!("http://{authority}{path}")
         } else {
             path.to_owned()
@@ -326,7 +327,7 @@ impl RegistryClient {
 }
 
 /// Returns the next chunk of a body, or `None` at its end.
-async fn next_bytes(
+async fn next_chunk(
     response: &mut Response<Incoming>,
     path: &str,
 ) -> anyhow::Result<Option<Bytes>> {

@@ -21,15 +21,15 @@ pub struct TokenClaims {
 }
 
 impl TokenClaims {
-    /// Returns the claims of a request's token, if it has a readable one.
+    /// Returns the claims of a request's token, if it is a JSON web token.
     #[must_use]
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        let claims = bearer_token(headers)?.split('.').nth(1)?;
-        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
+        let payload = bearer_token(headers)?.split('.').nth(1)?;
+        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
     }
 }
 
-/// Returns the text after the scheme, if `authorization` has this scheme.
+/// Returns the text after the authentication scheme in `authorization`, if that scheme is `scheme`.
 fn strip_scheme<'a>(authorization: &'a HeaderValue, scheme: &str) -> Option<&'a str> {
     let (sent_scheme, value) = authorization.to_str().ok()?.split_once(' ')?;
     sent_scheme
@@ -59,12 +59,13 @@ pub(crate) fn parse_basic(authorization: &HeaderValue) -> Option<(String, String
     Some((name.to_owned(), password.to_owned()))
 }
 
-/// Returns the remaining lifetime of a client's token, if it is readable.
+/// Returns the remaining lifetime of a client's token, if it is a JSON web token with an expiry
+/// time.
 #[must_use]
 pub fn token_expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
-    let expiry = Duration::from_secs(TokenClaims::from_headers(headers)?.exp?);
-    let end = UNIX_EPOCH.checked_add(expiry)?;
-    Some(end.duration_since(now).unwrap_or_default())
+    let expiry_since_epoch = Duration::from_secs(TokenClaims::from_headers(headers)?.exp?);
+    let expires_at = UNIX_EPOCH.checked_add(expiry_since_epoch)?;
+    Some(expires_at.duration_since(now).unwrap_or_default())
 }
 
 /// Returns the user that a client's password or token belongs to.
@@ -95,19 +96,19 @@ mod tests {
                 URL_SAFE_NO_PAD.encode(claims)
             ))
         };
-        let remaining = |headers: &HeaderMap| {
+        let remaining_secs = |headers: &HeaderMap| {
             token_expires_in(headers, now).map(|remaining| remaining.as_secs())
         };
-        assert_eq!(remaining(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
-        assert_eq!(remaining(&token(r#"{"exp":900}"#)), Some(0));
-        for opaque in [
+        assert_eq!(remaining_secs(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
+        assert_eq!(remaining_secs(&token(r#"{"exp":900}"#)), Some(0));
+        for without_valid_expiry in [
             token("{}"),
             token(r#"{"exp":-1}"#),
             headers("Bearer opaque"),
             headers("Basic YTpi"),
         ] {
-            assert_eq!(remaining(&opaque), None);
+            assert_eq!(remaining_secs(&without_valid_expiry), None);
         }
-        assert_eq!(remaining(&HeaderMap::new()), None);
+        assert_eq!(remaining_secs(&HeaderMap::new()), None);
     }
 }

@@ -2,8 +2,8 @@
 //! credentials.
 //!
 //! A token stays valid after its password has been revoked. A container runtime therefore uses a
-//! token only for the pull that it was fetched for, and so does a session. In this module, *pull*
-//! is short for an image pull: a client's series of requests for one image.
+//! token only for the pull that it was fetched for, and so does a sign-in session. In this module,
+//! *pull* is short for an image pull: a client's series of requests for one image.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use crate::auth::Secret;
 
-/// A pull without a request for this long is over. The proxy's grants for it have expired by then.
+/// A pull is over once it has had no open request for this long. The grants that the proxy has
+/// cached for the pull have expired by then.
 const PULL_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// An `Authorization` that a registry has accepted.
@@ -24,13 +25,14 @@ pub(crate) enum AcceptedAuthorization {
     /// A token from the registry's token service.
     Token {
         token: Secret,
-        /// When the agent asked for it. The token proves the credentials as of that time.
+        /// When the agent asked for the token. The token shows that the credentials were valid at
+        /// that time.
         requested_at: Instant,
     },
 }
 
-/// When the last request of a pull ended, or `None` if none has ended yet. Each open request holds
-/// a reference to it, so the reference count shows whether any is open.
+/// When the last request of a pull ended, or `None` if none has ended yet. The guard of each open
+/// request has a clone of this `Arc`, so the reference count shows whether any request is open.
 type LastRequestEnd = Arc<Mutex<Option<Instant>>>;
 
 #[derive(Default)]
@@ -40,7 +42,7 @@ pub(crate) struct SignInSession {
 }
 
 /// Marks one request of a pull as open. While a guard exists, the pull counts as running, and its
-/// session keeps the token.
+/// sign-in session does not forget the token.
 pub struct ImagePullGuard(LastRequestEnd);
 
 impl AcceptedAuthorization {
@@ -52,7 +54,8 @@ impl AcceptedAuthorization {
 }
 
 impl SignInSession {
-    /// Adds a request to the running pull. If none is running, a new one begins without a token.
+    /// Adds a request to the running pull. If no pull is running, a new pull begins without a
+    /// token.
     pub(crate) fn join_image_pull(&mut self, now: Instant) -> ImagePullGuard {
         let has_open_request = Arc::strong_count(&self.last_request_end) > 1;
         let last_request_end = *lock(&self.last_request_end);
@@ -86,17 +89,17 @@ mod tests {
             token: secret,
             requested_at: now,
         };
-        for (accepted, is_request_open, idle, is_kept) in [
+        for (accepted, is_request_open, idle, is_remembered) in [
             (&token, false, PULL_IDLE_MAX / 2, true),
             (&token, false, PULL_IDLE_MAX, false),
             (&token, true, PULL_IDLE_MAX, true),
             (&password, false, PULL_IDLE_MAX, true),
         ] {
             let mut session = SignInSession::default();
-            let _request = is_request_open.then_some(session.join_image_pull(now));
+            let _open_request_guard = is_request_open.then_some(session.join_image_pull(now));
             session.accepted = Some(accepted.clone());
             session.join_image_pull(now + idle);
-            assert_eq!(session.accepted.is_some(), is_kept, "{accepted:?} {idle:?}");
+            assert_eq!(session.accepted.is_some(), is_remembered, "{accepted:?} {idle:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The actual destination of a request: its URL, parsed once, with the registry's setting
-//! `insecure_http` applied, which turns HTTPS into plain HTTP.
+//! The actual destination of a request: its URL, parsed once. If the operator has set
+//! `insecure_http` for a registry, that registry's HTTPS URLs become plain HTTP.
 
 use darter_common::host::HostPattern;
 use darter_common::server::Server;
@@ -9,8 +9,7 @@ use http::{StatusCode, Uri};
 use crate::dial::tls::PrivateCa;
 use crate::dial::{authority, canonical_host};
 
-/// Maximum number of redirects (security rule S25). Registries use one, or two behind a global load
-/// balancer.
+/// Maximum number of redirects. Registries use one, or two behind a global load balancer.
 pub(crate) const REDIRECTS_MAX: usize = 5;
 
 /// Maximum length of a redirect URL. Signed URLs of S3 and similar stores take about 2 KiB.
@@ -19,16 +18,16 @@ const URL_BYTES_MAX: usize = 16 * 1024;
 /// An unusable URL. Nothing was sent, and a retry will not help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
-    /// It is not absolute, or its host or port is invalid.
+    /// The URL is not absolute, or its host or port is invalid.
     #[error("the URL names no host")]
     NoHost,
-    /// It is neither http nor https.
+    /// The scheme is neither http nor https.
     #[error("the URL is neither http nor https")]
     Scheme,
-    /// It holds a user name or a password.
+    /// The URL contains a user name or a password.
     #[error("the URL holds credentials")]
     UserInfo,
-    /// It is malformed or too long.
+    /// The URL is malformed or too long.
     #[error("the URL is malformed")]
     Malformed,
 }
@@ -42,8 +41,8 @@ pub(super) struct UpstreamTarget {
     pub(super) server: Server,
     /// Whether the host is configured for plain HTTP.
     pub(super) is_configured_for_http: bool,
-    /// The private CA of the registry that has led here, by a redirect or by naming its token
-    /// service. It is trusted for this host too.
+    /// The private CA of the registry that has sent the agent to this URL, by a redirect or by
+    /// naming its token service. That CA is trusted for this URL's host too.
     pub(super) inherited_ca: Option<PrivateCa>,
     /// Whether a signature covers the request's headers, so that they are sent unchanged (see
     /// [`VerbatimHeaders`](crate::VerbatimHeaders)).
@@ -51,59 +50,62 @@ pub(super) struct UpstreamTarget {
 }
 
 impl UpstreamTarget {
-    /// Parses `url`. The registries in `insecure` use plain HTTP regardless of the URL's scheme.
-    pub(super) fn new(url: &Uri, insecure: &[HostPattern]) -> Result<Self, TargetError> {
+    /// Parses `url`. The registries in `insecure_hosts` use plain HTTP regardless of the URL's
+    /// scheme.
+    pub(super) fn new(url: &Uri, insecure_hosts: &[HostPattern]) -> Result<Self, TargetError> {
         let authority = url.authority().ok_or(TargetError::NoHost)?;
         if authority.as_str().contains('@') {
             return Err(TargetError::UserInfo);
         }
-        let mut https = match url.scheme() {
+        let mut is_https = match url.scheme() {
             Some(scheme) if *scheme == Scheme::HTTPS => true,
             Some(scheme) if *scheme == Scheme::HTTP => false,
             _ => return Err(TargetError::Scheme),
         };
         let host = canonical_host(authority.host());
         let explicit_port = authority.port_u16();
-        // `port_u16` also returns `None` for an invalid port, which must not become the default.
+        // `port_u16` also returns `None` for an invalid port, which must not be replaced by the
+        // default port.
         let after_host = authority.as_str().strip_prefix(authority.host());
         let has_port = !matches!(after_host, Some("" | ":"));
         if host.is_empty() || (has_port && explicit_port.is_none()) {
             return Err(TargetError::NoHost);
         }
-        let requested_port = explicit_port.unwrap_or(if https { 443 } else { 80 });
-        let pattern = insecure
+        let requested_port = explicit_port.unwrap_or(if is_https { 443 } else { 80 });
+        let insecure_pattern = insecure_hosts
             .iter()
             .find(|pattern| pattern.matches(&host, requested_port));
         let mut port = requested_port;
-        if https && let Some(pattern) = pattern {
-            https = false;
+        if is_https && let Some(pattern) = insecure_pattern {
+            is_https = false;
             port = explicit_port.or(pattern.host.port).unwrap_or(80);
         }
-        let uri = Self::compose(url, https, &host, port).ok_or(TargetError::Malformed)?;
+        let uri = Self::compose(url, is_https, &host, port).ok_or(TargetError::Malformed)?;
         Ok(Self {
             server: Server::from_url(&uri).map_err(|_| TargetError::NoHost)?,
             uri,
-            is_configured_for_http: pattern.is_some(),
+            is_configured_for_http: insecure_pattern.is_some(),
             inherited_ca: None,
             is_verbatim: false,
         })
     }
 
     /// Returns `url` with this scheme, host and port. A default port is left out.
-    fn compose(url: &Uri, https: bool, host: &str, port: u16) -> Option<Uri> {
+    fn compose(url: &Uri, is_https: bool, host: &str, port: u16) -> Option<Uri> {
         let authority = authority(host, port);
-        let standard = if https { ":443" } else { ":80" };
+        let default_port_suffix = if is_https { ":443" } else { ":80" };
         let path = url.path_and_query().map_or("/", PathAndQuery::as_str);
         Uri::builder()
-            .scheme(if https { Scheme::HTTPS } else { Scheme::HTTP })
-            .authority(authority.strip_suffix(standard).unwrap_or(&authority))
+            .scheme(if is_https { Scheme::HTTPS } else { Scheme::HTTP })
+            .authority(authority.strip_suffix(default_port_suffix).unwrap_or(&authority))
             .path_and_query(path)
             .build()
             .ok()
     }
 }
 
-/// Resolves `location` against `base` (RFC 3986, 5.2). Dot segments are left to the server.
+/// Resolves `location` against `base` (RFC 3986, 5.2). The path segments `.` and `..` stay in the
+/// result, for the server to resolve.
 ///
 /// # Errors
 /// If the result is not a URL, or `location` is too long.
@@ -154,11 +156,11 @@ mod tests {
 
     #[test]
     fn insecure_http_decides_the_scheme_and_the_port() {
-        let insecure: Vec<HostPattern> =
+        let insecure_hosts: Vec<HostPattern> =
             ["10.0.0.1:5000", "lan.example.org", "odd.example.org:443"]
                 .map(|host| host.parse().unwrap())
                 .into();
-        for (url, uri, origin) in [
+        for (url, expected_uri, expected_server) in [
             (
                 "https://a.example.org/v2/",
                 "https://a.example.org/v2/",
@@ -205,9 +207,9 @@ mod tests {
                 "https://[2001:db8::1]:5000",
             ),
         ] {
-            let target = UpstreamTarget::new(&url.parse().unwrap(), &insecure).unwrap();
-            assert_eq!(target.uri.to_string(), uri);
-            assert_eq!(target.server.to_string(), origin);
+            let target = UpstreamTarget::new(&url.parse().unwrap(), &insecure_hosts).unwrap();
+            assert_eq!(target.uri.to_string(), expected_uri);
+            assert_eq!(target.server.to_string(), expected_server);
         }
         for (url, error) in [
             ("/v2/", TargetError::NoHost),
@@ -216,7 +218,7 @@ mod tests {
             ("https://user:secret@a/", TargetError::UserInfo),
         ] {
             assert_eq!(
-                UpstreamTarget::new(&url.parse().unwrap(), &insecure).err(),
+                UpstreamTarget::new(&url.parse().unwrap(), &insecure_hosts).err(),
                 Some(error),
                 "{url}"
             );

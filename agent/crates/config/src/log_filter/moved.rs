@@ -1,10 +1,10 @@
 //! Maps the module paths that earlier releases log under to the current paths.
 //!
-//! A filter names modules, so an operator's filter must select the same lines after a module has
-//! moved.
+//! A log filter names modules, so an operator's filter must select the same lines after a module
+//! has moved.
 
 /// For each moved module that logs: its path in an earlier release, and its current path. The first
-/// match wins, so a module precedes its parent.
+/// match wins, so a module must be listed before its parent.
 const MOVED: &[(&str, &str)] = &[
     (
         "darter_agent::admin::setbacks",
@@ -69,20 +69,20 @@ const MOVED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Returns the current paths of the moved modules that a filter for `module` selects in earlier
-/// releases. Paths that the filter already matches are left out.
+/// Finds the moved modules that a filter for `module` selects in earlier releases, and returns
+/// their current paths. Current paths that the filter matches anyway are left out.
 pub(super) fn current_paths(module: &str) -> Vec<String> {
     // The filter names a moved module, or one inside it.
-    let renamed = MOVED.iter().find_map(|(released, current)| {
-        let rest = module.strip_prefix(released)?;
+    let moved_module = MOVED.iter().find_map(|(earlier, current)| {
+        let rest = module.strip_prefix(earlier)?;
         (rest.is_empty() || rest.starts_with("::")).then(|| format!("{current}{rest}"))
     });
     // The filter names a parent of moved modules. Filters match by prefix.
-    let children = MOVED
+    let moved_children = MOVED
         .iter()
-        .filter(|(released, _)| released.starts_with(module) && *released != module)
+        .filter(|(earlier, _)| earlier.starts_with(module) && *earlier != module)
         .map(|(_, current)| (*current).to_owned());
-    let mut paths: Vec<_> = renamed.into_iter().chain(children).collect();
+    let mut paths: Vec<_> = moved_module.into_iter().chain(moved_children).collect();
     paths.retain(|path| !path.starts_with(module));
     paths.dedup();
     paths

@@ -13,9 +13,9 @@ use super::names::TaskNames;
 use super::parts::whole_or_part_tasks;
 use super::pulls::{PullContext, Pulls};
 
-/// Logs, traces and records the end of a pull. A file that is pulled in slices with a task each
-/// (*parts*, or *segments* if its length is unknown) gets one such report for all of their pulls.
-/// Such a file has no `snapshot`.
+/// Logs and traces the end of a pull, and adds it to the history. A file in parts or segments is
+/// reported once for the pulls of all of them, and without a `snapshot`. A snapshot has the map of
+/// pieces that the status page shows.
 pub(super) fn report(
     pulls: &Pulls,
     task: &TaskId,
@@ -42,9 +42,8 @@ pub(super) fn report(
     }
     summary.log(task, outcome);
     traces.record_root_span(task, node_key.id(), || summary.to_span());
-    // An excerpt, which is a second task with a blob's bytes in small pieces, only has the short
-    // ranges that clients have read. So its map of pieces on the status page would look like that
-    // of a failed pull.
+    // An excerpt only has the short ranges that clients have read, so its map of pieces would look
+    // like that of a failed pull.
     let snapshot = snapshot.filter(|_| !is_excerpt(task));
     pulls.history.record(summary, snapshot);
 }
@@ -56,7 +55,8 @@ impl Pulls {
         self.history.names()
     }
 
-    /// Returns a task's readable name: its image, or its file if that was pulled recently.
+    /// Returns a task's readable name: that of its image, or else the repository or file name from
+    /// its last recent pull.
     #[must_use]
     pub fn readable_task_name(&self, task: &TaskId) -> Option<String> {
         self.history
@@ -70,33 +70,34 @@ impl Pulls {
         self.history.snapshots()
     }
 
-    /// Returns the records of recent pulls, newest first.
+    /// Returns the summaries of recent pulls, newest first.
     #[must_use]
     pub fn ended(&self) -> Vec<EndedPull> {
         self.history.summaries()
     }
 
-    /// Returns the records that the running pulls would have if they ended now. Their `bytes` is 0.
-    /// Only pulls that `snapshots` reports are included.
+    /// Returns the summaries that the running pulls would have if they ended now. Their `bytes` is
+    /// 0. Pulls of a single piece are left out, and so are others if the node is busy or runs very
+    /// many.
     pub async fn summaries_of_running(&self) -> Vec<EndedPull> {
         let mut snapshots = self.running.snapshots().await;
-        // The pull of each part of a file has the counts of all parts, so one snapshot per file is
-        // enough.
-        let mut files = BTreeSet::new();
-        snapshots.retain(|pull| !pull.is_slice_of_file || files.insert(pull.name.clone()));
-        let record = |pull: PullSnapshot| EndedPull {
-            task: pull.task,
-            short_name: pull.short_name,
-            name: pull.name,
-            // `pull.ms` covers only the current part of a file, while the waits cover all its
-            // parts.
-            duration_ms: pull.ms.max(pull.waits.total_ms()),
-            from_peers: pull.from_peers,
-            from_upstream: pull.from_upstream,
-            waited_ms: pull.waits,
+        // The snapshot of a part or segment has the byte counts of the whole file, so one snapshot
+        // per file is enough.
+        let mut seen_files = BTreeSet::new();
+        snapshots.retain(|snapshot| !snapshot.is_slice_of_file || seen_files.insert(snapshot.name.clone()));
+        let to_summary = |snapshot: PullSnapshot| EndedPull {
+            task: snapshot.task,
+            short_name: snapshot.short_name,
+            name: snapshot.name,
+            // `snapshot.ms`, the elapsed time, covers only the current part of a file, while the
+            // waits cover all its parts.
+            duration_ms: snapshot.ms.max(snapshot.waits.total_ms()),
+            from_peers: snapshot.from_peers,
+            from_upstream: snapshot.from_upstream,
+            waited_ms: snapshot.waits,
             ..EndedPull::ending_now()
         };
-        snapshots.into_iter().map(record).collect()
+        snapshots.into_iter().map(to_summary).collect()
     }
 
     /// Returns the bytes that a task's current or last pull has received.
@@ -114,22 +115,22 @@ impl Pulls {
         self.reads.recent_read_in_parts(task)
     }
 
-    /// Returns whether the cache has all of a blob or file. Waits for the running pulls of it or of
-    /// its parts to end.
+    /// Returns whether the cache has all of a blob or file. First waits for any running pull of
+    /// `task` or of its parts to end.
     pub async fn is_cached_after_pulls_end(&self, task: TaskId, length: u64) -> bool {
         if self.is_complete_after_pull(&task).await {
             return true;
         }
-        for (part, _) in whole_or_part_tasks(task, length, self.sizes()) {
-            if !self.is_complete_after_pull(&part).await {
+        for (whole_or_part, _length) in whole_or_part_tasks(task, length, self.sizes()) {
+            if !self.is_complete_after_pull(&whole_or_part).await {
                 return false;
             }
         }
         true
     }
 
-    /// Returns whether a task is complete in the cache. A client may get its last bytes before they
-    /// are stored, so this waits for a pull that is running.
+    /// Returns whether a task is complete in the cache. A client may get the task's last bytes
+    /// before they are stored, so this waits for a pull that is running.
     async fn is_complete_after_pull(&self, task: &TaskId) -> bool {
         if let Some(handle) = self.running.get(task) {
             handle.wait_for_end().await;

@@ -23,14 +23,14 @@ pub(crate) const ENDPOINT: EndpointKind = EndpointKind {
 pub(crate) const PREFIX: &str = "/hf";
 
 /// The host of the public hub.
-const PUBLIC_HOST: &str = "huggingface.co";
+const PUBLIC_HUB_HOST: &str = "huggingface.co";
 
 /// Every token of the public hub begins with this.
 const TOKEN_PREFIX: &str = "hf_";
 
-/// The kinds of repository whose files can be read with an ordinary GET. The files of the hub's
-/// buckets need Xet, the hub's chunk-based protocol.
-const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
+/// The kinds of repository whose files can be read with an ordinary GET. The hub also has buckets,
+/// a kind of object storage, whose files need Xet, the hub's chunk-based protocol.
+const REPOSITORY_KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 
 /// Parses a request to the hub. The hub's adapter handles every path.
 fn parse(hub: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, Refusal> {
@@ -44,7 +44,7 @@ fn parse(hub: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, Re
 }
 
 pub(super) fn is_public_hub(hub: &Endpoint) -> bool {
-    hub.server.host() == PUBLIC_HOST
+    hub.server.host() == PUBLIC_HUB_HOST
 }
 
 /// Returns whether `url` is a file of a repository on the hub, as in `/org/model/resolve/main/a`. A
@@ -60,12 +60,12 @@ pub(crate) fn is_file(hub: &Endpoint, url: &Uri) -> bool {
     })
 }
 
-/// Returns whether `url` is a call of the API about a repository.
+/// Returns whether `url` is a call of the hub's API about a repository.
 pub(super) fn is_repository_api_url(hub: &Endpoint, url: &Uri) -> bool {
-    let call = hub
+    let kind_and_rest = hub
         .relative_path(url)
         .and_then(|path| path.strip_prefix("/api/")?.split_once('/'));
-    call.is_some_and(|(kind, rest)| KINDS.contains(&kind) && !rest.is_empty())
+    kind_and_rest.is_some_and(|(kind, rest)| REPOSITORY_KINDS.contains(&kind) && !rest.is_empty())
 }
 
 /// Returns whether `url` lists the files of a repository.
@@ -74,20 +74,22 @@ pub(super) fn is_file_listing_url(hub: &Endpoint, url: &Uri) -> bool {
     is_repository_api_url(hub, url) && hub.relative_path(url).is_some_and(is_listing_call)
 }
 
-/// Returns the URL of a call of the API about `repository`, which is a path as in a file's URL.
-/// `query` includes its question mark.
-pub(super) fn api_url(hub: &Endpoint, repository: &str, call: &str, query: &str) -> Option<Uri> {
-    let name = repository.strip_prefix(hub.base_path())?;
-    // A model's path has no kind (`/org/name`), and all others have one (`/datasets/org/name`).
-    let has_kind = KINDS.contains(&name.split('/').nth(1)?) && name.matches('/').count() > 1;
+/// Returns the URL of the API call `call`, such as `tree/main`, about a repository.
+/// `repository_path` is the part of a file's URL path before `/resolve/`. `query` includes its
+/// question mark.
+pub(super) fn api_url(hub: &Endpoint, repository_path: &str, call: &str, query: &str) -> Option<Uri> {
+    let name = repository_path.strip_prefix(hub.base_path())?;
+    // A model's path has no kind (`/org/name`), and all others have one (`/datasets/org/name`). The
+    // API's paths always have one.
+    let has_kind = REPOSITORY_KINDS.contains(&name.split('/').nth(1)?) && name.matches('/').count() > 1;
     let kind = if has_kind { "" } else { "/models" };
     hub.upstream_url(&format!("/api{kind}{name}/{call}"), query)
         .ok()
 }
 
-/// Returns whether the client sends the public hub Basic credentials whose password is not one of
-/// its tokens. Clients take such credentials from `.netrc` by the agent's host name. They are meant
-/// for the Python package index, which the agent serves under the same host name.
+/// Returns whether the client sends the public hub Basic credentials whose password is not a token
+/// of that hub. Clients find such credentials in `.netrc` under the agent's host name. They are
+/// meant for the Python package index, which the agent serves under the same host name.
 fn has_package_index_credentials(hub: &Endpoint, headers: &HeaderMap) -> bool {
     is_public_hub(hub)
         && user_and_password(headers)
@@ -111,7 +113,7 @@ mod tests {
                 is_url_configured: true,
             };
             let hub = Endpoint::new(PREFIX, &settings).unwrap();
-            for (path, is_file, is_list) in [
+            for (path, is_file, is_listing) in [
                 ("/org/model/resolve/main/api/tree/x.json", true, false),
                 ("/datasets/org/set/resolve/refs%2Fpr%2F1/a", true, false),
                 ("/api/models/org/model/tree/main", false, true),
@@ -123,7 +125,7 @@ mod tests {
                 let url: Uri = format!("{base}{path}").parse().unwrap();
                 assert_eq!(
                     (super::is_file(&hub, &url), is_file_listing_url(&hub, &url)),
-                    (is_file, is_list),
+                    (is_file, is_listing),
                     "{url}"
                 );
             }

@@ -1,5 +1,6 @@
 //! The registry settings in containerd's configuration and its imports, and the edit that sets
-//! `config_path`.
+//! `config_path`. That setting names the directory in which containerd looks for each registry's
+//! `hosts.toml`.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -12,10 +13,11 @@ use crate::problem::Problem;
 use crate::read::parse_toml;
 use crate::root::FsRoot;
 
-/// The main configuration file of the host's own containerd.
+/// The main configuration file of the host's own containerd, as opposed to one that a Kubernetes
+/// distribution such as k3s brings along.
 pub(super) const MAIN_CONFIG_FILE: &str = "/etc/containerd/config.toml";
 
-/// The registry directory that containerd's documentation uses.
+/// The value of `config_path` that containerd's documentation uses.
 pub(super) const CERTS_DIR: &str = "/etc/containerd/certs.d";
 
 /// The command that restarts the host's own containerd.
@@ -50,25 +52,25 @@ pub(super) struct ContainerdSettings {
     files: Vec<ConfigFile>,
     /// The output of `containerd config dump`, which is containerd's own merge of the files. It is
     /// `None` if that command was not run, has failed, or shows no registry settings.
-    merged: Option<ConfigFile>,
+    dump: Option<ConfigFile>,
 }
 
 impl ContainerdSettings {
     /// Reads files and their imports in containerd's order.
     pub(super) fn read(root: &FsRoot, files: &[PathBuf]) -> anyhow::Result<Self> {
         let mut pending = files.to_vec();
-        let mut known = BTreeSet::new();
-        let mut read = Vec::new();
+        let mut seen_paths = BTreeSet::new();
+        let mut parsed_files = Vec::new();
         while let Some(path) = pending.first().cloned() {
             pending.remove(0);
-            if known.len() == FILES_MAX || !known.insert(path.clone()) {
+            if seen_paths.len() == FILES_MAX || !seen_paths.insert(path.clone()) {
                 continue;
             }
             let Some(text) = root.read(&path)? else {
                 continue;
             };
-            // This parse only serves to fail with an error that names the file. The next one keeps
-            // the positions of values.
+            // This parse only serves to fail with an error that names the file. The parse below is
+            // the one that is used, since it records the positions of values in the text.
             parse_toml(&path, Some(&text))?;
             let document = Document::parse(text.clone())?;
             for import in document
@@ -82,7 +84,7 @@ impl ContainerdSettings {
                     .join(import.as_str().unwrap_or_default());
                 pending.extend(root.files_matching_glob(&without_parent_components(&import))?);
             }
-            read.push(ConfigFile {
+            parsed_files.push(ConfigFile {
                 path,
                 text,
                 document,
@@ -90,22 +92,21 @@ impl ContainerdSettings {
             });
         }
         Ok(Self {
-            files: read,
-            merged: None,
+            files: parsed_files,
+            dump: None,
         })
     }
 
     /// Takes the values from the output of `containerd config dump`. The files are still needed to
-    /// tell the operator what to edit. `path` is the main configuration file, which is named for a
-    /// value that no file sets.
-    pub(super) fn with_dump(mut self, path: &Path, text: String) -> Self {
-        let merged = Document::parse(text.clone()).map(|document| ConfigFile {
-            path: path.to_owned(),
+    /// tell the operator what to edit. A value that no file sets is attributed to `main_file`.
+    pub(super) fn with_dump(mut self, main_file: &Path, text: String) -> Self {
+        let dump = Document::parse(text.clone()).map(|document| ConfigFile {
+            path: main_file.to_owned(),
             text,
             document,
             is_for_containerd_1: false,
         });
-        self.merged = merged.ok().filter(|merged| merged.registry().is_some());
+        self.dump = dump.ok().filter(|dump| dump.registry().is_some());
         self
     }
 
@@ -116,12 +117,12 @@ impl ContainerdSettings {
         for file in &mut self.files {
             file.is_for_containerd_1 = true;
         }
-        let last = self
+        let last_configuring_index = self
             .files
             .iter()
-            .rposition(|file| file.settings().is_some());
+            .rposition(|file| file.plugin_settings().is_some());
         let applies =
-            |(index, file): &(usize, ConfigFile)| Some(*index) == last || file.settings().is_none();
+            |(index, file): &(usize, ConfigFile)| Some(*index) == last_configuring_index || file.plugin_settings().is_none();
         Self {
             files: self
                 .files
@@ -130,7 +131,7 @@ impl ContainerdSettings {
                 .filter(applies)
                 .map(|(_, file)| file)
                 .collect(),
-            merged: self.merged,
+            dump: self.dump,
         }
     }
 
@@ -149,35 +150,37 @@ impl ContainerdSettings {
         paths.rfind(|path| path.starts_with('/'))
     }
 
-    /// Returns the effective `config_path` and the file that sets it. An empty value overrides an
-    /// earlier one, and gives `None`.
+    /// Returns the file that sets `config_path`, and its effective value. An empty value overrides
+    /// an earlier one, and gives `None`.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
-        self.effective(|file| file.registry()?.get("config_path")?.as_str())
+        self.effective_setting(|file| file.registry()?.get("config_path")?.as_str())
             .filter(|(_, path)| !path.is_empty())
     }
 
-    /// Returns the snapshotter of Kubernetes pulls and the file that selects it.
+    /// Returns the file that selects the snapshotter for Kubernetes' pulls, and that snapshotter's
+    /// name.
     pub(super) fn snapshotter(&self) -> Option<(&Path, &str)> {
-        self.effective(|file| {
-            let settings = file.settings()?;
+        self.effective_setting(|file| {
+            let settings = file.plugin_settings()?;
             let table = settings.get("containerd").unwrap_or(settings);
             table.get("snapshotter")?.as_str()
         })
     }
 
-    /// Returns a setting's value, and the last file that has the setting.
-    fn effective<'a>(
+    /// Returns the last file that has the setting that `get` reads, and the setting's effective
+    /// value.
+    fn effective_setting<'a>(
         &'a self,
         get: impl Fn(&'a ConfigFile) -> Option<&'a str>,
     ) -> Option<(&'a Path, &'a str)> {
         let file_and_value = |file: &'a ConfigFile| Some((file.path.as_path(), get(file)?));
-        let last = self.files.iter().rev().find_map(file_and_value);
-        let Some(merged) = &self.merged else {
-            return last;
+        let last_in_files = self.files.iter().rev().find_map(file_and_value);
+        let Some(dump) = &self.dump else {
+            return last_in_files;
         };
         // The dump has the effective value, but does not say which file sets it.
-        let (main_file, value) = file_and_value(merged)?;
-        let file = last.map_or(main_file, |(file, _)| file);
+        let (main_file, value) = file_and_value(dump)?;
+        let file = last_in_files.map_or(main_file, |(file, _)| file);
         Some((file, value))
     }
 
@@ -194,10 +197,10 @@ impl ContainerdSettings {
         configs.filter_map(|(host, config)| Some((host, config.get("tls")?)))
     }
 
-    /// Returns the entries of the table `registry.KEY` from the dump, or else from all files.
+    /// Returns the entries of the table `registry.<key>` from the dump, or else from all files.
     fn entries(&self, key: &'static str) -> impl Iterator<Item = (&str, &Item)> {
-        let files = match &self.merged {
-            Some(merged) => std::slice::from_ref(merged),
+        let files = match &self.dump {
+            Some(dump) => std::slice::from_ref(dump),
             None => &self.files,
         };
         let tables = files.iter();
@@ -205,7 +208,7 @@ impl ContainerdSettings {
         tables.flat_map(TableLike::iter)
     }
 
-    /// Returns `registry.mirrors` and its file, unless it is empty.
+    /// Returns the last file whose table `registry.mirrors` is not empty, and that table.
     pub(super) fn mirrors(&self) -> Option<(&ConfigFile, &dyn TableLike)> {
         self.files.iter().rev().find_map(|file| {
             let mirrors = file.registry()?.get("mirrors")?.as_table_like()?;
@@ -253,16 +256,16 @@ impl ContainerdSettings {
         config_path_to_be_set: bool,
     ) -> anyhow::Result<()> {
         for (file, registry) in self.registries() {
-            let tables = |key: &str| registry.get(key).and_then(Item::as_table_like);
-            let mirrors = tables("mirrors").is_some_and(|mirrors| !mirrors.is_empty());
-            let tls = tables("configs").is_some_and(|configs| {
+            let table = |key: &str| registry.get(key).and_then(Item::as_table_like);
+            let has_mirrors = table("mirrors").is_some_and(|mirrors| !mirrors.is_empty());
+            let has_tls = table("configs").is_some_and(|configs| {
                 configs
                     .iter()
                     .any(|(_, config)| config.get("tls").is_some())
             });
-            let conflict = if mirrors {
+            let conflict = if has_mirrors {
                 "registry.mirrors"
-            } else if tls && config_path_to_be_set {
+            } else if has_tls && config_path_to_be_set {
                 "tls in registry.configs"
             } else {
                 continue;
@@ -280,13 +283,13 @@ impl ContainerdSettings {
         Ok(())
     }
 
-    /// Returns the edit that makes containerd read `folder` after its next start. `default_file` is
-    /// the file to create if none exists.
+    /// Returns the edit that sets `config_path` to `folder`. `default_file` is the file to create
+    /// if none exists.
     pub(super) fn change_for_config_path(&self, default_file: &Path, folder: &str) -> ConfigChange {
         let file = self
             .files
             .iter()
-            .rfind(|file| file.settings().is_some())
+            .rfind(|file| file.plugin_settings().is_some())
             .or(self.files.first());
         let Some(file) = file.filter(|file| !file.text.trim().is_empty()) else {
             let lines = format!(
@@ -359,13 +362,13 @@ fn without_parent_components(path: &Path) -> PathBuf {
     cleaned
 }
 
-/// An edit of a file: its instructions and its result.
+/// An edit of a file: the instructions for the operator, and the resulting text.
 #[derive(Debug)]
 pub(super) struct ConfigChange {
     pub(super) file: PathBuf,
     pub(super) instructions: String,
-    /// The whole file after the edit. It is the unchanged file if no exact edit was found, and the
-    /// instructions only name the setting.
+    /// The whole file after the edit. If no exact edit was found, this is the unchanged text, and
+    /// the instructions only name the setting.
     pub(super) edited_file_text: String,
 }
 
@@ -379,7 +382,8 @@ impl ConfigFile {
     }
 
     /// Returns the plugin that holds the registry settings in this file. containerd 2 also accepts
-    /// [`PLUGIN_V3`] in a file of version 2, and the nodes of AKS rely on that.
+    /// [`PLUGIN_V3`] in a file of version 2, and the nodes of Azure Kubernetes Service rely on
+    /// that.
     pub(super) fn registry_plugin_name(&self) -> &'static str {
         let has_registry = |plugin: &str| {
             let plugins = self.document.get("plugins");
@@ -394,16 +398,16 @@ impl ConfigFile {
         }
     }
 
-    /// Returns the file's settings for that plugin.
-    fn settings(&self) -> Option<&Item> {
+    /// Returns the file's settings for the plugin that `registry_plugin_name` names.
+    fn plugin_settings(&self) -> Option<&Item> {
         self.document
             .get("plugins")?
             .get(self.registry_plugin_name())
     }
 
-    /// Returns the table `registry` of that plugin.
+    /// Returns the table `registry` in `plugin_settings`.
     fn registry(&self) -> Option<&dyn TableLike> {
-        self.settings()?.get("registry")?.as_table_like()
+        self.plugin_settings()?.get("registry")?.as_table_like()
     }
 
     /// Returns the 1-based line number of a byte offset.
@@ -416,12 +420,12 @@ impl ConfigFile {
             + 1
     }
 
-    /// Replaces the value of an existing setting.
+    /// Returns the edit that replaces the value of an existing `config_path`.
     fn replace_value(&self, folder: &str) -> Option<ConfigChange> {
-        let existing = self.registry()?.get("config_path")?.span()?;
-        let line = self.line_number(existing.start);
+        let value_span = self.registry()?.get("config_path")?.span()?;
+        let line = self.line_number(value_span.start);
         let mut edited_file_text = self.text.clone();
-        edited_file_text.replace_range(existing, &format!("\"{folder}\""));
+        edited_file_text.replace_range(value_span, &format!("\"{folder}\""));
         let instructions = format!(
             "write config_path = \"{folder}\" in line {line} of {}",
             self.path.display()
@@ -433,15 +437,15 @@ impl ConfigFile {
         })
     }
 
-    /// Adds the setting below its table's header.
+    /// Returns the edit that adds `config_path` below the header of the table `registry`.
     fn insert_line(&self, folder: &str) -> Option<ConfigChange> {
         let plugin = self.registry_plugin_name();
-        let head = self.settings()?.get("registry")?;
-        let head = head
+        let registry = self.plugin_settings()?.get("registry")?;
+        let header_span = registry
             .as_table()
             .filter(|table| !table.is_implicit())?
             .span()?;
-        let line = self.line_number(head.start);
+        let line = self.line_number(header_span.start);
         let setting = format!("config_path = \"{folder}\"");
         let mut lines: Vec<&str> = self.text.lines().collect();
         lines.insert(line, &setting);
@@ -457,7 +461,7 @@ impl ConfigFile {
         })
     }
 
-    /// Appends the setting in a new table.
+    /// Returns the edit that appends a new table `registry` with `config_path`.
     fn append_table(&self, folder: &str) -> ConfigChange {
         let plugin = self.registry_plugin_name();
         let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");

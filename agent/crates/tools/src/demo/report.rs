@@ -1,5 +1,8 @@
 //! The demo's results: where each agent's bytes came from, and the checks on those figures.
 //!
+//! The demo pulls an image through each agent twice: *cold*, with all caches empty, and then
+//! *warm*.
+//!
 //! This module does no I/O. The text is for people, and the JSON object is a stable interface.
 
 use std::collections::BTreeMap;
@@ -11,8 +14,8 @@ use serde::Serialize;
 
 use super::table::Table;
 
-/// The most that the registry may send, as a multiple of the image. This is the design target for
-/// nodes with empty caches.
+/// The most that the registry may send during the cold pulls, as a multiple of the image's size.
+/// This is the design target for nodes with empty caches.
 const REGISTRY_OVER_IMAGE_MAX: f64 = 1.02;
 
 /// The most bytes that an aborted response can leave sent but unread. The registry's buffers hold
@@ -23,13 +26,11 @@ const ABORT_LOSS_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct AgentReport {
     pub(super) name: String,
-    /// Blob bytes that it read from the registry, by its own count.
+    /// Blob bytes that the agent read from the registry, by the agent's own count.
     pub(super) registry_bytes: u64,
-    /// Blob bytes received from each peer, by name.
+    /// Blob bytes received from each peer, by the peer's name.
     pub(super) peer_bytes: BTreeMap<String, u64>,
-    /// The first pull, with all caches empty.
     pub(super) cold: PullResult,
-    /// The second pull.
     pub(super) warm: PullResult,
 }
 
@@ -43,7 +44,7 @@ pub(super) struct PullResult {
 
 impl PullResult {
     /// Returns the table's cell for this pull.
-    fn time(&self) -> String {
+    fn table_cell(&self) -> String {
         if self.failure.is_some() {
             "failed".to_owned()
         } else {
@@ -55,7 +56,7 @@ impl PullResult {
 /// The results of the demo, displayed as a table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct DemoReport {
-    /// The agents, in the order of their numbers.
+    /// The agents in order: `agent-1`, `agent-2` and so on.
     pub(super) agents: Vec<AgentReport>,
     /// Bytes of the image's blobs.
     pub(super) image_bytes: u64,
@@ -66,6 +67,14 @@ pub(super) struct DemoReport {
     pub(super) aborted_responses: u64,
     /// Blob body bytes that the registry sent during the warm pulls, by its own count.
     pub(super) warm_registry_bytes: u64,
+}
+
+/// How the table shows the bytes that an agent has received from its peers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PeerColumns {
+    OnePerPeer,
+    /// The total and, in parentheses, the number of peers that have sent any bytes.
+    OneForAll,
 }
 
 /// The stable format of `--json`.
@@ -84,6 +93,7 @@ struct JsonAgent<'a> {
     name: &'a str,
     registry_bytes: u64,
     peer_bytes: u64,
+    /// The duration of the cold pull.
     seconds: f64,
     ok: bool,
 }
@@ -94,8 +104,7 @@ impl AgentReport {
         self.peer_bytes.values().sum()
     }
 
-    /// Returns whether both pulls succeeded.
-    fn ok(&self) -> bool {
+    fn both_pulls_succeeded(&self) -> bool {
         self.cold.failure.is_none() && self.warm.failure.is_none()
     }
 }
@@ -115,10 +124,10 @@ impl DemoReport {
     /// Returns whether the registry sent exactly what the agents read, allowing for aborted
     /// responses.
     fn counts_agree(&self) -> bool {
-        let lost = self
+        let unread_bytes = self
             .registry_bytes
             .checked_sub(self.agents_registry_bytes());
-        lost.is_some_and(|lost| lost <= self.aborted_responses.saturating_mul(ABORT_LOSS_BYTES_MAX))
+        unread_bytes.is_some_and(|bytes| bytes <= self.aborted_responses.saturating_mul(ABORT_LOSS_BYTES_MAX))
     }
 
     /// Returns whether all checks passed.
@@ -167,8 +176,8 @@ impl DemoReport {
             name: &agent.name,
             registry_bytes: agent.registry_bytes,
             peer_bytes: agent.all_peer_bytes(),
-            seconds: thousandths(agent.cold.elapsed.as_secs_f64()),
-            ok: agent.ok(),
+            seconds: round_to_milliseconds(agent.cold.elapsed.as_secs_f64()),
+            ok: agent.both_pulls_succeeded(),
         });
         let json = JsonReport {
             agents: agents.collect(),
@@ -199,24 +208,24 @@ impl DemoReport {
         )
     }
 
-    /// Builds the table, with a column per peer or one for all peers.
-    fn table(&self, per_peer: bool) -> Table {
-        let mut head = vec!["got from".to_owned(), "registry".to_owned()];
-        if per_peer {
-            head.extend(self.agents.iter().map(|peer| peer.name.clone()));
+    /// Builds the table, which has a row per agent.
+    fn table(&self, peer_columns: PeerColumns) -> Table {
+        let mut header = vec!["got from".to_owned(), "registry".to_owned()];
+        if peer_columns == PeerColumns::OnePerPeer {
+            header.extend(self.agents.iter().map(|peer| peer.name.clone()));
         } else {
-            head.push("peers".to_owned());
+            header.push("peers".to_owned());
         }
-        head.extend(["cold", "warm"].map(str::to_owned));
-        let mut table = vec![head];
+        header.extend(["cold", "warm"].map(str::to_owned));
+        let mut table = vec![header];
         for agent in &self.agents {
-            let mut row = vec![agent.name.clone(), mebibytes(agent.registry_bytes)];
-            if per_peer {
-                let from = |peer: &AgentReport| agent.peer_bytes.get(&peer.name).copied();
+            let mut row = vec![agent.name.clone(), format_mebibytes(agent.registry_bytes)];
+            if peer_columns == PeerColumns::OnePerPeer {
+                let bytes_from = |peer: &AgentReport| agent.peer_bytes.get(&peer.name).copied();
                 row.extend(
                     self.agents
                         .iter()
-                        .map(|peer| from(peer).map_or("-".to_owned(), mebibytes)),
+                        .map(|peer| bytes_from(peer).map_or("-".to_owned(), format_mebibytes)),
                 );
             } else {
                 let peers = agent
@@ -224,9 +233,9 @@ impl DemoReport {
                     .values()
                     .filter(|&&bytes| bytes > 0)
                     .count();
-                row.push(format!("{} ({peers})", mebibytes(agent.all_peer_bytes())));
+                row.push(format!("{} ({peers})", format_mebibytes(agent.all_peer_bytes())));
             }
-            row.extend([agent.cold.time(), agent.warm.time()]);
+            row.extend([agent.cold.table_cell(), agent.warm.table_cell()]);
             table.push(row);
         }
         Table(table)
@@ -235,9 +244,10 @@ impl DemoReport {
 
 impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let wide = self.table(true);
-        writeln!(f, "{}", if wide.fits() { wide } else { self.table(false) })?;
-        writeln!(f, "image             {:>12}", mebibytes(self.image_bytes))?;
+        let wide = self.table(PeerColumns::OnePerPeer);
+        let narrow = || self.table(PeerColumns::OneForAll);
+        writeln!(f, "{}", if wide.fits() { wide } else { narrow() })?;
+        writeln!(f, "image             {:>12}", format_mebibytes(self.image_bytes))?;
         let counted = self.registry_bytes;
         let reported = self.agents_registry_bytes();
         let agree = if !self.counts_agree() {
@@ -254,12 +264,12 @@ impl fmt::Display for DemoReport {
         writeln!(
             f,
             "registry sent     {:>12}   {counted} bytes by its own count,",
-            mebibytes(counted)
+            format_mebibytes(counted)
         )?;
         writeln!(
             f,
             "agents read       {:>12}   {reported} bytes by theirs: {agree}",
-            mebibytes(reported)
+            format_mebibytes(reported)
         )?;
         writeln!(
             f,
@@ -269,7 +279,7 @@ impl fmt::Display for DemoReport {
         writeln!(
             f,
             "warm              {:>12}   sent by the registry for a second pull",
-            mebibytes(self.warm_registry_bytes)
+            format_mebibytes(self.warm_registry_bytes)
         )?;
         let problems = self.problems();
         for problem in &problems {
@@ -283,11 +293,11 @@ impl fmt::Display for DemoReport {
     }
 }
 
-fn mebibytes(bytes: u64) -> String {
+fn format_mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
-fn thousandths(seconds: f64) -> f64 {
+fn round_to_milliseconds(seconds: f64) -> f64 {
     (seconds * 1000.0).round() / 1000.0
 }
 
@@ -304,7 +314,10 @@ mod tests {
         }
     }
 
+    /// Returns a report that just passes all checks. Its agents have read 306 bytes from the
+    /// registry in total.
     fn report() -> DemoReport {
+        // `at` is the number in the agent's name.
         let agent = |at: u64| AgentReport {
             name: format!("agent-{at}"),
             registry_bytes: 100 + at,
@@ -325,7 +338,7 @@ mod tests {
         }
     }
 
-    fn problems(change: impl FnOnce(&mut DemoReport)) -> Vec<String> {
+    fn problems_after(change: impl FnOnce(&mut DemoReport)) -> Vec<String> {
         let mut report = report();
         change(&mut report);
         let problems = report.problems();
@@ -339,28 +352,28 @@ mod tests {
 
     #[test]
     fn every_failed_check_is_reported() {
-        assert!(problems(|_| {}).is_empty());
-        assert_eq!(problems(|report| report.registry_bytes = 305).len(), 1);
-        // 307 / 300 exceeds the bound and also differs from the agents' count.
-        assert_eq!(problems(|report| report.registry_bytes = 307).len(), 2);
-        assert_eq!(problems(|report| report.warm_registry_bytes = 1).len(), 1);
+        assert!(problems_after(|_| {}).is_empty());
+        assert_eq!(problems_after(|report| report.registry_bytes = 305).len(), 1);
+        // 307 / 300 exceeds `REGISTRY_OVER_IMAGE_MAX`, and 307 also differs from the agents' count.
+        assert_eq!(problems_after(|report| report.registry_bytes = 307).len(), 2);
+        assert_eq!(problems_after(|report| report.warm_registry_bytes = 1).len(), 1);
         let failed = || PullResult {
             elapsed: Duration::ZERO,
             failure: Some("cut".to_owned()),
         };
         assert_eq!(
-            problems(|report| report.agents[1].cold = failed()),
+            problems_after(|report| report.agents[1].cold = failed()),
             ["the cold pull through agent-2 failed: cut"]
         );
         assert_eq!(
-            problems(|report| report.agents[2].warm = failed()),
+            problems_after(|report| report.agents[2].warm = failed()),
             ["the warm pull through agent-3 failed: cut"]
         );
     }
 
     #[test]
     fn only_aborted_responses_may_raise_the_registry_count() {
-        let with = |registry_bytes, aborted_responses| {
+        let counts_agree = |registry_bytes, aborted_responses| {
             DemoReport {
                 registry_bytes,
                 aborted_responses,
@@ -368,13 +381,13 @@ mod tests {
             }
             .counts_agree()
         };
-        assert!(with(306, 0) && with(306, 3));
-        assert!(!with(307, 0) && with(307, 1));
-        assert!(!with(305, 0) && !with(305, 1));
+        assert!(counts_agree(306, 0) && counts_agree(306, 3));
+        assert!(!counts_agree(307, 0) && counts_agree(307, 1));
+        assert!(!counts_agree(305, 0) && !counts_agree(305, 1));
         assert!(
-            with(306 + ABORT_LOSS_BYTES_MAX, 1)
-                && !with(307 + ABORT_LOSS_BYTES_MAX, 1)
-                && with(307 + ABORT_LOSS_BYTES_MAX, 2)
+            counts_agree(306 + ABORT_LOSS_BYTES_MAX, 1)
+                && !counts_agree(307 + ABORT_LOSS_BYTES_MAX, 1)
+                && counts_agree(307 + ABORT_LOSS_BYTES_MAX, 2)
         );
     }
 
@@ -410,9 +423,9 @@ mod tests {
     #[test]
     fn the_table_has_a_column_for_each_of_a_few_peers_and_one_for_many() {
         let text = report().to_string();
-        let head = text.lines().next().unwrap();
+        let header = text.lines().next().unwrap();
         assert!(
-            head.contains("agent-1") && head.contains("agent-3"),
+            header.contains("agent-1") && header.contains("agent-3"),
             "{text}"
         );
         assert_eq!(
@@ -443,8 +456,8 @@ mod tests {
         // The other two agents have read 205 bytes together, so the counts agree.
         report.agents[0].registry_bytes = (160 << 20) - 205;
         let text = report.to_string();
-        let last = "3 nodes pulled 480.0 MiB. The registry sent the image once, not 3 times.";
-        assert_eq!(text.lines().last(), Some(last), "{text}");
+        let summary = "3 nodes pulled 480.0 MiB. The registry sent the image once, not 3 times.";
+        assert_eq!(text.lines().last(), Some(summary), "{text}");
         for agents in [2, 3, 4, 5, 6, 7, 64] {
             let mut report = report.clone();
             report.agents.resize(agents, report.agents[2].clone());

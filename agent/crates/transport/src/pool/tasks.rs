@@ -27,13 +27,13 @@ pub(super) struct Dialled {
     pub(super) is_tunnelled: bool,
 }
 
-/// Dials `peer` over UDP, and after `udp_wait` also through a TCP tunnel (see `tunnelled`).
-/// Whichever attempt ends first decides the result, even if it has failed. `tunnelled` is `None` if
-/// TCP is disabled.
+/// Dials `peer` over UDP, and after `udp_head_start` also through a TCP tunnel (see the module
+/// `crate::tunnelled`). Whichever attempt ends first decides the result, even if it has failed.
+/// The parameter `tunnelled` is `None` if TCP is disabled.
 pub(super) async fn dial(
-    udp: Endpoint,
+    udp_endpoint: Endpoint,
     tunnelled: Option<TunnelledEndpoint>,
-    udp_wait: Duration,
+    udp_head_start: Duration,
     tls: Arc<TlsConfigs>,
     peer: Peer,
     timing: Timing,
@@ -42,13 +42,13 @@ pub(super) async fn dial(
         let Some(TunnelledEndpoint { endpoint, tunnels }) = &tunnelled else {
             return std::future::pending().await;
         };
-        sleep(udp_wait).await;
+        sleep(udp_head_start).await;
         tunnels.dial(canonical(peer.addr));
         connect(endpoint, &tls, peer, timing).await
     };
     let (connection, is_tunnelled) = tokio::select! {
         biased;
-        connection = connect(&udp, &tls, peer, timing) => (connection?, false),
+        connection = connect(&udp_endpoint, &tls, peer, timing) => (connection?, false),
         connection = through_tunnel => (connection?, true),
     };
     Ok(Dialled {
@@ -76,7 +76,8 @@ async fn connect(
         connecting.map_err(|_| NetError::Unreachable)?,
     )
     .await;
-    // TLS reports only an alert, so the verifier's own reason takes precedence.
+    // If this agent has rejected the peer's certificate, the handshake's error is only a TLS alert.
+    // The certificate verifier has left the precise reason in `refusal_slot`.
     if let Some(refusal) = refusal_slot.get() {
         return Err(NetError::PeerCertificateRefused(*refusal));
     }
@@ -97,11 +98,12 @@ pub(super) async fn handshake(
         .unwrap_or(Err(ConnectionError::TimedOut))
 }
 
-/// Forwards the streams that the peer opens until the connection ends, and returns the reason.
-/// While the channel `streams` is full, one stream waits here and the rest wait in the connection.
+/// Sends each stream that the peer opens to `incoming_streams`. Returns when the connection ends,
+/// with the reason for its end. While the channel is full, one stream waits here and the rest wait
+/// in the connection.
 pub(super) async fn serve(
     link: Arc<QuicLink>,
-    streams: mpsc::Sender<IncomingStream>,
+    incoming_streams: mpsc::Sender<IncomingStream>,
 ) -> ConnectionError {
     loop {
         let (send, receive) = match link.connection.accept_bi().await {
@@ -117,7 +119,7 @@ pub(super) async fn serve(
         tokio::select! {
             error = link.connection.closed() => return error,
             // The channel is closed once the `Transport` has been dropped.
-            sent = streams.send(incoming) => if sent.is_err() {
+            sent = incoming_streams.send(incoming) => if sent.is_err() {
                 link.connection.close(error::close::STOPPING, b"ending");
             },
         }

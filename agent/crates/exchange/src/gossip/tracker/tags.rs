@@ -1,8 +1,8 @@
 //! Resolves image tags at their homes, and keeps those homes up to date.
 //!
-//! A tag's home is chosen like a blob's. If the home does not respond, the registry is asked. The
-//! member that would replace the home, the next in rank, receives the same updates, so the tag
-//! still resolves if the home dies.
+//! A tag's home is chosen like a blob's. If the home does not respond, the caller asks the
+//! registry. The member that would replace the home, the next in rank, receives the same updates,
+//! so the tag still resolves if the home dies.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::GossipTracker;
 
 /// How many members receive a tag's updates: its home, and the next member in rank.
-const NOTIFIED_HOMES: usize = 2;
+const NOTIFIED_HOME_COUNT: usize = 2;
 
 /// Limit on a whole lookup, including the time that it waits for another member's request to the
 /// registry.
@@ -29,13 +29,13 @@ const RETRY_DELAY_MAX: Duration = times::SILENCE;
 /// The members that store resolved tags for the cluster.
 #[async_trait]
 pub trait TagHomes: Send + Sync {
-    /// Returns what a tag resolves to for clients whose `Accept` header hashes to `accepts`, and
-    /// the age of that result. `max_age` is the limit on that age. On `None`, the caller asks the
-    /// registry and then calls [`tell`](Self::tell).
+    /// Returns what a tag resolves to for clients whose `Accept` header hashes to `accept_hash`,
+    /// and the age of that result. `max_age` is the limit on that age. On `None`, the caller asks
+    /// the registry and then reports the result with [`tell`](Self::tell).
     async fn ask(
         &self,
         tag: TagId,
-        accepts: AcceptHash,
+        accept_hash: AcceptHash,
         max_age: Duration,
     ) -> Option<(ResolvedTag, Duration)>;
 
@@ -48,7 +48,7 @@ impl TagHomes for GossipTracker {
     async fn ask(
         &self,
         tag: TagId,
-        accepts: AcceptHash,
+        accept_hash: AcceptHash,
         max_age: Duration,
     ) -> Option<(ResolvedTag, Duration)> {
         let home = self.home(&tag.home_key())?;
@@ -56,7 +56,7 @@ impl TagHomes for GossipTracker {
             loop {
                 let question = Call::AskTag {
                     tag,
-                    accepts,
+                    accepts: accept_hash,
                     fresh: max_age,
                 };
                 match self.call_with_timeout(home, question).await? {
@@ -71,8 +71,8 @@ impl TagHomes for GossipTracker {
                     Reply::Tag(TagAnswer::Wait { retry_after }) => {
                         sleep(retry_after.min(RETRY_DELAY_MAX)).await
                     }
-                    // This includes `TagAnswer::AskRegistry`, which means that the tag is not
-                    // cached.
+                    // The home has no usable result (`TagAnswer::AskRegistry`), or has sent an
+                    // unexpected reply.
                     _ => return None,
                 }
             }
@@ -81,7 +81,7 @@ impl TagHomes for GossipTracker {
     }
 
     async fn tell(&self, tag: TagId, update: TagUpdate) -> bool {
-        let homes = self.homes(&tag.home_key()).into_iter().take(NOTIFIED_HOMES);
+        let homes = self.homes(&tag.home_key()).into_iter().take(NOTIFIED_HOME_COUNT);
         let replies =
             join_all(homes.map(|home| self.call_with_timeout(home, Call::TellTag { tag, update })));
         replies.await.first().is_some_and(Option::is_some)
@@ -91,8 +91,8 @@ impl TagHomes for GossipTracker {
 impl GossipTracker {
     /// Calls a home with a short timeout. A failure is logged and becomes `None`.
     async fn call_with_timeout(&self, home: NodeId, call: Call) -> Option<Reply> {
-        // Members respond in a millisecond. A frozen member must not delay every pull by more than
-        // this timeout.
+        // A healthy member responds in about a millisecond. The timeout limits how long a frozen
+        // home delays each image pull.
         let response = timeout(times::SILENCE, self.call(home, call)).await;
         let error = match response {
             Ok(Ok(reply)) => return Some(reply),
