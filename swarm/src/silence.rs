@@ -1,10 +1,10 @@
 //! Adaptive timeouts for *signs of life*, which are any packets from a peer. A *gap* is the time
 //! for which a peer that owes a response sends none.
 //!
-//! No fixed timeout suits every network. A gap that indicates a death on an idle network is common
-//! on a congested link, where every false alarm costs registry traffic and adds to the congestion.
-//! A sign of life after a long gap shows that such gaps are harmless here, so that peer gets a
-//! longer timeout until the gap is forgotten.
+//! No fixed timeout suits every network. A gap that indicates a dead peer on an idle network is
+//! common on a congested link, where every false alarm costs registry traffic and adds to the
+//! congestion. A sign of life after a long gap shows that such gaps are harmless here, so that peer
+//! gets a longer timeout until the gap is forgotten.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,20 +18,23 @@ const PEERS_MAX: usize = 256;
 
 /// The longest gaps that ended with a sign of life.
 ///
-/// One peer's gaps extend only its own timeout, so it cannot slow down the detection of others.
-/// Gaps of two peers indicate a slow local path and extend all timeouts.
+/// One peer's gaps extend only its own timeout, so that peer cannot delay the detection of other
+/// silent peers. Gaps of two peers indicate that this node's own link is slow, and extend all
+/// timeouts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SilenceEstimator {
     /// The longest gap of each peer in the current window, which lasts [`times::FORGET_AFTER`].
     recent: BTreeMap<NodeId, Duration>,
-    /// The same for the window before, so that a new window does not forget all gaps at once.
+    /// The longest gap of each peer in the previous window, so that a new window does not forget
+    /// all gaps at once.
     previous: BTreeMap<NodeId, Duration>,
-    /// When `recent` was started.
+    /// When the current window began. `None` while neither window has a gap.
     window_start: Option<Instant>,
-    /// The longest gap of the peer that ranks second by that measure. It extends all timeouts.
+    /// The second largest of the peers' longest gaps, counting one gap per peer. Two peers have
+    /// thus had a gap of at least this length, so it extends all timeouts.
     second_longest_gap: Duration,
-    /// Peers that timed out as silent, with their last sign of life. A further sign of life would
-    /// show that they were alive.
+    /// Peers that timed out as silent, each with the time of its last sign of life. A further sign
+    /// of life would show that they were alive.
     timed_out: BTreeMap<NodeId, Instant>,
 }
 
@@ -39,20 +42,20 @@ impl SilenceEstimator {
     /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether any
     /// timeout may have changed.
     pub(crate) fn record_gap(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
-        let rotated = self
+        let has_window_ended = self
             .window_start
             .is_some_and(|window_start| now >= window_start + times::FORGET_AFTER);
-        if rotated {
+        if has_window_ended {
             self.previous = std::mem::take(&mut self.recent);
             self.window_start = (!self.previous.is_empty()).then_some(now);
             self.update_second_longest_gap();
         }
-        let known = self.recent.get(&peer).copied().unwrap_or_default();
-        let is_full = known.is_zero() && self.recent.len() >= PEERS_MAX;
+        let longest_so_far = self.recent.get(&peer).copied().unwrap_or_default();
+        let is_full = longest_so_far.is_zero() && self.recent.len() >= PEERS_MAX;
         // A gap below `PULSE`, the interval of the checks for silence, is normal. One above `GONE`
         // means a stalled peer rather than congestion, and all work with it has been abandoned.
-        if gap < times::PULSE || gap > times::GONE || gap <= known || is_full {
-            return rotated;
+        if gap < times::PULSE || gap > times::GONE || gap <= longest_so_far || is_full {
+            return has_window_ended;
         }
         self.window_start.get_or_insert(now);
         self.recent.insert(peer, gap);
@@ -66,13 +69,13 @@ impl SilenceEstimator {
         self.timed_out.entry(peer).or_insert(last_seen);
     }
 
-    /// The peers that have timed out.
+    /// Returns the peers that have timed out, and have neither responded nor been pruned since.
     pub(crate) fn timed_out(&self) -> impl Iterator<Item = NodeId> {
         self.timed_out.keys().copied()
     }
 
-    /// Handles a sign of life from `peer`. Returns the time of its previous one if it had timed
-    /// out.
+    /// Call this on a sign of life from `peer`. If the peer had timed out, this forgets the timeout
+    /// and returns the time of the peer's previous sign of life.
     pub(crate) fn take_last_seen_if_timed_out(&mut self, peer: NodeId) -> Option<Instant> {
         self.timed_out.remove(&peer)
     }
@@ -95,16 +98,16 @@ impl SilenceEstimator {
         self.second_longest_gap = gaps.iter().rev().nth(1).copied().unwrap_or_default();
     }
 
-    /// Returns the silence timeout for `peer`. `min` is the timeout on an idle network.
-    pub(crate) fn timeout(&self, peer: NodeId, min: Duration) -> Duration {
-        let own = [&self.recent, &self.previous]
+    /// Returns the silence timeout for `peer`. `min_timeout` is the timeout on an idle network.
+    pub(crate) fn timeout(&self, peer: NodeId, min_timeout: Duration) -> Duration {
+        let longest_gap_of_peer = [&self.recent, &self.previous]
             .into_iter()
             .filter_map(|gaps| gaps.get(&peer))
             .max()
             .copied();
-        let longest = own.unwrap_or_default().max(self.second_longest_gap);
+        let longest = longest_gap_of_peer.unwrap_or_default().max(self.second_longest_gap);
         // Add half, since the next gap may be longer than any so far.
-        (longest + longest / 2).min(times::GONE).max(min)
+        (longest + longest / 2).min(times::GONE).max(min_timeout)
     }
 }
 
@@ -115,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    const MIN: Duration = Duration::from_millis(250);
+    const MIN_TIMEOUT: Duration = Duration::from_millis(250);
 
     fn peer(byte: u8) -> NodeId {
         NodeId::from_bytes([byte; 16])
@@ -125,37 +128,40 @@ mod tests {
     fn one_slow_peer_extends_its_timeout_and_two_extend_all() {
         let mut estimator = SilenceEstimator::default();
         let now = Instant::now();
+        // A gap this short is normal, and leaves the timeout at its minimum.
         estimator.record_gap(peer(1), Duration::from_millis(100), now);
-        assert_eq!(estimator.timeout(peer(1), MIN), MIN, "that is everyday");
+        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), MIN_TIMEOUT, "that is everyday");
         estimator.record_gap(peer(1), Duration::from_secs(1), now);
-        assert_eq!(estimator.timeout(peer(1), MIN), Duration::from_millis(1500));
+        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), Duration::from_millis(1500));
         assert_eq!(
-            estimator.timeout(peer(2), MIN),
-            MIN,
+            estimator.timeout(peer(2), MIN_TIMEOUT),
+            MIN_TIMEOUT,
             "it says nothing of others"
         );
         estimator.record_gap(peer(2), Duration::from_millis(400), now);
-        assert_eq!(estimator.timeout(peer(3), MIN), Duration::from_millis(600));
-        assert_eq!(estimator.timeout(peer(1), MIN), Duration::from_millis(1500));
+        assert_eq!(estimator.timeout(peer(3), MIN_TIMEOUT), Duration::from_millis(600));
+        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), Duration::from_millis(1500));
     }
 
     #[test]
     fn extended_timeouts_are_bounded_and_expire() {
         let mut estimator = SilenceEstimator::default();
         let mut now = Instant::now();
+        // A gap this long means that the peer has stalled, and is ignored.
         estimator.record_gap(peer(1), times::GONE * 2, now);
-        assert_eq!(estimator.timeout(peer(1), MIN), MIN, "it stood still");
+        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), MIN_TIMEOUT, "it stood still");
         estimator.record_gap(peer(1), times::GONE, now);
-        assert_eq!(estimator.timeout(peer(1), MIN), times::GONE);
+        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), times::GONE);
         assert_eq!(
             estimator.timeout(peer(1), times::GONE * 2),
             times::GONE * 2,
             "never less than was asked for"
         );
+        // Only `record_gap` starts a new window, so another peer has to have gaps.
         for _ in 0..3 {
             now += times::FORGET_AFTER;
             estimator.record_gap(peer(9), times::PULSE, now);
         }
-        assert_eq!(estimator.timeout(peer(1), MIN), MIN);
+        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), MIN_TIMEOUT);
     }
 }

@@ -1,4 +1,4 @@
-//! `/api/v1/tasks`: how much of each task this node holds, and where the bytes came from.
+//! `/api/v1/tasks`: how much of each task this node has, and where the bytes came from.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,28 +19,30 @@ use serde::{Deserialize, Serialize};
 
 use super::response::{AdminResponse, TEXT, reply};
 
-/// One task.
+/// One task, as the admin API shows it.
 #[derive(Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TaskView {
+    /// The task's ID.
     pub(crate) task: String,
     /// The image or file name, if a local client requested it recently.
     pub(crate) name: Option<String>,
-    /// The length, or 0 if unknown.
+    /// The task's length, or 0 if unknown.
     pub(crate) bytes: u64,
     /// The bytes in this node's cache, in whole pieces.
     #[serde(rename = "held")]
     pub(crate) cached_bytes: u64,
     /// The bytes that the last pull received from other members.
     pub(crate) from_peers: u64,
-    /// The bytes that the last pull received from the registry or the file's upstream.
+    /// The bytes that the last pull received from the upstream.
     #[serde(rename = "from_source")]
     pub(crate) from_upstream: u64,
-    /// The time since the last of these bytes arrived.
+    /// The time since the last pull received its latest byte, from a peer or from the upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) received_ms_ago: Option<u64>,
-    /// For cluster queries: the other members known to hold or pull the task, each with the
-    /// percentage that it has, rounded down to a quarter.
+    /// The other members that are known to have or pull the task, by the address of their peer
+    /// port. Each value is the percentage that the member has, rounded down to a multiple of 25. It
+    /// is `None` unless the request has asked about the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) members: Option<BTreeMap<SocketAddr, u8>>,
 }
@@ -58,19 +60,18 @@ impl From<ReceivedBytes> for TaskView {
 
 impl TaskView {
     /// Adds the other holders, each with the number of quarters of the task that it has.
-    fn with_members(self, members: BTreeMap<SocketAddr, u8>) -> Self {
+    fn with_members(self, quarters_by_member: BTreeMap<SocketAddr, u8>) -> Self {
         let percent = |(member, quarters)| (member, quarters * (100 / QUARTERS_ALL));
         Self {
-            members: Some(members.into_iter().map(percent).collect()),
+            members: Some(quarters_by_member.into_iter().map(percent).collect()),
             ..self
         }
     }
 }
 
-/// Removes a task from this node's cache. `name` is the text of its ID or of a digest. The removal
-/// is announced to the other members.
-pub(super) async fn remove(name: &str, pulls: &Arc<Pulls>) -> AdminResponse {
-    let removed = match name.parse() {
+/// Removes a task from this node's cache. The removal is announced to the other members.
+pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminResponse {
+    let removed = match id_or_digest.parse() {
         Ok(task) => command::remove(task, pulls).await,
         Err(_) => CommandReply::NotHeld,
     };
@@ -92,29 +93,29 @@ pub(super) async fn remove(name: &str, pulls: &Arc<Pulls>) -> AdminResponse {
 
 /// Removes a task from the caches of all members and reports the outcome.
 pub(super) async fn remove_everywhere(
-    name: &str,
+    id_or_digest: &str,
     pulls: &Arc<Pulls>,
     gossip: &Gossip,
     commander: &Commander,
 ) -> AdminResponse {
-    let Ok(task) = name.parse::<TaskId>() else {
-        return remove(name, pulls).await;
+    let Ok(task) = id_or_digest.parse::<TaskId>() else {
+        return remove(id_or_digest, pulls).await;
     };
     // One digest may belong to several tasks, because a blob may be shared only among the clients
     // of one upstream (see `is_per_upstream_copy_of`). A member of an earlier release removes only
-    // the exact task that the command names, so all of them are listed.
-    let known = gossip.progress_by_task().into_keys();
-    let known = known.filter(|known| is_per_upstream_copy_of(known, &task));
-    let tasks = known
+    // the exact task that the command names, so the command lists all tasks with the digest.
+    let gossiped_tasks = gossip.progress_by_task().into_keys();
+    let gossiped_copies = gossiped_tasks.filter(|other| is_per_upstream_copy_of(other, &task));
+    let tasks = gossiped_copies
         .chain(pulls.task_and_per_upstream_copies(task))
         .collect();
-    let (here, mut report) = tokio::join!(
+    let (local_reply, mut report) = tokio::join!(
         command::remove(task, pulls),
         commander.remove_from_peers(&tasks)
     );
-    report.done_count += usize::from(here == CommandReply::Done);
+    report.done_count += usize::from(local_reply == CommandReply::Done);
     let mut text = format!("removed from {} nodes\n", report.done_count);
-    if here == CommandReply::InUse {
+    if local_reply == CommandReply::InUse {
         text.push_str("it is being pulled or read on this node, and stays: try again later\n");
     }
     if !report.in_use.is_empty() {
@@ -131,33 +132,33 @@ pub(super) async fn remove_everywhere(
             readable::abbreviated_list(&report.failed)
         );
     }
-    let remains =
-        here == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
+    let may_remain_somewhere =
+        local_reply == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
     let status = match report.done_count {
-        _ if remains => StatusCode::CONFLICT,
+        _ if may_remain_somewhere => StatusCode::CONFLICT,
         0 => StatusCode::NOT_FOUND,
         _ => StatusCode::OK,
     };
     reply(status, TEXT, text)
 }
 
-/// Lists all tasks that this node holds at least partly.
+/// Lists all tasks that this node has at least partly.
 pub(super) fn list(store: &Store, pulls: &Pulls) -> Vec<TaskView> {
-    store.tasks().iter().map(|task| view(task, pulls)).collect()
+    store.tasks().iter().map(|entry| describe_task(entry, pulls)).collect()
 }
 
 /// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a
 /// task announce it in gossip, so the list may lack some holders.
 pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<TaskView> {
-    let mut known = gossip.progress_by_task();
-    let here = store.tasks();
-    let mut all: Vec<TaskView> = here
+    let mut gossiped_progress = gossip.progress_by_task();
+    let local_tasks = store.tasks();
+    let mut views: Vec<TaskView> = local_tasks
         .iter()
         .map(|entry @ (task, ..)| {
-            view(entry, pulls).with_members(known.remove(task).unwrap_or_default())
+            describe_task(entry, pulls).with_members(gossiped_progress.remove(task).unwrap_or_default())
         })
         .collect();
-    all.extend(known.into_iter().map(|(task, members)| {
+    views.extend(gossiped_progress.into_iter().map(|(task, members)| {
         let bytes = gossip
             .geometry(&task)
             .map_or(0, |geometry| geometry.length());
@@ -170,28 +171,26 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
         }
         .with_members(members)
     }));
-    all
+    views
 }
 
-/// Looks up a task by `name`, which here is the text of its ID or of a digest. Of several with one
-/// digest, it returns the most complete.
-pub(super) fn find_by_id_or_digest(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
+/// Looks up a task. If several tasks have the digest, this returns the one with the most cached
+/// bytes.
+pub(super) fn find_by_id_or_digest(id_or_digest: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     let tasks = pulls
-        .task_and_per_upstream_copies(name.parse().ok()?)
+        .task_and_per_upstream_copies(id_or_digest.parse().ok()?)
         .into_iter();
     let views = tasks.filter_map(|task| find(task, store, pulls));
     views.min_by_key(|view| Reverse(view.cached_bytes))
 }
 
-/// Looks up a task. It may be stored whole, as the parts of a large file or layer, or as an
-/// excerpt. Each part is a task of its own. An excerpt is a second task with the blob's bytes in
-/// small pieces, through which peers share short ranges.
+/// Looks up a task. It may be stored whole, in parts, or as an excerpt.
 fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
-    if let Some((geometry, held)) = store.peek(&task) {
-        return Some(view(&(task, geometry, held), pulls));
+    if let Some((geometry, stored_pieces)) = store.peek(&task) {
+        return Some(describe_task(&(task, geometry, stored_pieces), pulls));
     }
-    // The received bytes are known only for a recent read in parts. For an older one, the cache
-    // still knows the length.
+    // The received bytes of a task in parts are known only if it was read recently. Otherwise only
+    // its length is known.
     let cached_in_parts = || {
         Some((
             pulls.length_if_any_part_cached(&task)?,
@@ -199,8 +198,8 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         ))
     };
     let Some((bytes, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts) else {
-        let (geometry, held) = pulls.peek_excerpt(&task)?;
-        return Some(view(&(task, geometry, held), pulls));
+        let (geometry, stored_pieces) = pulls.peek_excerpt(&task)?;
+        return Some(describe_task(&(task, geometry, stored_pieces), pulls));
     };
     let parts = pulls.peek_parts(task, bytes);
     Some(TaskView {
@@ -209,29 +208,27 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         bytes,
         cached_bytes: parts
             .iter()
-            .map(|(geometry, held)| stored_bytes(geometry, held))
+            .map(|(geometry, stored_pieces)| stored_bytes(geometry, stored_pieces))
             .sum(),
         ..received.into()
     })
 }
 
-/// Returns the total length of the pieces in `held`.
-fn stored_bytes(geometry: &Geometry, held: &Bitmap) -> u64 {
-    held.iter()
+fn stored_bytes(geometry: &Geometry, stored_pieces: &Bitmap) -> u64 {
+    stored_pieces.iter()
         .map(|piece| u64::from(geometry.piece_length(piece)))
         .sum()
 }
 
-/// Describes a task of which the cache has the pieces in `held`.
-fn view((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
-    let held = stored_bytes(geometry, held);
+fn describe_task((task, geometry, stored_pieces): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
+    let cached_bytes = stored_bytes(geometry, stored_pieces);
     let name = pulls.readable_task_name(task);
     let bytes = geometry.length();
     TaskView {
         task: task.to_string(),
         name,
         bytes,
-        cached_bytes: held,
+        cached_bytes,
         ..pulls.received_bytes(task).unwrap_or_default().into()
     }
 }

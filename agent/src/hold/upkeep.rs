@@ -1,10 +1,10 @@
-//! The periodic work on all folders of a node: deleting old revisions, and scrubbing.
+//! The periodic work on all held folders of a node: deleting old revisions, and scrubbing.
 //!
-//! An *entry* is an item of the configuration's section `hold`, which lists the content that a node
-//! must always have. A *folder* has the plain files of one entry, and a *revision* is one version
-//! of those files. To *sweep* is to delete the old revisions that are *due*, which depends on their
-//! age and on whether they may be in use (see `disk::retention`). To *scrub* is to read the files
-//! again and compare them with their saved hashes.
+//! An *entry* is an item of the configuration's `hold` list. The folders share one stored copy of
+//! each file, and a file's *key* is the name of that copy. To *sweep* is to delete the old
+//! revisions that are *due*, which depends on their age and on whether they may be in use (see
+//! `disk::retention`). To *scrub* is to read the files again and compare them with their saved
+//! hashes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,7 +21,8 @@ use super::context::HoldContext;
 use super::disk::DiskError;
 use super::record::HeldFile;
 
-/// How often the agent looks for old revisions whose last pod has gone.
+/// How often the agent looks for old revisions that are due, such as those that no pod mounts any
+/// more.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The bytes that the scrub reads at a time.
@@ -34,14 +35,16 @@ pub(super) async fn sweep_old_revisions(context: &HoldContext) {
         Ok(space) => space,
         Err(error) => return tracing::warn!(%error, "old revisions cannot be deleted"),
     };
-    let before = context.status.replace_space(space.clone());
-    if space.bytes < before.bytes {
-        // The cache forgets the blobs that it served from the deleted files.
+    let earlier_space = context.status.replace_space(space.clone());
+    if space.bytes < earlier_space.bytes {
+        // The cache has a sweep of its own, in which it forgets the blobs that it served from the
+        // deleted files.
         context.preheats.store.sweep().await;
     }
-    // The usage is logged only when the entries whose old revisions must stay have changed. Such a
-    // revision is `mounted`, or it is `unknown` whether it is in use.
-    if (&space.mounted, &space.unknown) != (&before.mounted, &before.unknown) {
+    // `mounted` names the entries with an old revision that is mounted, and `unknown` those with an
+    // old revision whose use the agent cannot see. The disk usage is logged only when either set
+    // has changed.
+    if (&space.mounted, &space.unknown) != (&earlier_space.mounted, &earlier_space.unknown) {
         tracing::info!("{space}");
     }
 }
@@ -56,7 +59,7 @@ pub(super) async fn keep_sweeping(context: &HoldContext) {
 
 /// Rereads each file of the folders once per `interval`, or never if that is `None`. Pods read the
 /// files directly, so the agent would otherwise not notice damage. A damaged file is fetched again
-/// when the agent next checks the file's entry. Never returns.
+/// when the agent next checks the `hold` entry that has the file. Never returns.
 pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Duration>) {
     let Some(interval) = interval else {
         return std::future::pending().await;
@@ -72,23 +75,23 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
 }
 
 async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError> {
-    let by_key = context.run_disk_work(|disk| {
-        let mut by_key = BTreeMap::<String, Vec<HeldFile>>::new();
+    let files_by_key = context.run_disk_work(|disk| {
+        let mut files_by_key = BTreeMap::<String, Vec<HeldFile>>::new();
         for record in disk
             .entry_names()?
             .iter()
             .filter_map(|name| disk.read_record(name))
         {
             for file in record.files_outside_cache() {
-                by_key
+                files_by_key
                     .entry(file.key.clone())
                     .or_default()
                     .push(file.clone());
             }
         }
-        Ok(by_key)
+        Ok(files_by_key)
     });
-    for (key, files) in by_key.await? {
+    for (key, files) in files_by_key.await? {
         if hash_matches(context, &key, limit).await.unwrap_or(false) {
             continue;
         }
@@ -116,7 +119,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
 }
 
 /// Reads a file within the rate `limit`, and returns whether it has the hash that it was written
-/// with. `key` is the file's name among the stored files of all folders.
+/// with.
 async fn hash_matches(
     context: &HoldContext,
     key: &str,
@@ -129,14 +132,14 @@ async fn hash_matches(
     let mut hasher = blake3::Hasher::new();
     loop {
         limit.wait_for_capacity().await;
-        let step = context.run_disk_work(move |_| {
-            let read = io::copy(&mut (&file).take(READ_BYTES), &mut hasher)?;
-            Ok((file, hasher, read))
+        let read_chunk = context.run_disk_work(move |_| {
+            let read_bytes = io::copy(&mut (&file).take(READ_BYTES), &mut hasher)?;
+            Ok((file, hasher, read_bytes))
         });
-        let read;
-        (file, hasher, read) = step.await?;
-        limit.record_bytes(read);
-        if read < READ_BYTES {
+        let read_bytes;
+        (file, hasher, read_bytes) = read_chunk.await?;
+        limit.record_bytes(read_bytes);
+        if read_bytes < READ_BYTES {
             let key = key.to_owned();
             return context
                 .run_disk_work(move |disk| Ok(disk.has_hash(&key, &hasher.finalize())))

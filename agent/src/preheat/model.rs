@@ -1,6 +1,5 @@
-//! Fetches a revision of a model through the proxy, for a preheat or an entry of `hold`. A
-//! *preheat* downloads content once, before any client asks for it. `hold` is the configuration's
-//! list of the content that a node must always have.
+//! Fetches a revision of a model through the proxy, for a preheat or for an entry of the
+//! configuration's `hold` list.
 //!
 //! Besides its files, a revision needs the model hub's *documents*: the listing of its files, and
 //! the API's descriptions of it. Without them, no client can load the model while the hub is down.
@@ -28,8 +27,8 @@ use self::api::{ClusterCachedHubApi, is_commit};
 use super::client::{CONCURRENT_DOWNLOADS, PreheatClient, PreheatProgress, status_error};
 use super::error::FetchError;
 
-/// The most pages of a whole repository's listing that are saved if only one of its folders is
-/// fetched. The public hub has 1,000 entries on each page.
+/// The listing of the whole repository is saved even if only one of its folders is fetched. This is
+/// the limit on that listing's pages. The public hub has 1,000 entries on each page.
 const ROOT_PAGES_MAX: usize = 100;
 
 /// The file that `HubModel::resolve_commit` asks for if it knows no other. The public hub puts it
@@ -39,9 +38,10 @@ const USUAL_FILE: &str = ".gitattributes";
 /// A model on the agent's hub, as one set of credentials sees it.
 pub(crate) struct HubModel<'a> {
     api: ClusterCachedHubApi<'a>,
-    /// `None` if the cluster saves no documents of this hub.
+    /// Computes the task of each document. It is `None` if the cluster saves no documents of this
+    /// hub.
     document_tasks: Option<HubDocuments>,
-    hub: String,
+    hub_url: String,
     model: &'a Model,
     patterns: &'a FilePatterns,
 }
@@ -54,14 +54,14 @@ impl<'a> HubModel<'a> {
         model: &'a Model,
         patterns: &'a FilePatterns,
     ) -> Self {
-        let hub = hub.to_string();
+        let hub_url = hub.to_string();
         let document_tasks = model
-            .refs_url(&hub)
+            .refs_url(&hub_url)
             .and_then(|url| client.hub_documents(url));
         Self {
             api: ClusterCachedHubApi::new(client, pulls),
             document_tasks,
-            hub,
+            hub_url,
             model,
             patterns,
         }
@@ -70,22 +70,22 @@ impl<'a> HubModel<'a> {
     fn repository(&self) -> HubRepository<'_, ClusterCachedHubApi<'a>> {
         HubRepository {
             api: &self.api,
-            hub: &self.hub,
+            hub: &self.hub_url,
             model: self.model,
         }
     }
 
-    /// Returns the means to compute the task of each of the repository's documents, if the cluster
+    /// Returns a value that computes the task of each of the repository's documents, if the cluster
     /// saves those documents.
     pub(crate) fn document_tasks(&self) -> Option<&HubDocuments> {
         self.document_tasks.as_ref()
     }
 
-    /// Returns the commit that the model's branch or tag has now, or `None` if the hub names no
-    /// commit. `known_file` is the path of a file that the model has had.
+    /// Returns the commit that the model's branch or tag points to now, or `None` if the hub names
+    /// no commit. `known_file` is the path of a file of an earlier revision of the model.
     ///
-    /// The hub names the commit in its response for any file, even a missing one. Such requests
-    /// have a higher rate limit than those to its API:
+    /// The hub names the commit in its response for any file, even a missing one. It allows more
+    /// requests for files than requests to its API:
     /// <https://huggingface.co/docs/hub/rate-limits>.
     pub(crate) async fn resolve_commit(
         &self,
@@ -94,6 +94,7 @@ impl<'a> HubModel<'a> {
         let file = known_file
             .or(self.model.possible_file_path())
             .unwrap_or(USUAL_FILE);
+        // Without a commit, the URL names the branch or tag.
         let url = self.file_url(None, file)?;
         let response = self.api.client.head(&url).await;
         let status = response.status();
@@ -102,7 +103,7 @@ impl<'a> HubModel<'a> {
         let is_refused = status == StatusCode::UNAUTHORIZED
             || status == StatusCode::FORBIDDEN && response.headers().contains_key("x-error-code");
         if is_refused || status == StatusCode::TOO_MANY_REQUESTS {
-            return Err(self.explain(status_error(&url, response).await));
+            return Err(self.reword_for_model(status_error(&url, response).await));
         }
         let commit = response.headers().get("x-repo-commit");
         match commit.and_then(|commit| commit.to_str().ok()) {
@@ -111,17 +112,17 @@ impl<'a> HubModel<'a> {
                 .repository()
                 .resolve_commit()
                 .await
-                .map_err(|error| self.explain(error)),
+                .map_err(|error| self.reword_for_model(error)),
         }
     }
 
     /// Words an error status in terms of the model, since the user has named a model and not a URL.
     /// The hub sends the same status for a missing and for a private model.
-    fn explain(&self, mut error: FetchError) -> FetchError {
+    fn reword_for_model(&self, mut error: FetchError) -> FetchError {
         let FetchError::Status {
             path,
             status,
-            excerpt,
+            excerpt: body_text,
             ..
         } = &mut error
         else {
@@ -130,7 +131,7 @@ impl<'a> HubModel<'a> {
         *path = format!("the hub's repository {}", self.model);
         if matches!(status.as_u16(), 401 | 403 | 404) {
             // The hub's own explanation is better than a list of possible causes.
-            let cause = match excerpt.trim_end_matches('.') {
+            let cause = match body_text.trim_end_matches('.') {
                 "" => format!(
                     "It does not exist, has no revision {}, or is private or gated",
                     self.model.revision()
@@ -145,13 +146,13 @@ impl<'a> HubModel<'a> {
                      of hold"
                 }
             };
-            *excerpt = format!("{cause}{advice}");
+            *body_text = format!("{cause}{advice}");
         }
         error
     }
 
-    /// Lists the selected files of a commit, gets its documents, and has the hub authorize the
-    /// download.
+    /// Lists the files of a commit that the model's path and `patterns` select, gets its documents,
+    /// and has the hub authorize the download.
     pub(crate) async fn list_and_authorize(
         &self,
         commit: Option<String>,
@@ -164,7 +165,7 @@ impl<'a> HubModel<'a> {
         // and each node would do that by itself. So they are fetched before any download, through
         // `ClusterCachedHubApi`, which asks the hub once for the whole cluster.
         if let Some(commit) = &revision.commit {
-            self.read_other_documents(commit).await;
+            self.read_remaining_documents(commit).await;
         }
         if let Some(file) = revision.files().iter().max_by_key(|file| file.size) {
             self.authorize(revision.commit.as_deref(), &file.path, file.size)
@@ -180,12 +181,11 @@ impl<'a> HubModel<'a> {
         Some(advice.to_string())
     }
 
-    /// Has the hub check the credentials, by requesting a byte of a file. That should be the
+    /// Has the hub check the credentials, by requesting a byte of a file. `path` should name the
     /// largest file, because the hub may serve a small one, such as the model card, to anyone.
     /// Listing the files is not enough, because the hub lists even a gated model, which only
     /// approved users may download, without checking credentials. The request also refreshes the
-    /// grant, which is the stored confirmation that these credentials may read the model. In an
-    /// outage, the model is served on that grant.
+    /// grant for these credentials, which lets the agent serve the model in an outage.
     pub(crate) async fn authorize(
         &self,
         commit: Option<&str>,
@@ -204,18 +204,18 @@ impl<'a> HubModel<'a> {
 
     fn file_url(&self, commit: Option<&str>, path: &str) -> Result<Uri, RevisionError> {
         self.model
-            .file_url(&self.hub, commit, path)
+            .file_url(&self.hub_url, commit, path)
             .ok_or(RevisionError::InvalidUrl)
     }
 
     /// Reads the documents that the hub's own clients ask for, and that listing the files has not
-    /// needed. A third-party copy of the hub may not have them all, so a failure is no error.
-    async fn read_other_documents(&self, commit: &str) {
+    /// needed. Another server with the hub's API may not have them all, so a failure is no error.
+    async fn read_remaining_documents(&self, commit: &str) {
         if self.document_tasks.is_none() {
             return;
         }
         for with_sizes in [false, true] {
-            if let Some(url) = self.model.revision_info_url(&self.hub, commit, with_sizes) {
+            if let Some(url) = self.model.revision_info_url(&self.hub_url, commit, with_sizes) {
                 let _ = self.api.get(&url).await;
             }
         }
@@ -223,11 +223,14 @@ impl<'a> HubModel<'a> {
         if self.model.path().is_empty() {
             return;
         }
-        let mut next = self.model.tree_url(&self.hub, commit, "", true);
+        let (root_folder, is_recursive) = ("", true);
+        let mut next_url = self
+            .model
+            .tree_url(&self.hub_url, commit, root_folder, is_recursive);
         for _ in 0..ROOT_PAGES_MAX {
-            let Some(url) = next else { break };
+            let Some(url) = next_url else { break };
             let page = self.api.get(&url).await.ok();
-            next = page.and_then(|page| next_page(&url, &page.headers).ok()?);
+            next_url = page.and_then(|page| next_page(&url, &page.headers).ok()?);
         }
     }
 
@@ -252,8 +255,9 @@ impl<'a> HubModel<'a> {
         Ok(tasks)
     }
 
-    /// Downloads a file into the cache, and returns its task and length. An empty file has no task,
-    /// and nor has a small one if the cluster saves no documents.
+    /// Downloads a file into the cache, and returns its task and length. Returns `None` for an
+    /// empty file, and for a file that is too short for the swarm if the cluster saves no
+    /// documents.
     pub(crate) async fn cache_file(
         &self,
         file: &RevisionFile,
@@ -263,8 +267,8 @@ impl<'a> HubModel<'a> {
         if !file.size.is_some_and(HubDocuments::is_small_file) {
             let cached = client.download(&file.url, file.size, progress).await?;
             let (task, length) = cached.unzip();
-            // If a large file has no task, its response was too short for the swarm. The length
-            // then counts as 0, which fails the check against a listed size.
+            // There is no task if the response was too short for the swarm, or had no length. The
+            // length then counts as 0, which fails the check against a listed size.
             let length = length.unwrap_or(0);
             file.verify(Some(length), task.and_then(|task| task.content()))?;
             return Ok(cached);
@@ -281,7 +285,7 @@ impl<'a> HubModel<'a> {
         file.verify(Some(length), Some(digest))?;
         let Some(task) = self
             .document_tasks()
-            .and_then(|names| names.task(digest, length))
+            .and_then(|document_tasks| document_tasks.task(digest, length))
         else {
             return Ok(None);
         };
@@ -297,13 +301,13 @@ impl<'a> HubModel<'a> {
         &self,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
-        let resolve = || async {
+        let resolve_revision = || async {
             self.list_and_authorize(self.resolve_commit(None).await?)
                 .await
         };
-        let revision = despite_rate_limit(resolve, progress).await?;
+        let revision = retry_after_rate_limit(resolve_revision, progress).await?;
         *lock(&progress.notice) = self.weight_format_advice(&revision);
-        // This fails if the total exceeds the client's limit on the bytes to download.
+        // This fails if the total exceeds the `PreheatClient`'s limit on the bytes to download.
         self.api
             .client
             .add_to_total(revision.total_known_bytes(), progress)?;
@@ -311,13 +315,13 @@ impl<'a> HubModel<'a> {
         // proxy saves the list when it is requested. Only a preheat of `main` requests it, because
         // a preheat of another revision may not bring that commit's files into the cluster.
         if self.model.revision() == "main"
-            && let Some(refs) = self.model.refs_url(&self.hub)
+            && let Some(refs) = self.model.refs_url(&self.hub_url)
         {
             let _ = self.api.client.call_hub(&refs).await;
         }
         let files = revision.files();
         let download =
-            |index| despite_rate_limit(move || self.cache_file(&files[index], progress), progress);
+            |index| retry_after_rate_limit(move || self.cache_file(&files[index], progress), progress);
         let downloads = stream::iter(0..files.len()).map(download);
         let tasks: Vec<_> = downloads
             .buffer_unordered(CONCURRENT_DOWNLOADS)
@@ -328,8 +332,9 @@ impl<'a> HubModel<'a> {
     }
 }
 
-/// Runs `attempt`, and again after the end of a rate limit.
-async fn despite_rate_limit<T, F: Future<Output = Result<T, FetchError>>>(
+/// Runs `attempt`. If it meets a rate limit, waits and runs it again, as often as `RateLimitWaits`
+/// allows.
+async fn retry_after_rate_limit<T, F: Future<Output = Result<T, FetchError>>>(
     attempt: impl Fn() -> F,
     progress: &PreheatProgress,
 ) -> Result<T, FetchError> {

@@ -1,7 +1,7 @@
 //! One *round* of DNS queries for a name: its SRV records and their targets' addresses, or else its
 //! own addresses.
 //!
-//! The results are *seeds*: the addresses that an agent contacts to join the cluster.
+//! The results are bootstrap addresses, which this crate calls *seeds*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -24,15 +24,17 @@ use crate::index::SEEDS_PER_SOURCE_MAX;
 /// Timeout per query before the next server is tried, or the same one again.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for a name's SRV records, since some resolvers ignore such queries.
+/// The timeout for the SRV lookup of one name, including retries. Some resolvers never respond to
+/// SRV queries.
 const SRV_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many rounds in a row a name's SRV query may fail while its last records stay in use. After
 /// that, the round goes on to the next SRV name or to the address records. Their results replace
-/// the old records, although such a result may have another port than the gossip port.
+/// the old records. That is not done sooner, because those results may have a port other than the
+/// gossip port.
 const SRV_FAILURES_MAX: u32 = 5;
 
-/// Concurrent lookups of SRV targets whose addresses were not included in the response.
+/// The limit on concurrent lookups of SRV targets whose addresses the SRV response did not include.
 const CONCURRENT_LOOKUPS: usize = 8;
 
 /// The TTL of a result that specifies none. While a round is assembled, a TTL of `Duration::MAX`
@@ -65,18 +67,18 @@ pub(super) struct LookupRound {
     pub(super) seeds: BTreeSet<SocketAddr>,
     /// How long the whole result is valid.
     pub(super) ttl: Duration,
-    /// Whether every A and AAAA query was answered. The last round's addresses fill in for those
-    /// that were not.
+    /// Whether every A and AAAA query was answered. For an unanswered query, `seeds` has the
+    /// addresses of the last round.
     pub(super) all_queries_answered: bool,
 }
 
 /// The result of one query.
 enum LookupResult {
     Records(Lookup),
-    /// There are no records. Carries the negative TTL.
-    Nothing(Option<Duration>),
-    /// The server refused the name. Some servers do this instead of returning no records for
-    /// subdomains of their names.
+    /// Carries the negative TTL, if the response has one.
+    NoRecords(Option<Duration>),
+    /// The server refused the name. Some servers refuse an unknown subdomain of a name that they
+    /// serve, instead of saying that it has no records.
     Refused,
     /// The records do not fit in a response, even over TCP.
     TooManyRecords,
@@ -89,8 +91,8 @@ struct ResolvedTarget {
     port: u16,
     addresses: BTreeSet<IpAddr>,
     ttl: Duration,
-    /// Whether the queries for both address families were answered.
-    complete: bool,
+    /// Whether the A and the AAAA query were both answered, if only with a refusal.
+    all_queries_answered: bool,
 }
 
 impl ResolvedTarget {
@@ -101,7 +103,7 @@ impl ResolvedTarget {
             port,
             addresses: BTreeSet::new(),
             ttl: Duration::MAX,
-            complete: true,
+            all_queries_answered: true,
         }
     }
 }
@@ -118,50 +120,52 @@ pub(super) struct DnsClient {
 }
 
 impl DnsClient {
-    /// Drops the resolver with its connections and server list, but keeps the results.
+    /// Drops the resolver with its connections and server list, so that the next round builds a new
+    /// one. The last round's addresses stay.
     pub(super) fn drop_resolver(&mut self) {
         self.resolver = None;
     }
 
     /// Runs one round of queries for a name. A failed SRV query fails the round if no later query
-    /// finds addresses. It does so at once if the name is SRV-only, or if its last records stay in
-    /// use (see `SRV_FAILURES_MAX`). A name is *SRV-only* if it begins with `_`, and its query then
-    /// has no `host_name`.
+    /// finds addresses. It fails the round at once if the last SRV records stay in use (see
+    /// `SRV_FAILURES_MAX`), or if the name begins with `_`. Such a name has only SRV records, so
+    /// `query.host_name()` is `None`.
     pub(super) async fn resolve(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
-        let mut skipped = None;
-        let round = self.first_records(query, &mut skipped).await?;
-        match skipped {
+        let mut srv_failure = None;
+        let round = self.query_until_records_found(query, &mut srv_failure).await?;
+        match srv_failure {
             Some(failure) if round.seeds.is_empty() => Err(failure),
             _ => Ok(round),
         }
     }
 
-    /// Queries the SRV names and then the host name, and uses the first that has records. `skipped`
-    /// receives the failure of a query that was passed over.
-    async fn first_records(
+    /// Queries SRV records, first for the name with the prefix `_gossip._udp.` and then without it.
+    /// After that, queries the name's addresses. Uses the first query that has records.
+    /// `srv_failure` receives the error of an SRV query after which the round has gone on.
+    async fn query_until_records_found(
         &mut self,
         query: &DnsQuery,
-        skipped: &mut Option<LookupError>,
+        srv_failure: &mut Option<LookupError>,
     ) -> Result<LookupRound, LookupError> {
         let resolver = match &self.resolver {
             Some(resolver) => resolver.clone(),
-            None => self.resolver.insert(resolver(&query.servers)?).clone(),
+            None => self.resolver.insert(build_resolver(&query.servers)?).clone(),
         };
         let mut ttl = Duration::MAX;
-        let mut answered = false;
-        let mut too_many = false;
+        let mut has_usable_response = false;
+        let mut has_too_many_srv_records = false;
         for name in query.srv_names() {
             let found = timeout(
                 SRV_TIMEOUT,
-                look_up(&resolver, parse(&name)?, RecordType::SRV),
+                look_up(&resolver, parse_name(&name)?, RecordType::SRV),
             );
             let found = match found.await.unwrap_or(Err(LookupError::Timeout)) {
                 Ok(found) => found,
-                Err(failure) if query.host_name().is_none() || self.keeps_srv_records(&name) => {
+                Err(failure) if query.host_name().is_none() || self.count_failure_and_keep_srv_records(&name) => {
                     return Err(failure);
                 }
                 Err(failure) => {
-                    *skipped = Some(failure);
+                    *srv_failure = Some(failure);
                     continue;
                 }
             };
@@ -170,21 +174,21 @@ impl DnsClient {
                     self.last_srv = Some((name, 0));
                     return Ok(self.resolve_targets(&resolver, &lookup, ttl).await);
                 }
-                LookupResult::Nothing(negative_ttl) => {
-                    answered = true;
+                LookupResult::NoRecords(negative_ttl) => {
+                    has_usable_response = true;
                     ttl = ttl.min(negative_ttl.unwrap_or(ttl));
                 }
                 LookupResult::Refused => {}
                 // Continue with the A and AAAA records, which are much smaller. The SRV records of
                 // the name without `_gossip._udp.` cover all ports and would be larger still.
                 LookupResult::TooManyRecords => {
-                    too_many = true;
+                    has_too_many_srv_records = true;
                     break;
                 }
             }
         }
         let Some(name) = query.host_name() else {
-            if too_many {
+            if has_too_many_srv_records {
                 return Err(LookupError::TooManyRecords);
             }
             let ttl = if ttl == Duration::MAX {
@@ -192,26 +196,26 @@ impl DnsClient {
             } else {
                 ttl
             };
-            let nothing = LookupRound {
+            let empty_round = LookupRound {
                 seeds: BTreeSet::new(),
                 ttl,
                 all_queries_answered: true,
             };
-            return if answered {
-                Ok(nothing)
+            return if has_usable_response {
+                Ok(empty_round)
             } else {
                 Err(LookupError::Refused)
             };
         };
-        let target = addresses(&resolver, parse(&name)?, query.port).await?;
+        let target = resolve_addresses(&resolver, parse_name(&name)?, query.port).await?;
         Ok(self.assemble_round(vec![target], ttl))
     }
 
     /// Counts a failed SRV query for `name`, and returns whether its last records stay in use. The
     /// round must then fail, because a failed round leaves the known addresses as they are.
-    fn keeps_srv_records(&mut self, name: &str) -> bool {
+    fn count_failure_and_keep_srv_records(&mut self, name: &str) -> bool {
         match &mut self.last_srv {
-            Some((used, failures)) if used == name => {
+            Some((last_name, failures)) if last_name == name => {
                 *failures = failures.saturating_add(1);
                 *failures <= SRV_FAILURES_MAX
             }
@@ -220,7 +224,7 @@ impl DnsClient {
     }
 
     /// Resolves the targets of SRV records. All targets are used, regardless of weight and
-    /// priority.
+    /// priority. The round's TTL is at most `ttl`.
     async fn resolve_targets(
         &mut self,
         resolver: &TokioResolver,
@@ -245,43 +249,44 @@ impl DnsClient {
                 "SRV records exceed the seed limit"
             );
         }
-        let found = stream::iter(targets.into_iter().take(SEEDS_PER_SOURCE_MAX)).map(
+        let lookups = stream::iter(targets.into_iter().take(SEEDS_PER_SOURCE_MAX)).map(
             |(name, port)| async move {
                 if let Some(target) = from_additionals(lookup, &name, port) {
                     return target;
                 }
-                addresses(resolver, name.clone(), port)
+                resolve_addresses(resolver, name.clone(), port)
                     .await
                     .unwrap_or_else(|failure| {
                         tracing::debug!(target = %name, %failure, "cannot resolve a seed");
                         ResolvedTarget {
-                            complete: false,
+                            all_queries_answered: false,
                             ..ResolvedTarget::new(name, port)
                         }
                     })
             },
         );
-        let found: Vec<_> = found.buffer_unordered(CONCURRENT_LOOKUPS).collect().await;
-        self.assemble_round(found, ttl)
+        let resolved: Vec<_> = lookups.buffer_unordered(CONCURRENT_LOOKUPS).collect().await;
+        self.assemble_round(resolved, ttl)
     }
 
-    /// Assembles a round, using earlier results for unanswered queries.
+    /// Assembles a round, using earlier results for unanswered queries. Its TTL is at most `ttl`.
     fn assemble_round(&mut self, targets: Vec<ResolvedTarget>, ttl: Duration) -> LookupRound {
-        let mut known = BTreeMap::new();
+        let mut addresses_by_target = BTreeMap::new();
         let mut round = LookupRound {
             seeds: BTreeSet::new(),
             ttl,
             all_queries_answered: true,
         };
         for mut target in targets {
-            if !target.complete {
+            if !target.all_queries_answered {
                 round.all_queries_answered = false;
                 // Earlier addresses fill in only for an address family that has none in this round.
-                let families = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
+                // The result of `is_ipv4` stands for the family.
+                let answered_families = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
                 let earlier = self.last_addresses.get(&target.name).into_iter().flatten();
                 target
                     .addresses
-                    .extend(earlier.filter(|ip| !families.contains(&ip.is_ipv4())));
+                    .extend(earlier.filter(|ip| !answered_families.contains(&ip.is_ipv4())));
             }
             round.ttl = round.ttl.min(target.ttl);
             round.seeds.extend(
@@ -290,32 +295,34 @@ impl DnsClient {
                     .iter()
                     .map(|ip| SocketAddr::new(*ip, target.port)),
             );
-            known.insert(target.name, target.addresses);
+            addresses_by_target.insert(target.name, target.addresses);
         }
         if round.ttl == Duration::MAX {
             round.ttl = TTL_DEFAULT;
         }
-        self.last_addresses = known;
+        self.last_addresses = addresses_by_target;
         round
     }
 }
 
 /// Builds a resolver without a cache, so that only the records' TTLs decide when to query again.
-fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, LookupError> {
+/// Without `servers`, it uses the host's configuration.
+fn build_resolver(servers: &[SocketAddr]) -> Result<TokioResolver, LookupError> {
     let mut builder = if servers.is_empty() {
         TokioResolver::builder_tokio().map_err(LookupError::System)?
     } else {
-        let server = |server: &SocketAddr| {
+        let server_config = |server: &SocketAddr| {
             let connections =
                 [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
                     connection.port = server.port();
                     connection
                 });
-            // With `true`, this server's answer that a name does not exist is trusted.
-            NameServerConfig::new(server.ip(), true, connections.into())
+            let trust_negative_responses = true;
+            NameServerConfig::new(server.ip(), trust_negative_responses, connections.into())
         };
-        let config =
-            ResolverConfig::from_parts(None, Vec::new(), servers.iter().map(server).collect());
+        let (local_domain, search_domains) = (None, Vec::new());
+        let name_servers = servers.iter().map(server_config).collect();
+        let config = ResolverConfig::from_parts(local_domain, search_domains, name_servers);
         TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
     };
     set_options(builder.options_mut());
@@ -346,34 +353,34 @@ fn set_options(options: &mut ResolverOpts) {
     options.attempts = 1;
 }
 
-fn parse(name: &str) -> Result<Name, LookupError> {
+fn parse_name(name: &str) -> Result<Name, LookupError> {
     Name::from_ascii(name).map_err(|error| LookupError::Resolver(error.into()))
 }
 
 async fn look_up(
     resolver: &TokioResolver,
     name: Name,
-    kind: RecordType,
+    record_type: RecordType,
 ) -> Result<LookupResult, LookupError> {
-    let error = match resolver.lookup(name, kind).await {
+    let error = match resolver.lookup(name, record_type).await {
         // hickory also reports success for a CNAME whose target has no records of this type.
         Ok(lookup)
             if lookup
                 .answers()
                 .iter()
-                .any(|record| record.record_type() == kind) =>
+                .any(|record| record.record_type() == record_type) =>
         {
             return Ok(LookupResult::Records(lookup));
         }
-        Ok(_) => return Ok(LookupResult::Nothing(None)),
+        Ok(_) => return Ok(LookupResult::NoRecords(None)),
         Err(error) => error,
     };
     match &error {
         NetError::Truncated => Ok(LookupResult::TooManyRecords),
         NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)) => Ok(LookupResult::Refused),
-        NetError::Dns(DnsError::NoRecordsFound(nothing)) => match nothing.response_code {
-            ResponseCode::NoError | ResponseCode::NXDomain => Ok(LookupResult::Nothing(
-                nothing
+        NetError::Dns(DnsError::NoRecordsFound(no_records)) => match no_records.response_code {
+            ResponseCode::NoError | ResponseCode::NXDomain => Ok(LookupResult::NoRecords(
+                no_records
                     .negative_ttl
                     .map(|seconds| Duration::from_secs(seconds.into())),
             )),
@@ -384,9 +391,9 @@ async fn look_up(
     }
 }
 
-/// Resolves both address families of a name. Fails if neither query was answered, or if one
-/// response is too large and the other has no addresses.
-async fn addresses(
+/// Resolves both address families of a name. Fails if both queries failed or were refused, or if
+/// one response is too large and the other has no addresses.
+async fn resolve_addresses(
     resolver: &TokioResolver,
     name: Name,
     port: u16,
@@ -396,27 +403,28 @@ async fn addresses(
         look_up(resolver, name.clone(), RecordType::AAAA),
     );
     let mut target = ResolvedTarget::new(name, port);
-    let mut answered = false;
+    let mut has_usable_response = false;
     let mut failure = None;
     for found in [v4, v6] {
         match found {
             Ok(LookupResult::Records(lookup)) => {
-                answered = true;
+                has_usable_response = true;
                 for record in lookup.answers() {
                     target.ttl = target.ttl.min(record_ttl(record));
                     target.addresses.extend(record.data.ip_addr());
                 }
             }
-            Ok(LookupResult::Nothing(negative_ttl)) => {
-                answered = true;
+            Ok(LookupResult::NoRecords(negative_ttl)) => {
+                has_usable_response = true;
                 target.ttl = target.ttl.min(negative_ttl.unwrap_or(target.ttl));
             }
-            // A server may serve one family and refuse the other. The result is still complete.
+            // A server may serve one family and refuse the other. That query still counts for
+            // `all_queries_answered`.
             Ok(LookupResult::Refused) => {}
             // This is an error only if the other address family has no records either.
             Ok(LookupResult::TooManyRecords) => failure = Some(LookupError::TooManyRecords),
             Err(error) => {
-                target.complete = false;
+                target.all_queries_answered = false;
                 failure = Some(error);
             }
         }
@@ -425,7 +433,7 @@ async fn addresses(
         Some(LookupError::TooManyRecords) if target.addresses.is_empty() => {
             Err(LookupError::TooManyRecords)
         }
-        failure if !answered => Err(failure.unwrap_or(LookupError::Refused)),
+        failure if !has_usable_response => Err(failure.unwrap_or(LookupError::Refused)),
         _ => Ok(target),
     }
 }

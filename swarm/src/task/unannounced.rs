@@ -4,36 +4,36 @@ use std::time::Instant;
 
 use darter_tracker::PieceIndex;
 
-/// Pieces that have not been announced yet.
 #[derive(Debug, Default)]
 pub(super) struct UnannouncedPieces {
     pieces: Vec<PieceIndex>,
-    due: Option<Instant>,
+    /// When the pieces must be announced.
+    due_at: Option<Instant>,
 }
 
 impl UnannouncedPieces {
-    /// Queues a piece to be announced by `at`.
-    pub(super) fn add(&mut self, piece: PieceIndex, at: Instant) {
+    /// Queues a piece to be announced by `deadline`.
+    pub(super) fn add(&mut self, piece: PieceIndex, deadline: Instant) {
         self.pieces.push(piece);
-        self.announce_by(at);
+        self.announce_by(deadline);
     }
 
-    /// Schedules all queued pieces to be announced by `at`.
-    pub(super) fn announce_by(&mut self, at: Instant) {
-        self.due = Some(self.due.map_or(at, |sooner| sooner.min(at)));
+    /// Schedules all queued pieces to be announced by `deadline`.
+    pub(super) fn announce_by(&mut self, deadline: Instant) {
+        self.due_at = Some(self.due_at.map_or(deadline, |due_at| due_at.min(deadline)));
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        self.due
+        self.due_at
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// Takes the queued pieces, in ascending order.
+    /// Removes and returns the queued pieces, in ascending order.
     pub(super) fn take(&mut self) -> Vec<PieceIndex> {
-        self.due = None;
+        self.due_at = None;
         self.pieces.sort_unstable();
         std::mem::take(&mut self.pieces)
     }

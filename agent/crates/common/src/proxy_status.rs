@@ -1,4 +1,5 @@
-//! `Proxy-Status` (RFC 9209), which tells the agent's own errors from those that it relays.
+//! `Proxy-Status` (RFC 9209), the header that distinguishes the agent's own errors from those that
+//! it relays.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -16,15 +17,16 @@ pub fn value_for_agent_error(status: StatusCode) -> HeaderValue {
     })
 }
 
-/// Returns whether an agent generated a response. Proxies in front of the upstream use the header
-/// too, under their own names.
+/// Returns whether a response is an error that an agent has generated. Proxies in front of the
+/// upstream use the header too, under their own names.
 #[must_use]
 pub fn is_agent_error(headers: &HeaderMap) -> bool {
     let values = headers.get_all(PROXY_STATUS).into_iter();
     let lists = values.filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|element| {
-        let mut parts = element.split(';').map(str::trim);
-        parts.next() == Some("darter") && parts.any(|part| part.starts_with("error="))
+        let mut fields = element.split(';').map(str::trim);
+        let proxy_name = fields.next();
+        proxy_name == Some("darter") && fields.any(|parameter| parameter.starts_with("error="))
     })
 }
 
@@ -34,9 +36,9 @@ mod tests {
 
     #[test]
     fn only_an_error_under_the_agents_name_is_its_own() {
-        let is_own = |value| is_agent_error(&HeaderMap::from_iter([(PROXY_STATUS, value)]));
+        let is_from_agent = |value| is_agent_error(&HeaderMap::from_iter([(PROXY_STATUS, value)]));
         for status in (400..600).filter_map(|code| StatusCode::from_u16(code).ok()) {
-            assert!(is_own(value_for_agent_error(status)), "{status}");
+            assert!(is_from_agent(value_for_agent_error(status)), "{status}");
         }
         for (value, expected) in [
             ("darter;details=\"x\";error=dns_error, gateway", true),
@@ -44,7 +46,7 @@ mod tests {
             ("cdn; error=http_request_denied, darter", false),
             ("darter; received-status=403", false),
         ] {
-            assert_eq!(is_own(HeaderValue::from_static(value)), expected, "{value}");
+            assert_eq!(is_from_agent(HeaderValue::from_static(value)), expected, "{value}");
         }
     }
 }

@@ -1,11 +1,10 @@
 //! Predicts whether a new node could start an image while its registry is down.
 //!
-//! This prediction is the *forecast*. It asks `darter_facts::access::may_serve`, as the proxy
-//! would, on behalf of a runtime that accepts every type of manifest. It adds the rules of
-//! `proxy::registry::shared`, which serves the nodes' images of a repository that is configured as
-//! `shared` even if the registry lacks them. This module does no IO. An image is *available
-//! offline* if the cluster could serve it during an outage. `gap` has the reasons that an image is
-//! not, and `kept` checks the images that this node keeps.
+//! The forecast asks `darter_facts::access::may_serve`, as the proxy would, on behalf of a runtime
+//! that accepts every type of manifest. It adds the rules of `proxy::registry::shared`, which
+//! serves the nodes' images of a repository that is configured as `shared` even if the registry
+//! lacks them. This module does no IO. The module `gap` has the reasons why an image is not
+//! available offline, and `kept` makes the forecasts for the images that this node keeps.
 
 mod gap;
 pub(crate) mod kept;
@@ -31,7 +30,7 @@ use crate::keep::is_attachment_name;
 
 /// The proxy's knowledge of where pulls go.
 pub trait PullRoutes: Sync {
-    /// Returns the *routes* to an image's repository: the servers that a pull may contact, such as
+    /// Returns the routes to an image's repository, one for each server that a pull may contact:
     /// the registry itself or a pull-through cache. The route of containerd's pulls comes first.
     fn routes(&self, name: &ImageName) -> Vec<PullRoute>;
 }
@@ -50,13 +49,12 @@ pub struct PullRoute {
     /// Whether this node has a credential provider for the repository. A new node is assumed to
     /// have the same.
     pub has_node_identity: bool,
-    /// The keyed hashes under which facts know the *node identity* in the repository. That identity
-    /// is the cloud role behind the passwords of the credential providers, and is the same on all
-    /// nodes.
+    /// The grantees under which the repository's facts know the node identity.
     pub node_identity_grantees: Vec<Grantee>,
 }
 
-/// The clients that would get an image, fewest first.
+/// The clients that would get an image in an outage. The variants go from the fewest clients to the
+/// most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Audience {
@@ -65,8 +63,7 @@ pub enum Audience {
     /// The agent cannot tell.
     #[default]
     Unknown,
-    /// The clients whose credentials have pulled the image before. The variant's name appears in
-    /// JSON, and so stays as it is.
+    /// The clients whose credentials have pulled the image before.
     #[serde(rename = "login")]
     KnownCredentials,
     /// Every client on a node that has a credential provider, and those of
@@ -82,14 +79,14 @@ pub enum Audience {
 pub struct OutageForecast {
     /// Who gets this image under its name.
     pub by_name: Audience,
-    /// Who gets it by its digest.
+    /// Who gets this image by its digest.
     pub by_digest: Audience,
-    /// The platforms that nodes have, but that fewer clients get than the image's best platform,
-    /// which the two fields above describe.
+    /// The platforms that nodes have, but that fewer clients get than `by_digest` says. That field
+    /// and `by_name` describe the platform that the most clients get.
     pub except_platforms: Vec<String>,
-    /// Why it is not available offline under its name.
+    /// Why this image is not available offline under its name.
     pub gap: Option<OfflineGap>,
-    /// That reason and its remedy, as sentences.
+    /// The `gap` and its remedy, as sentences.
     #[serde(rename = "says")]
     pub message: Option<String>,
 }
@@ -102,54 +99,54 @@ pub(crate) struct LocatedImage {
     pub(crate) root: Digest,
     /// The manifests below an index, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
-    /// Whether a node lists it among its own images (see `inventory`). All its blobs are then
-    /// stored under the tasks that the clients of trusted registries read.
+    /// Whether a node lists the image among its own images (see `inventory`). All the image's blobs
+    /// are then stored under the tasks that the clients of trusted registries read.
     pub(crate) is_in_inventory: bool,
     /// The manifests whose blobs the nodes have between them, each with the repository whose
     /// clients could read those blobs.
     pub(crate) complete_manifests: BTreeSet<(Scope, Digest)>,
     /// Whether a member has not said which blobs it has, and so may have one that seems missing.
     pub(crate) lacks_member_replies: bool,
-    /// Whether its repository is `shared`, and a search of the nodes by digest finds it. A search
-    /// leaves out the images that are known only from the list of containerd's images that the
-    /// pod's init container has saved (see `listed`).
+    /// Whether the image's repository is `shared`, and the module `search` finds the image on a
+    /// node by its digest. The init container of the agent's pod saves a list of containerd's
+    /// images (see `listed`), and `search` leaves out the images that are known only from that
+    /// list.
     pub(crate) is_shared_by_digest: bool,
-    /// The digest of the image that a search of the nodes for the name finds, if the repository is
+    /// The digest of the image that the module `search` finds under `name`, if the repository is
     /// `shared`.
     pub(crate) shared_digest_for_name: Option<Digest>,
-    /// Whether it is on a member whose release cannot send its facts for a forecast.
+    /// Whether the image is on a member whose release cannot send its facts for a forecast.
     pub(crate) is_on_member_of_old_release: bool,
 }
 
-/// The clients that have a grant, fewest first.
+/// The clients that have a grant. The variants go from the fewest clients to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GrantedClients {
     /// Only clients with a cloud's short-lived password, which a new node would not have.
     ShortLivedPassword,
-    /// Clients with lasting credentials.
-    Credentials,
+    LongLivedCredentials,
     /// Every client on a node that has the node identity.
-    Node,
+    NodeIdentity,
     Anybody,
 }
 
 impl GrantedClients {
     fn audience(self) -> Audience {
         match self {
-            Self::ShortLivedPassword | Self::Credentials => Audience::KnownCredentials,
-            Self::Node => Audience::NodeIdentity,
+            Self::ShortLivedPassword | Self::LongLivedCredentials => Audience::KnownCredentials,
+            Self::NodeIdentity => Audience::NodeIdentity,
             Self::Anybody => Audience::Anybody,
         }
     }
 }
 
-/// Who would get something in an outage, or why nobody would.
+/// Who would get a manifest or an image in an outage, or why nobody would.
 type Availability = Result<GrantedClients, OfflineGap>;
 
 /// Makes forecasts for a set of images.
 pub(crate) struct Forecaster<'a> {
     repositories: &'a RepositoryPolicies,
-    /// The routes of each repository, as image names spell it.
+    /// The routes of each repository. The key is `ImageName::qualified_repository`.
     routes: BTreeMap<String, Vec<PullRoute>>,
 }
 
@@ -171,8 +168,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Returns the filter for the facts that decide about these images. It is a Bloom filter over
-    /// *words*: the names of repositories, tags and digests.
+    /// Returns a filter that selects the facts which the forecasts of these images need. It is a
+    /// Bloom filter over *words*: the names of repositories, tags and digests.
     pub(crate) fn fact_filter(&self, images: &[LocatedImage]) -> FactFilter {
         let mut words = Vec::new();
         for image in images {
@@ -210,17 +207,17 @@ impl<'a> Forecaster<'a> {
         });
         let forecasts =
             pulls.map(|pull| (pull.forecast(), pull.fact(Subject::Manifest(image.root))));
-        // Among equally good routes, the one that was used last gives the most useful reason. `rev`
-        // makes the first route win any remaining tie.
-        let best = forecasts.rev().max_by_key(|(forecast, last_use)| {
-            (forecast.by_name, forecast.by_digest, last_use.changed_at())
+        // Among equally good routes, the one whose server has last responded about the image gives
+        // the most useful `gap`. `rev` makes the first route win any remaining tie.
+        let best = forecasts.rev().max_by_key(|(forecast, root_fact)| {
+            (forecast.by_name, forecast.by_digest, root_fact.changed_at())
         });
         best.map(|(forecast, _)| forecast).unwrap_or_default()
     }
 
     /// Returns the manifests to which the image's tag now resolves, on all routes.
     fn current_digests(&self, facts: &FactStore, image: &LocatedImage) -> Vec<Digest> {
-        let resolved = |route: &PullRoute| resolve(facts, &route.scope, image.name.tag()?).ok();
+        let resolved = |route: &PullRoute| resolve_tag_for_runtime(facts, &route.scope, image.name.tag()?).ok();
         self.routes(image).iter().filter_map(resolved).collect()
     }
 
@@ -242,22 +239,22 @@ struct OutagePull<'a> {
 
 impl OutagePull<'_> {
     fn forecast(&self) -> OutageForecast {
-        let for_root = self.audience_of(self.image.root);
+        let for_root = self.availability_of(self.image.root);
         // A client needs both the index and its platform's manifest.
-        let platform = |digest: &Digest| Ok(for_root?.min(self.audience_of(*digest)?));
-        let platforms: Vec<Availability> = self.image.platforms.keys().map(platform).collect();
+        let for_platform = |digest: &Digest| Ok(for_root?.min(self.availability_of(*digest)?));
+        let platforms: Vec<Availability> = self.image.platforms.keys().map(for_platform).collect();
         let by_digest = platforms
             .iter()
             .copied()
-            .max_by_key(|audience| audience.ok())
+            .max_by_key(|availability| availability.ok())
             .unwrap_or(for_root);
-        let names = self.image.platforms.values().zip(platforms);
-        let excepted = names.filter(|(_, audience)| audience.ok() < by_digest.ok());
-        let by_name = by_digest.and_then(|audience| {
+        let named_platforms = self.image.platforms.values().zip(platforms);
+        let excepted = named_platforms.filter(|(_, availability)| availability.ok() < by_digest.ok());
+        let by_name = by_digest.and_then(|granted| {
             self.check_name()?;
-            Ok(audience)
+            Ok(granted)
         });
-        let by_name = self.allow_for_earlier_release(by_name);
+        let by_name = self.uncertain_if_on_old_release(by_name);
         let gap = match by_name {
             Ok(GrantedClients::ShortLivedPassword) => Some(OfflineGap::OnlyShortLivedPasswords),
             _ => by_name.err(),
@@ -268,7 +265,7 @@ impl OutagePull<'_> {
         };
         OutageForecast {
             by_name: audience(by_name),
-            by_digest: audience(self.allow_for_earlier_release(by_digest)),
+            by_digest: audience(self.uncertain_if_on_old_release(by_digest)),
             except_platforms: excepted.map(|(name, _)| name.clone()).collect(),
             gap,
             message: gap.map(|gap| gap.to_string()),
@@ -276,9 +273,9 @@ impl OutagePull<'_> {
     }
 
     /// Makes the forecast uncertain if a member of an earlier release may have the missing fact.
-    fn allow_for_earlier_release(&self, availability: Availability) -> Availability {
+    fn uncertain_if_on_old_release(&self, availability: Availability) -> Availability {
         match availability {
-            // `Unconfirmed` lacks a fact about the content, and `NoValidGrant` lacks a grant.
+            // These two gaps mean that a fact is missing: one about the content, or a grant.
             Err(OfflineGap::Unconfirmed | OfflineGap::NoValidGrant)
                 if self.image.is_on_member_of_old_release =>
             {
@@ -293,11 +290,11 @@ impl OutagePull<'_> {
         let LocatedImage { name, root, .. } = self.image;
         let resolved = match (name.tag(), self.image.shared_digest_for_name) {
             (None, _) => *root,
-            // `keep` has made this tag up for an untagged signature or the like, which clients
-            // request by its digest.
+            // The module `keep` has made this tag up for an *attachment*: an untagged manifest,
+            // such as a signature, that refers to an image. Clients request it by its digest.
             _ if is_attachment_name(name, *root) => *root,
             (_, Some(found)) if self.is_shared => found,
-            (Some(tag), _) => resolve(self.facts, &self.route.scope, tag)?,
+            (Some(tag), _) => resolve_tag_for_runtime(self.facts, &self.route.scope, tag)?,
         };
         if resolved == *root {
             Ok(())
@@ -307,7 +304,7 @@ impl OutagePull<'_> {
     }
 
     /// Returns who gets a manifest, and with it the blobs that it lists.
-    fn audience_of(&self, digest: Digest) -> Availability {
+    fn availability_of(&self, digest: Digest) -> Availability {
         if self.is_shared && self.image.is_shared_by_digest {
             return Ok(GrantedClients::Anybody);
         }
@@ -316,13 +313,13 @@ impl OutagePull<'_> {
         }
         let granted = match self.granted_clients(digest) {
             Ok(granted) => granted,
-            // The agent asks a registry to confirm the images that containerd already has only if
-            // that registry is trusted. `UntrustedRegistry` says that the configuration does not
-            // list the registry as trusted.
+            // The agent asks only trusted registries to confirm the images that containerd already
+            // has.
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
                 return Err(OfflineGap::UntrustedRegistry);
             }
-            // The operator has set `login_ttl` to zero, so no grant to credentials is valid.
+            // The operator has set `login_ttl` (`credentials_ttl` in the code) to zero, so no grant
+            // to credentials is valid.
             Err(NotServed::NoGrant) if self.facts.credentials_ttl() == Some(Duration::ZERO) => {
                 return Err(OfflineGap::LoginTtlZero);
             }
@@ -332,7 +329,8 @@ impl OutagePull<'_> {
         Ok(granted)
     }
 
-    /// Checks that the nodes have all blobs of a manifest, in tasks that this route may read.
+    /// Checks that the nodes have all blobs of a manifest, in tasks that the clients of this route
+    /// may read.
     fn check_complete(&self, manifest: Digest) -> Result<(), OfflineGap> {
         let image = self.image;
         let is_complete = (image.is_in_inventory && self.route.is_trusted)
@@ -351,27 +349,27 @@ impl OutagePull<'_> {
 
     /// Returns the largest group of clients that may be served a manifest.
     fn granted_clients(&self, manifest: Digest) -> Result<GrantedClients, NotServed> {
-        let node_identity = &self.route.node_identity_grantees;
-        let mut passwords = self.facts.grantees_with_credentials(&self.route.scope);
-        passwords.retain(|name| !node_identity.contains(name));
-        let short_lived = FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned());
-        let is_short_lived = |name: &Grantee| {
-            self.fact(Subject::Access(*name)).last_value.as_ref() == Some(&short_lived)
+        let node_identity_grantees = &self.route.node_identity_grantees;
+        let mut client_grantees = self.facts.grantees_with_credentials(&self.route.scope);
+        client_grantees.retain(|grantee| !node_identity_grantees.contains(grantee));
+        let short_lived_mark = FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned());
+        let is_short_lived = |grantee: &Grantee| {
+            self.fact(Subject::Access(*grantee)).last_value.as_ref() == Some(&short_lived_mark)
         };
-        let (short_lived, lasting) = passwords.into_iter().partition(is_short_lived);
-        let on_new_node = if self.route.has_node_identity {
-            node_identity.clone()
+        let (short_lived, long_lived) = client_grantees.into_iter().partition(is_short_lived);
+        let grantees_of_new_node = if self.route.has_node_identity {
+            node_identity_grantees.clone()
         } else {
             Vec::new()
         };
-        let content = self.fact(Subject::Manifest(manifest));
-        for (granted, names) in [
-            (GrantedClients::Node, on_new_node),
-            (GrantedClients::Credentials, lasting),
+        let manifest_fact = self.fact(Subject::Manifest(manifest));
+        for (granted, grantees) in [
+            (GrantedClients::NodeIdentity, grantees_of_new_node),
+            (GrantedClients::LongLivedCredentials, long_lived),
             (GrantedClients::ShortLivedPassword, short_lived),
         ] {
-            let request = self.access_request(manifest, names);
-            match may_serve(self.facts, &request, Some(&content), WallTime::now()) {
+            let request = self.access_request(manifest, grantees);
+            match may_serve(self.facts, &request, Some(&manifest_fact), WallTime::now()) {
                 // `when_registry_down` is `allow`, or the registry has served anonymous clients.
                 Ok(ServeReason::AllowPolicy | ServeReason::Public) => {
                     return Ok(GrantedClients::Anybody);
@@ -384,17 +382,18 @@ impl OutagePull<'_> {
         Err(NotServed::NoGrant)
     }
 
-    /// Returns the request of a client that has the credentials with these `names`.
+    /// Returns the request of a client that has the credentials of all these `grantees`.
     ///
-    /// Facts know credentials only by keyed hashes, their *names*. The forecast has no passwords,
-    /// so it cannot tell which names belong to the same credentials, nor look up a rejected
-    /// password. Each name is therefore judged alone. The fact store makes up for that: it
-    /// withdraws the grants of a password that is rejected.
-    fn access_request(&self, manifest: Digest, names: Vec<Grantee>) -> AccessRequest {
-        let alone = |in_repository| Credentials {
+    /// One set of credentials has a grantee under each of the cluster's secrets. The forecast has
+    /// no passwords, so it cannot tell which grantees belong together, and judges each alone. Nor
+    /// can it look up whether the registry has rejected a password. The fact store makes up for
+    /// that: it withdraws the grants of a password that is rejected.
+    fn access_request(&self, manifest: Digest, grantees: Vec<Grantee>) -> AccessRequest {
+        let credentials_of = |in_repository| Credentials {
             names: vec![CredentialName {
                 in_repository,
-                // A rejected password would be looked up under this name.
+                // This is the grantee under which a password's rejection is recorded. Computing it
+                // needs the password.
                 at_server: None,
             }],
         };
@@ -402,10 +401,10 @@ impl OutagePull<'_> {
             scope: self.route.scope.clone(),
             policy: self.route.policy,
             credentials_ttl: self.facts.credentials_ttl(),
-            credentials: names.into_iter().map(alone).collect(),
+            credentials: grantees.into_iter().map(credentials_of).collect(),
             // A pull needs the blobs too, which a grant for manifests does not cover.
             needs: RequiredGrant::Repository,
-            // A grant for an index includes its platforms.
+            // A lasting grant for an index includes its platforms.
             covering_image_manifests: vec![self.image.root, manifest],
         }
     }
@@ -415,12 +414,11 @@ impl OutagePull<'_> {
     }
 }
 
-/// Returns the manifest that a tag resolves to, for a runtime that accepts every type. A *narrow*
-/// tag is the registry's response to clients that accept no index.
-fn resolve(facts: &FactStore, scope: &Scope, tag: &str) -> Result<Digest, OfflineGap> {
-    let any = facts.get(scope, &Subject::Tag(tag.to_owned()));
-    let narrow = facts.get(scope, &Subject::TagForNoIndexClients(tag.to_owned()));
-    let (manifest, _) = resolve_tag(&any, &narrow, |_| true)?;
+/// Returns the manifest that a tag resolves to, for a runtime that accepts every type of manifest.
+fn resolve_tag_for_runtime(facts: &FactStore, scope: &Scope, tag: &str) -> Result<Digest, OfflineGap> {
+    let for_index_clients = facts.get(scope, &Subject::Tag(tag.to_owned()));
+    let for_no_index_clients = facts.get(scope, &Subject::TagForNoIndexClients(tag.to_owned()));
+    let (manifest, _) = resolve_tag(&for_index_clients, &for_no_index_clients, |_type| true)?;
     Ok(manifest.digest)
 }
 
@@ -481,11 +479,13 @@ mod tests {
             at(2),
         );
         confirm(index, ManifestType::OciIndex, 1);
-        assert_eq!(forecast(false).by_digest, Audience::Nobody);
-        assert_eq!(forecast(true).by_digest, Audience::Unknown);
+        let (on_current_release, on_old_release) = (false, true);
+        assert_eq!(forecast(on_current_release).by_digest, Audience::Nobody);
+        assert_eq!(forecast(on_old_release).by_digest, Audience::Unknown);
         confirm(amd64, ManifestType::OciImage, 2);
+        // This manifest becomes known only after the grant of second 2.
         confirm(arm64, ManifestType::OciImage, 3);
-        let forecast = forecast(false);
+        let forecast = forecast(on_current_release);
         assert_eq!(forecast.by_digest, Audience::Anybody);
         assert_eq!(forecast.except_platforms, ["arm64"]);
         assert_eq!(

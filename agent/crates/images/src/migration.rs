@@ -1,13 +1,15 @@
 //! Cleans up a file of facts that release 0.3.0 has written.
 //!
 //! That release recorded every blob that an artifact's manifest lists as part of the repository,
-//! although registries need not check that list. A pusher could thus *claim* another repository's
-//! private blob. Such a claim looks like any other fact. It is erased if the blob is a layer of
-//! another repository's image, or was not pulled to this node. The next pull restores a true claim.
+//! although registries need not check that list. An *artifact* is anything in a registry that is
+//! not an image, such as a Helm chart. Whoever pushed an artifact could thus *claim* another
+//! repository's private blob. Such a claim looks like any other fact. A claim is erased if the blob
+//! is a layer of another repository's image, or was not pulled to this node. The next pull restores
+//! a true claim.
 //!
-//! Claims of several artifacts to one blob stay. Only the registry can tell a false one from a Helm
-//! chart that was copied to a second repository, and kept artifacts must be served while it is
-//! down.
+//! If only artifacts list a blob that this node has pulled, all their claims stay. Only the
+//! registry can tell a false claim from a Helm chart that was copied to a second repository, and
+//! kept artifacts must be served while the registry is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,45 +21,46 @@ use crate::content::ContentStore;
 use crate::image::ImageContent;
 use crate::manifest::{ImageManifest, media_type};
 
-/// Forgets the blobs that may only have been claimed. Call this before any fact is used.
+/// Erases the facts that put a blob in a repository, if they may be false claims. Call this before
+/// any fact is used.
 pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content: &ContentStore) {
     if !fact_store.needs_migration() {
         return;
     }
-    let scopes = fact_store.read_all(ScopedFacts::clone);
-    let unshared = content.repository_scoped_digests();
-    let mut in_images = BTreeSet::new();
+    let facts_by_repository = fact_store.read_all(ScopedFacts::clone);
+    let repository_scoped = content.repository_scoped_digests();
+    let mut checked_in_any_repository = BTreeSet::new();
     let mut claims = Vec::new();
-    for (scope, facts) in &scopes {
+    for (scope, facts) in &facts_by_repository {
         let listed = listed_blobs(facts, content).await;
-        // A blob of an untrusted registry is *unshared*: it is cached for its repository alone, so
-        // a claim to it gives no access to another repository. The facts of such a repository have
-        // no `Subject::TrustedRepositoryName`. A missing name alone does not prove that the
-        // registry is untrusted, because facts from other members lack the name too.
-        let is_unshared =
-            |digest| trusted_image_repository(facts).is_none() && unshared.contains(&digest);
-        for blob in blobs(facts) {
-            if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
+        // A blob of an untrusted registry is cached for its repository alone, so a claim to it
+        // gives no access to another repository. The facts of such a repository have no
+        // `Subject::TrustedRepositoryName`. The lack of that fact alone does not prove that the
+        // registry is untrusted, because the facts that come from other members lack it too.
+        let is_repository_scoped =
+            |digest| trusted_image_repository(facts).is_none() && repository_scoped.contains(&digest);
+        for blob in recorded_blobs(facts) {
+            if !listed.checked_on_push.contains(&blob.digest) && !is_repository_scoped(blob.digest) {
                 // The runtime has the blob, but not through any manifest of this repository.
                 let is_unlisted_runtime_blob = content.runtime_stored_at(blob).await.is_some()
-                    && !listed.in_runtime.contains(&blob.digest);
+                    && !listed.in_runtime_manifests.contains(&blob.digest);
                 let was_pulled = !is_unlisted_runtime_blob && content.has_all(&[blob]).await;
                 claims.push((scope, blob, was_pulled));
             }
         }
-        in_images.extend(listed.checked);
+        checked_in_any_repository.extend(listed.checked_on_push);
     }
     let mut to_erase = Vec::new();
     for (scope, blob, was_pulled) in claims {
-        if in_images.contains(&blob.digest) || !was_pulled {
+        if checked_in_any_repository.contains(&blob.digest) || !was_pulled {
             to_erase.push((scope, Subject::Blob(blob.digest)));
         }
     }
     fact_store.erase_values(to_erase);
 }
 
-/// Returns the blobs that a repository's facts have ever had.
-fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
+/// Returns the blobs that a repository's facts record, including those that have been withdrawn.
+fn recorded_blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
     let blob = |(subject, fact): (&Subject, &Fact)| match (subject, fact.last_value.as_ref()?) {
         (Subject::Blob(_), &FactValue::Blob(digest, length)) => Some(ImageContent {
             digest,
@@ -73,9 +76,9 @@ fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
 #[derive(Default)]
 struct ListedBlobs {
     /// The blobs whose presence in the repository the registry has checked on push.
-    checked: BTreeSet<Digest>,
+    checked_on_push: BTreeSet<Digest>,
     /// All blobs that are listed in the manifests that the runtime has pulled.
-    in_runtime: BTreeSet<Digest>,
+    in_runtime_manifests: BTreeSet<Digest>,
 }
 
 async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -> ListedBlobs {
@@ -87,14 +90,14 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
             && let Some(manifest) = ImageManifest::parse(media_type(resolved.media_type), &body)
         {
             let checked = manifest.blobs_checked_on_push().iter();
-            listed.checked.extend(checked.map(|blob| blob.digest));
+            listed.checked_on_push.extend(checked.map(|blob| blob.digest));
             if content
                 .runtime_stored_at((*resolved).into())
                 .await
                 .is_some()
             {
                 listed
-                    .in_runtime
+                    .in_runtime_manifests
                     .extend(manifest.blobs.iter().map(|blob| blob.digest));
             }
         }
@@ -123,26 +126,33 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         let content = content(folder.path());
-        let open = || {
+        let open_fact_store = || {
+            let credentials_ttl = None;
+            let no_members = MemberClient::new(None);
             FactStore::open(
                 Some(path.into()),
-                None,
-                MemberClient::new(None),
+                credentials_ttl,
+                no_members,
                 Sizes::DEFAULT,
             )
         };
-        let fact_store = open();
-        let [layer, chart, in_runtime, volume, elsewhere, unshared] =
+        let fact_store = open_fact_store();
+        // `store` writes each blob among the runtime's blobs. `in_runtime` and `volume` stay there,
+        // and `elsewhere` is removed from this node.
+        let [layer, chart, in_runtime, volume, elsewhere, repository_scoped] =
             [0, 1, 2, 3, 4, 5].map(|number| store(path, &json!(number), None));
         for item in [layer, chart] {
             move_to_cache(&content, item).await;
         }
-        // This is the kind of task in which the cache has an unshared blob.
-        let task = TaskId::claimed(unshared.digest.as_bytes().try_into().unwrap(), [1; 16]);
-        move_to_task(&content, unshared, task).await;
+        // The cache has a blob for one repository alone in this kind of task. The second argument
+        // identifies the upstream.
+        let task = TaskId::claimed(repository_scoped.digest.as_bytes().try_into().unwrap(), [1; 16]);
+        move_to_task(&content, repository_scoped, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         // Each row has a repository, the blob that it lists, and whether the fact about that blob
         // stays. Only the repositories that begin with `r/` get a `Subject::TrustedRepositoryName`.
+        // `recalled` stands for facts that have come from another member, and `unnamed` for an
+        // untrusted registry. Only `r/image` has an image, and the others have artifacts.
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),
@@ -152,8 +162,8 @@ mod tests {
             ("r/volume", volume, true),
             ("recalled", layer, false),
             ("r/far", elsewhere, false),
-            ("unnamed", unshared, true),
-            ("r/forged-unshared", unshared, false),
+            ("unnamed", repository_scoped, true),
+            ("r/forged-unshared", repository_scoped, false),
         ];
         for (name, layer, _) in repositories {
             let manifest = match name {
@@ -161,6 +171,7 @@ mod tests {
                 _ => json!({"layers": [entry(layer)]}),
             };
             let manifest = store(path, &manifest, Some(ManifestType::OciImage));
+            // The runtime has this repository's blob, but has not pulled its manifest.
             if name == "r/forged-import" {
                 move_to_cache(&content, manifest).await;
             }
@@ -186,25 +197,25 @@ mod tests {
                 fact_store.record(&Scope::for_server(name), subject, value, WallTime::now());
             }
         }
-        let far = Scope::for_server("r/far");
+        let scope_of_absent_blob = Scope::for_server("r/far");
         let blob = Subject::Blob(elsewhere.digest);
         let deleted_at = WallTime::now();
-        fact_store.withdraw(&far, blob.clone(), deleted_at);
-        let after_start = async || {
-            let fact_store = open();
+        fact_store.withdraw(&scope_of_absent_blob, blob.clone(), deleted_at);
+        let facts_staying_after_restart = async || {
+            let fact_store = open_fact_store();
             forget_unchecked_blob_claims(&fact_store, &content).await;
-            assert_eq!(fact_store.get(&far, &blob).withdrawn_at, deleted_at);
+            assert_eq!(fact_store.get(&scope_of_absent_blob, &blob).withdrawn_at, deleted_at);
             repositories.map(|(name, layer, _)| {
                 let fact = fact_store.get(&Scope::for_server(name), &Subject::Blob(layer.digest));
                 fact.last_value.is_some()
             })
         };
         fact_store.save().await;
-        assert_eq!(after_start().await, [true; 10]);
-        // Written in this way, the file lacks the entry by which `FactStore::save` marks it as
-        // migrated.
+        assert_eq!(facts_staying_after_restart().await, [true; 10]);
+        // `FactStore::save` marks the file as migrated. `saved::write` does not, so its file looks
+        // like one of release 0.3.0.
         let unmarked = fact_store.read_all(ScopedFacts::clone);
         saved::write(FILE, path, &unmarked).await.unwrap();
-        assert_eq!(after_start().await, repositories.map(|(.., stays)| stays));
+        assert_eq!(facts_staying_after_restart().await, repositories.map(|(.., stays)| stays));
     }
 }

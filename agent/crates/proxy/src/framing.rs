@@ -1,10 +1,10 @@
 //! Rejects ambiguous requests before any other processing, to prevent request smuggling
 //! (requirement S29 in `docs/dev/requirements.md`).
 //!
-//! hyper and h2 already reject most of them: conflicting or non-numeric lengths, chunking in
-//! HTTP/1.0 or as a non-final coding, folded lines and stray whitespace. For HTTP/2 they also
-//! reject connection-specific headers and lengths that do not match the frames. hyper silently
-//! drops the length of a chunked request, so [`heads`] detects that case.
+//! hyper and h2 already reject most of them: conflicting or non-numeric lengths, `chunked` in
+//! HTTP/1.0 or before another transfer coding, folded lines and stray whitespace. For HTTP/2, those
+//! libraries also reject connection-specific headers and lengths that do not match the frames.
+//! hyper silently drops the `Content-Length` of a chunked request, so [`heads`] detects that case.
 
 pub(crate) mod heads;
 
@@ -20,13 +20,16 @@ use crate::outcome::Refusal;
 /// asks for an upgrade. Upgrades are not supported, and clients continue without them (RFC 9110,
 /// 7.8).
 ///
-/// It also closes after an `Expect` with an empty body. hyper sends no `100 Continue` for that, and
-/// botocore 1.29.27 then reuses the status of this request's final response for the connection's
-/// next request with an `Expect`. Version 1.45.11 does not.
+/// The connection also closes after a request with `Expect` and an empty body. hyper sends no
+/// `100 Continue` for such a request, and botocore 1.29.27 then reuses the status of this request's
+/// final response for the connection's next request with an `Expect`. botocore 1.45.11 does not
+/// have this bug.
 /// <https://github.com/boto/botocore/blob/1.29.27/botocore/awsrequest.py>
 pub(crate) fn closes_connection<B: Body>(request: &Request<B>) -> bool {
-    let has = |name| request.headers().contains_key(name);
-    has(TRANSFER_ENCODING) || has(UPGRADE) || has(EXPECT) && request.body().is_end_stream()
+    let has_header = |name| request.headers().contains_key(name);
+    has_header(TRANSFER_ENCODING)
+        || has_header(UPGRADE)
+        || has_header(EXPECT) && request.body().is_end_stream()
 }
 
 /// Joins `Cookie` headers, which HTTP/2 may split but HTTP/1.1 may not (RFC 9113, section 8.2.3).
@@ -47,7 +50,8 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 
 /// Checks that a request is safe to forward.
 pub(crate) fn check_safe_to_forward<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
-    // The listener adds this extension only if the connection has sent an ambiguous head.
+    // The listener adds this extension only if the connection has sent a request head with both
+    // `Content-Length` and `Transfer-Encoding`.
     if request.extensions().get::<AmbiguousFraming>().is_some() {
         return Err(Refusal::Malformed(
             "a request must not have both a length and chunks",
@@ -58,7 +62,8 @@ pub(crate) fn check_safe_to_forward<B: Body>(request: &Request<B>) -> Result<(),
         return Err(Refusal::TooManyHeaders);
     }
     check_host(request.version(), request.headers())?;
-    // Over HTTP/1.1, hyper merges equal lengths. Over HTTP/2, h2 just uses the first.
+    // Over HTTP/1.1, hyper merges equal `Content-Length` headers. Over HTTP/2, h2 just uses the
+    // first.
     if request.headers().get_all(CONTENT_LENGTH).iter().count() > 1 {
         return Err(Refusal::Malformed(
             "a request must have at most one Content-Length",
@@ -69,7 +74,8 @@ pub(crate) fn check_safe_to_forward<B: Body>(request: &Request<B>) -> Result<(),
         .next()
         .is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if !is_chunked_or_absent || codings.next().is_some() {
-        // The header is not forwarded, so any other coding would become part of the body.
+        // `Transfer-Encoding` is not forwarded, so the upstream would take a body in any other
+        // coding for the plain content.
         return Err(Refusal::Malformed(
             "chunked is the only supported transfer coding",
         ));

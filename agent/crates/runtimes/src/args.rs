@@ -98,7 +98,7 @@ impl FromStr for RegistryChoice {
     }
 }
 
-/// The value of `--runtime` that selects the running one.
+/// The value of `--runtime` that detects the host's runtime.
 const AUTO: &str = "auto";
 
 /// Returns the parser of `--runtime`, which accepts [`AUTO`] besides the runtimes' names.
@@ -107,7 +107,10 @@ fn runtime_parser() -> impl TypedValueParser<Value = RuntimeKind> {
     let auto = PossibleValue::new(AUTO).help("The one that runs on this host");
     let values = kinds.filter_map(ValueEnum::to_possible_value).chain([auto]);
     PossibleValuesParser::new(values).map(|name| {
-        RuntimeKind::from_str(&name, false).unwrap_or_else(|_| RuntimeKind::detect(Path::new("/")))
+        let ignore_case = false;
+        // `AUTO` is the only accepted value that names no runtime.
+        RuntimeKind::from_str(&name, ignore_case)
+            .unwrap_or_else(|_| RuntimeKind::detect(Path::new("/")))
     })
 }
 
@@ -134,20 +137,20 @@ impl From<Runtime> for RuntimeKind {
 }
 
 impl RuntimeKind {
-    /// Detects the runtime that pulls the images of the host at `root`. The socket of a running
-    /// runtime takes precedence over the files of one that is only installed.
+    /// Detects the runtime that pulls the images of the host whose file system is at `root`. The
+    /// socket of a running runtime takes precedence over the files of one that is only installed.
     pub(crate) fn detect(root: &Path) -> Self {
-        let has = |path: &str| root.join(path).exists();
-        let has_containerd = has("run/containerd/containerd.sock") || has("run/k3s/containerd");
-        // A host with docker has a running containerd too. That containerd counts as the runtime
-        // only if the host has a kubelet, which would use it directly.
-        if has("run/docker.sock") && !has("var/lib/kubelet") {
+        let exists = |path: &str| root.join(path).exists();
+        let is_containerd_running = exists("run/containerd/containerd.sock") || exists("run/k3s/containerd");
+        // A host with docker has a running containerd too. So docker counts as the runtime only if
+        // the host has no kubelet, because a kubelet would use containerd directly.
+        if exists("run/docker.sock") && !exists("var/lib/kubelet") {
             Self::Docker
-        } else if has("run/crio/crio.sock") {
+        } else if exists("run/crio/crio.sock") {
             Self::Crio
-        } else if has_containerd || has("etc/containerd") || has("var/lib/rancher") {
+        } else if is_containerd_running || exists("etc/containerd") || exists("var/lib/rancher") {
             Self::Containerd
-        } else if has("etc/crio") || has("usr/bin/podman") {
+        } else if exists("etc/crio") || exists("usr/bin/podman") {
             Self::Crio
         } else {
             Self::Containerd

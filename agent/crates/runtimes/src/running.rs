@@ -12,7 +12,8 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Major, minor and patch version.
 pub(super) type ContainerdVersion = (u32, u32, u32);
 
-/// Asks containerd for its version. Returns `None` if containerd does not respond.
+/// Asks containerd for its version. Returns `None` if containerd does not respond, or if its
+/// version cannot be parsed.
 pub(super) async fn version(socket: &Path) -> Option<ContainerdVersion> {
     if !socket.exists() {
         return None;

@@ -2,10 +2,11 @@
 //! at its final offset, and the journal, which has a record with the proof of each written piece.
 //!
 //! The files are open only while an operation or a reader uses the blob. A cache of thousands of
-//! idle blobs holds no descriptors, and an externally deleted file is detected at its next use.
+//! idle blobs holds no descriptors, and a file that another program has deleted is detected at the
+//! blob's next use.
 //!
-//! A new blob may have pieces in a write buffer instead. Those pieces are in memory, and last only
-//! while these files are open.
+//! A new blob may have pieces in a write buffer instead of the files. Those pieces are in memory,
+//! and are lost when the blob's files are closed.
 //!
 //! This module does not verify bytes. Only [`super::verify`] may use the bytes that it reads.
 
@@ -39,30 +40,29 @@ pub(super) struct BlobFiles {
     pub(super) geometry: Geometry,
     /// The data file.
     data: File,
-    /// Counts the space of a deleted data file until it is closed. It must be declared after
-    /// `data`, because fields are dropped in order.
-    closing: OnceLock<DeletedOpenFileShare>,
+    /// Counts the disk space of a deleted data file until that file is closed. This field must be
+    /// declared after `data`, because fields are dropped in order.
+    deleted_file_space: OnceLock<DeletedOpenFileShare>,
     /// The offset of the blob in `data`. It is 0 unless `data` is a file that the agent has written
     /// for the `hold` list (see `held_files`). The store never writes to such a file.
     pub(super) blob_offset: u64,
     pub(super) journal: File,
-    /// The midstates that are not in the journal yet. *Midstates* are the states of the blob's
-    /// SHA-256 within a piece, which let sections of the piece be verified in parallel.
+    /// The midstates that are not in the journal yet.
     pub(super) midstates: Mutex<UnsavedMidstateRecords>,
     /// The pieces that are in neither file yet.
     buffer: OnceLock<WriteBuffer>,
-    /// Held while a piece moves out of the buffer, so that the move cannot restore a journal record
-    /// that `erase_record` erases at the same time.
+    /// Locked while a piece moves out of the buffer, so that the move cannot restore a journal
+    /// record that `erase_record` erases at the same time.
     flush_lock: Mutex<()>,
-    /// The pieces that were verified recently.
+    /// The pieces that were verified recently. A *check* is one such verification (see `checks`).
     checked: Mutex<CheckedPieces>,
     /// Carries `checked` over to the next opening of the files.
     check_memo: Arc<CheckMemo>,
     /// Whether every read must be verified again. It is set after a failed sync, because the kernel
     /// may then drop bytes that never reached the disk.
     always_verify: AtomicBool,
-    /// Whether the complete blob now uses other files, because it has moved between the cache and a
-    /// file outside it.
+    /// Whether the complete blob now uses other files, because its bytes have moved from the cache
+    /// to a file outside the cache, or the other way.
     replaced: AtomicBool,
 }
 
@@ -88,12 +88,12 @@ impl BlobFiles {
             check_memo: Arc::clone(check_memo),
             always_verify: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
-            closing: OnceLock::new(),
+            deleted_file_space: OnceLock::new(),
         }
     }
 
     /// Opens the files that an earlier start of the agent left. If the journal is torn, belongs to
-    /// a later version or another task, or lacks a piece's record although the blob is complete,
+    /// a later release or another task, or lacks a piece's record although the blob is complete,
     /// this renames it to [`QUARANTINED_JOURNAL_FILE`] and returns `None`.
     pub(super) fn open_existing(
         directory: &CacheDirectory,
@@ -126,21 +126,21 @@ impl BlobFiles {
         Ok(files)
     }
 
-    /// Creates the files of a new partial blob, without space for its bytes.
+    /// Creates the files of a new partial blob, without reserving disk space for its bytes.
     pub(super) fn create(
         directory: &CacheDirectory,
         task: TaskId,
         geometry: Geometry,
     ) -> Result<Self, StoreError> {
         let length = geometry.length();
-        let failed =
+        let to_store_error =
             |source| StoreError::from_write(directory.path(), "making the files", length, source);
         let files = Self::new(
             task,
             geometry,
             directory
                 .create_data_and_journal(task.digest())
-                .map_err(failed)?,
+                .map_err(to_store_error)?,
             &Arc::default(),
         );
         let header = journal::encode_header(&task, &geometry);
@@ -148,33 +148,35 @@ impl BlobFiles {
             if let Err(error) = directory.remove(CacheArea::Partial, task.digest()) {
                 tracing::warn!(%task, %error, "a file of the cache was left behind");
             }
-            return Err(failed(source));
+            return Err(to_store_error(source));
         }
         Ok(files)
     }
 
-    /// Reserves space for the whole blob, and truncates anything past its end. A disk that is too
-    /// small then fails before the first byte, not halfway.
+    /// Reserves space for the whole blob, and truncates anything past its end. If the disk is too
+    /// small, the download then fails before its first byte, and not halfway.
     pub(super) fn allocate(&self) -> io::Result<()> {
         let length = self.geometry.length();
         self.truncate_to_blob_length()?;
-        match self.change(|file| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length)) {
+        match self.change_data_file(|file| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length)) {
             Ok(()) => Ok(()),
             // This file system does not support preallocation.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
-                self.change(|file| file.set_len(length))
+                self.change_data_file(|file| file.set_len(length))
             }
             Err(errno) => Err(errno.into()),
         }
     }
 
-    /// Adds the data file's space to `space` until the file is closed.
+    /// Adds the disk space of the deleted data file to `space` until the file is closed, because
+    /// only closing frees it.
     pub(super) fn count_space_until_closed(&self, space: &DeletedOpenFileSpace) {
-        self.closing.get_or_init(|| space.add(&self.data));
+        self.deleted_file_space.get_or_init(|| space.add(&self.data));
     }
 
-    /// Records in the journal whether only ranges of the blob are wanted. Only earlier releases act
-    /// on this (see `journal::SPARSE_MAGIC`).
+    /// Records in the journal whether only ranges of the blob are wanted. Releases up to 0.2.0 drop
+    /// such a blob after a downgrade, and this release does not act on the flag (see
+    /// `journal::SPARSE_MAGIC`).
     pub(super) fn set_journal_sparse_flag(&self, is_sparse: bool) -> io::Result<()> {
         let header = if is_sparse {
             journal::encode_sparse_header(&self.task, &self.geometry)
@@ -190,7 +192,7 @@ impl BlobFiles {
     /// Truncates anything past the end of the blob.
     pub(super) fn truncate_to_blob_length(&self) -> io::Result<()> {
         if self.data_file_length()? > self.geometry.length() {
-            self.change(|file| file.set_len(self.geometry.length()))?;
+            self.change_data_file(|file| file.set_len(self.geometry.length()))?;
         }
         Ok(())
     }
@@ -207,15 +209,16 @@ impl BlobFiles {
     /// bytes.
     pub(super) fn punch_holes(&self, pieces: impl Iterator<Item = PieceIndex>) -> u64 {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let release = |pieces: PieceRange| {
+        let punch_hole = |pieces: PieceRange| {
             let lengths = pieces.iter().map(|piece| self.geometry.piece_length(piece));
             let length = lengths.map(u64::from).sum();
             let offset = self.geometry.offset(pieces.first);
             // A file system without holes keeps the space.
-            self.change(|file| rustix::fs::fallocate(file, flags, offset, length))
+            self.change_data_file(|file| rustix::fs::fallocate(file, flags, offset, length))
                 .map_or(0, |()| length)
         };
-        PieceRange::gather(pieces).into_iter().map(release).sum()
+        let consecutive_ranges = PieceRange::gather(pieces);
+        consecutive_ranges.into_iter().map(punch_hole).sum()
     }
 
     /// Replaces the contents of `into` with `length` bytes at `offset`. Reads fewer only at the end
@@ -225,7 +228,7 @@ impl BlobFiles {
         into.reserve_exact(length);
         while into.len() < length {
             let at = offset + into.len() as u64;
-            let (buffered, end) = self.locate(at);
+            let (buffered, location_end) = self.locate(at);
             if let Some(bytes) = buffered {
                 into.extend_from_slice(&bytes[..bytes.len().min(length - into.len())]);
                 continue;
@@ -237,7 +240,7 @@ impl BlobFiles {
             ) {
                 Ok(0) => break,
                 // The read may run into the next piece, which may be in the write buffer instead.
-                Ok(_) => into.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX)),
+                Ok(_) => into.truncate(usize::try_from(location_end - offset).unwrap_or(usize::MAX)),
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -248,25 +251,26 @@ impl BlobFiles {
     }
 
     /// Reads `length` bytes at `offset`, at most [`CHUNK_BYTES`], if all are in the page cache.
-    /// Never waits for the disk. Returns `None` for bytes in the write buffer too.
+    /// Never waits for the disk. Also returns `None` if any of the bytes may be in the write
+    /// buffer.
     pub(super) fn read_from_page_cache(
         &self,
         buffers: &Arc<BufferPool>,
         offset: u64,
         length: usize,
     ) -> Option<Bytes> {
-        let (buffered, end) = self.locate(offset);
-        if buffered.is_some() || length > CHUNK_BYTES || offset + length as u64 > end {
+        let (buffered, location_end) = self.locate(offset);
+        if buffered.is_some() || length > CHUNK_BYTES || offset + length as u64 > location_end {
             return None;
         }
         let mut buffer = buffers.take(length);
-        try_read_cached(&self.data, &mut buffer, self.blob_offset + offset)
+        try_fill_from_page_cache(&self.data, &mut buffer, self.blob_offset + offset)
             .then(|| buffer.freeze(length))
     }
 
     /// Finds the bytes at `offset`. Returns the rest of their piece if that is in the write buffer,
-    /// or `None` if they are in the data file. The second value is the offset up to which this
-    /// result applies.
+    /// or `None` if they are in the data file. The second value is the offset in the blob up to
+    /// which the bytes are known to be in that same place.
     fn locate(&self, offset: u64) -> (Option<Bytes>, u64) {
         if !self.has_unflushed_buffer() || offset >= self.geometry.length() {
             return (None, u64::MAX);
@@ -290,7 +294,7 @@ impl BlobFiles {
     }
 
     /// Makes later pieces go to `buffer` while it has room. The caller keeps the files open until
-    /// it has flushed them or removed the blob.
+    /// it has flushed those pieces or removed the blob.
     pub(super) fn set_buffer(&self, buffer: WriteBuffer) {
         self.buffer.get_or_init(|| buffer);
     }
@@ -327,15 +331,15 @@ impl BlobFiles {
         self.buffer.get().map_or(0, WriteBuffer::count)
     }
 
-    /// Drops the bytes of the buffered pieces before `end` without writing them. This is for a blob
-    /// that the cache does not keep (see `stream_only`).
+    /// Drops the bytes of the buffered pieces before `end` without writing them. This is for a
+    /// stream-only blob.
     pub(super) fn drop_buffered_before(&self, end: PieceIndex) {
         if let Some(buffer) = self.buffer.get() {
             buffer.drop_bytes_before(end);
         }
     }
 
-    /// Frees the buffer of a blob that is gone.
+    /// Frees the buffer of a blob that has been removed.
     pub(super) fn clear_buffer(&self) {
         if let Some(buffer) = self.buffer.get() {
             for piece in buffer.close() {
@@ -344,12 +348,12 @@ impl BlobFiles {
         }
     }
 
-    /// Writes a piece to the buffer, and returns whether that had room. `share` says how full the
-    /// buffer may be afterwards. The caller must not run two writes to one blob at the same time.
-    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferFillLimit) -> bool {
+    /// Writes a piece to the buffer, and returns whether it fitted. The caller must not run two
+    /// writes to one blob at the same time.
+    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, fill_limit: BufferFillLimit) -> bool {
         let piece = verified.piece();
         let buffer = self.buffer.get();
-        let fits = buffer.is_some_and(|buffer| buffer.try_store(verified, share));
+        let fits = buffer.is_some_and(|buffer| buffer.try_store(verified, fill_limit));
         if fits {
             self.set_checked(piece, Instant::now());
         }
@@ -368,7 +372,7 @@ impl BlobFiles {
         let piece = verified.piece();
         let proof = verified.proof();
         let bytes = verified.bytes();
-        self.change(|file| file.write_all_at(bytes, self.geometry.offset(piece)))?;
+        self.change_data_file(|file| file.write_all_at(bytes, self.geometry.offset(piece)))?;
         let record = journal::encode_record(&self.task, &self.geometry, piece, proof);
         self.journal
             .write_all_at(&record, journal::record_offset(piece))
@@ -398,15 +402,16 @@ impl BlobFiles {
     /// Returns the proof of a piece on disk, if its record is in the page cache.
     pub(super) fn proof_from_page_cache(&self, piece: PieceIndex) -> Option<PieceProof> {
         let mut record = [0; journal::RECORD_BYTES];
-        if !try_read_cached(&self.journal, &mut record, journal::record_offset(piece)) {
+        if !try_fill_from_page_cache(&self.journal, &mut record, journal::record_offset(piece)) {
             return None;
         }
         journal::read_record(&self.task, &self.geometry, piece, &record)
     }
 
-    /// Returns the proofs of all pieces, in order.
+    /// Returns the proofs of all stored pieces, in ascending order of the pieces.
     pub(super) fn proofs(&self) -> io::Result<Vec<(PieceIndex, PieceProof)>> {
-        // The buffer comes first: a piece leaves it only after its record is in the journal.
+        // The buffer is read first. A piece leaves it only after its record is in the journal, so a
+        // piece that is flushed meanwhile is not missed.
         let buffered = self.buffer.get().map(WriteBuffer::proofs);
         let mut proofs = buffered.unwrap_or_default();
         let bytes = read_journal(&self.journal, journal::proofs_end(&self.geometry))?;
@@ -433,14 +438,15 @@ impl BlobFiles {
             && lock(&self.checked).contains(&self.data, piece)
     }
 
-    /// Like [`Self::is_recently_checked`], but does not notice a new change of the file.
+    /// Like [`Self::is_recently_checked`], but does not test whether another program has changed
+    /// the data file.
     pub(super) fn is_recently_checked_without_stat(&self, piece: PieceIndex) -> bool {
         !self.always_verify.load(Ordering::Relaxed)
             && lock(&self.checked).contains_without_stat(piece)
     }
 
     /// Changes the data file without invalidating `checked`, the set of verified pieces.
-    fn change<T>(&self, change: impl FnOnce(&File) -> T) -> T {
+    fn change_data_file<T>(&self, change: impl FnOnce(&File) -> T) -> T {
         lock(&self.checked).begin_own_change(&self.data);
         let outcome = change(&self.data);
         lock(&self.checked).end_own_change(&self.data);
@@ -468,10 +474,10 @@ impl BlobFiles {
         self.replaced.load(Ordering::Acquire)
     }
 
-    /// Marks a piece as verified at `began`: when it was stored, or when the read that checked it
-    /// started.
-    pub(super) fn set_checked(&self, piece: PieceIndex, began: Instant) {
-        lock(&self.checked).insert(piece, began);
+    /// Marks a piece as verified at `checked_at`: when it was stored, or when the read that checked
+    /// it started.
+    pub(super) fn set_checked(&self, piece: PieceIndex, checked_at: Instant) {
+        lock(&self.checked).insert(piece, checked_at);
     }
 
     /// Drops a piece that no client needs from the page cache, leaving the memory to other
@@ -489,9 +495,9 @@ impl BlobFiles {
 
     /// Makes both files durable.
     ///
-    /// Rule S7 in docs/dev/requirements.md also requires that a failed close is noticed. The
-    /// descriptors stay open here, but after this sync, closing them has no error left to report
-    /// about the bytes written so far.
+    /// Rule S7 in docs/dev/requirements.md requires that a failed close is noticed, as well as a
+    /// failed sync. The descriptors stay open here, but after this sync, closing them has no error
+    /// left to report about the bytes written so far.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.data.sync_all()?;
         self.journal.sync_all()
@@ -525,12 +531,12 @@ impl Drop for BlobFiles {
 
 /// Fills `into` if all the bytes are in the page cache and the file system supports non-blocking
 /// reads.
-fn try_read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
+fn try_fill_from_page_cache(file: &File, into: &mut [u8], offset: u64) -> bool {
     read_without_waiting(file, into, offset) == Some(into.len())
 }
 
-/// Reads what the page cache has, and returns its length. That is zero at the end of the file.
-/// Returns `None` if the read would wait for the disk, or fails.
+/// Reads what the page cache has, and returns the number of bytes read. That is zero at the end of
+/// the file. Returns `None` if the read would wait for the disk, or fails.
 pub(super) fn read_without_waiting(file: &File, into: &mut [u8], offset: u64) -> Option<usize> {
     let into = &mut [IoSliceMut::new(into)];
     rustix::io::preadv2(file, into, offset, ReadWriteFlags::NOWAIT).ok()

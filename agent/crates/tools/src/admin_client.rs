@@ -1,4 +1,5 @@
-//! A client for the admin port of a running agent.
+//! A client for the admin port of a running agent. `local_token` finds the admin token of the agent
+//! on this host.
 
 mod local_token;
 
@@ -74,8 +75,9 @@ impl AdminArgs {
             .with_context(|| format!("{} is not the admin port of an agent", self.admin))
     }
 
-    /// Sends a request with a JSON body, unless that is null, and returns the status and the JSON
-    /// of the response. A 404 without JSON, as for a path that the agent does not know, gives null.
+    /// Sends a request with `body`, or without a body if `body` is null. Returns the status and the
+    /// JSON of the response. A 404 without JSON, as for a path that the agent does not know, gives
+    /// null.
     ///
     /// # Errors
     /// Fails if the agent is unreachable or requires a token, or if any response other than a 404
@@ -95,7 +97,8 @@ impl AdminArgs {
         Ok((status, response))
     }
 
-    /// Fetches a path of the admin port as text. The body is returned for any status except 401.
+    /// Fetches a path of the admin port as text. A 401 is an error, and for any other status the
+    /// body is returned.
     pub async fn get_text(&self, path: &str) -> anyhow::Result<String> {
         let (_, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
@@ -111,12 +114,13 @@ impl AdminArgs {
         path: &str,
         body: &Value,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
-        let read = |file: &PathBuf| {
+        let read_token = |file: &PathBuf| {
             std::fs::read_to_string(file)
                 .with_context(|| format!("{} cannot be read", file.display()))
         };
-        let token = self.token_file.as_ref().map(read).transpose()?;
-        if token.is_some() && !host::has_address(self.admin.ip().to_canonical()) {
+        let token = self.token_file.as_ref().map(read_token).transpose()?;
+        let is_on_this_host = || host::has_address(self.admin.ip().to_canonical());
+        if token.is_some() && !is_on_this_host() {
             static WARNED: Once = Once::new();
             WARNED.call_once(|| {
                 print_error(&format!(
@@ -125,15 +129,15 @@ impl AdminArgs {
                 ))
             });
         }
-        let mut response = self.send(&method, path, body, token.as_deref()).await?;
+        let mut response = self.send_with_retry(&method, path, body, token.as_deref()).await?;
         if response.headers().contains_key(WWW_AUTHENTICATE)
             && token.is_none()
-            && let Some(configured) = local_token::token(self.admin)
+            && let Some(local_agent_token) = local_token::token(self.admin)
         {
-            response = self.send(&method, path, body, Some(&configured)).await?;
+            response = self.send_with_retry(&method, path, body, Some(&local_agent_token)).await?;
         }
         let status = response.status();
-        let response = response.into_body();
+        let response_body = response.into_body();
         if status == StatusCode::UNAUTHORIZED {
             bail!(
                 "the agent at {} requires the token from its admin.token_file; pass that file with \
@@ -141,13 +145,12 @@ impl AdminArgs {
                 self.admin
             );
         }
-        Ok((status, response))
+        Ok((status, response_body))
     }
 
-    /// Sends a request, and retries once if that fails, because an agent closes open connections
-    /// when a new agent process replaces it (a hot restart). Every request to the admin port is
-    /// safe to repeat.
-    async fn send(
+    /// Sends a request, and retries once if that fails, because an agent closes open connections in
+    /// a hot restart. Every request to the admin port is safe to repeat.
+    async fn send_with_retry(
         &self,
         method: &Method,
         path: &str,

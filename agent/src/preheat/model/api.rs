@@ -26,19 +26,20 @@ use crate::preheat::error::FetchError;
 /// How long a node waits for others to fetch a document, before it calls the hub itself.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// How often a waiting node reads the note. This is also the time that a fetched document gets to
-/// become known to other members.
+/// How often a waiting node reads the note. Once the note is cleared, the node waits this long
+/// again, so that the fetched document can become known to the other members.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a node waits after writing the note, before it reads the note again. Several nodes may
-/// have found no note and written their own. The node whose text has stayed fetches the document.
+/// have found no note and written their own. The last write replaces the others, and its node
+/// fetches the document.
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 /// The hub's API, with the cluster's saved responses in front of it.
 pub(super) struct ClusterCachedHubApi<'a> {
     pub(super) client: &'a PreheatClient,
     pub(super) pulls: &'a Pulls,
-    /// The documents that have been read.
+    /// The bodies of the documents that have been read, by the task that stores each.
     pub(super) documents: Mutex<BTreeMap<TaskId, Bytes>>,
     has_met_outage: AtomicBool,
 }
@@ -60,7 +61,7 @@ impl<'a> ClusterCachedHubApi<'a> {
 
     /// Reads a document from the cluster, or fetches it for the cluster.
     async fn document(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
-        let note = TaskId::blob(sha256(format!("darter: who fetches {url}").as_bytes()));
+        let note_id = TaskId::blob(sha256(format!("darter: who fetches {url}").as_bytes()));
         let deadline = Instant::now() + WAIT_MAX;
         loop {
             if let Some(saved) = self.client.saved_hub_response(url).await {
@@ -69,18 +70,18 @@ impl<'a> ClusterCachedHubApi<'a> {
             if Instant::now() >= deadline {
                 return self.client.call_hub(url).await;
             }
-            if self.claim(note).await {
-                // The document, or the hub's confirmation that this client may read it, may have
-                // been recorded meanwhile.
+            if self.try_claim(note_id).await {
+                // The document, or the grant that lets these credentials read it, may have been
+                // recorded meanwhile.
                 let response = match self.client.saved_hub_response(url).await {
                     Some(saved) => Ok(saved),
                     None => self.client.call_hub(url).await,
                 };
                 // An empty text clears the note, which ends the wait of the other nodes.
-                self.pulls.read_or_write_note(note, Some(Vec::new())).await;
+                self.pulls.read_or_write_note(note_id, Some(Vec::new())).await;
                 return response;
             }
-            while Instant::now() < deadline && self.is_claimed(note).await {
+            while Instant::now() < deadline && self.is_claimed(note_id).await {
                 sleep(POLL_INTERVAL).await;
             }
             sleep(POLL_INTERVAL).await;
@@ -89,24 +90,26 @@ impl<'a> ClusterCachedHubApi<'a> {
 
     /// Returns whether a node is fetching the document. A note older than `WAIT_MAX` is taken to be
     /// from a node that has died.
-    async fn is_claimed(&self, note: TaskId) -> bool {
+    async fn is_claimed(&self, note_id: TaskId) -> bool {
         // Without a new text, the note is only read.
-        let (text, age) = self.pulls.read_or_write_note(note, None).await;
+        let (text, age) = self.pulls.read_or_write_note(note_id, None).await;
         !text.is_empty() && age < WAIT_MAX
     }
 
-    /// Returns whether this node is to fetch the document.
-    async fn claim(&self, note: TaskId) -> bool {
-        if self.is_claimed(note).await {
+    /// Writes the note, unless another node is fetching the document. Returns whether this node is
+    /// to fetch it.
+    async fn try_claim(&self, note_id: TaskId) -> bool {
+        if self.is_claimed(note_id).await {
             return false;
         }
         // A random text tells this node's note from those of other nodes.
-        let own = rand::random::<[u8; 16]>().to_vec();
-        self.pulls.read_or_write_note(note, Some(own.clone())).await;
+        let own_text = rand::random::<[u8; 16]>().to_vec();
+        self.pulls.read_or_write_note(note_id, Some(own_text.clone())).await;
         sleep(SETTLE_TIME).await;
-        let (last, _age) = self.pulls.read_or_write_note(note, None).await;
-        // The note is empty if its home does not respond, or if another node has cleared it.
-        last == own || last.is_empty()
+        let (current_text, _age) = self.pulls.read_or_write_note(note_id, None).await;
+        // The note is empty if its home does not respond, or if another node has cleared it. This
+        // node then goes ahead too.
+        current_text == own_text || current_text.is_empty()
     }
 }
 
@@ -114,13 +117,15 @@ impl HubApi for ClusterCachedHubApi<'_> {
     type Error = FetchError;
 
     async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
-        // Only a response about a commit never changes, so no other is read from the cluster.
+        // Only the responses about a commit are read from the cluster, because the others can
+        // change.
         let is_at_commit = url.path().split('/').any(is_commit);
-        // `names` gives the task under which a document is saved, which depends on its repository.
-        // It is looked up for each URL, because the later pages of a renamed repository's listing
-        // are saved under its new name. It is `None` if the cluster does not save the documents.
-        let names = self.client.hub_documents(url.clone());
-        let Some(names) = names.filter(|_| is_at_commit) else {
+        // `document_tasks` gives the task under which a document is saved, which depends on its
+        // repository. It is looked up for each URL, because the later pages of a renamed
+        // repository's listing are saved under its new name. It is `None` if the cluster does not
+        // save the documents.
+        let document_tasks = self.client.hub_documents(url.clone());
+        let Some(document_tasks) = document_tasks.filter(|_| is_at_commit) else {
             return self.client.call_hub(url).await;
         };
         let response = self.document(url).await.inspect_err(|error| {
@@ -128,7 +133,7 @@ impl HubApi for ClusterCachedHubApi<'_> {
                 .fetch_or(error.is_outage_or_rate_limit(), Ordering::Relaxed);
         })?;
         let body = &response.body;
-        if let Some(task) = names.task(sha256(body), body.len() as u64) {
+        if let Some(task) = document_tasks.task(sha256(body), body.len() as u64) {
             lock(&self.documents).insert(task, body.clone());
         }
         Ok(response)

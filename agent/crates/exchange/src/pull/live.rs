@@ -15,8 +15,8 @@ use serde::Serialize;
 
 use super::waits::Waits;
 
-/// The limit on the pieces that [`PieceHolder::map`] shows. They are spread evenly over the blob. A
-/// phone screen can display this many.
+/// The most pieces that [`PieceHolder::map`] shows, each as one *cell*. The shown pieces are spread
+/// evenly over the blob. A phone screen can display this many cells.
 const CELLS_MAX: u32 = 128;
 
 /// A pull, in progress or just ended.
@@ -28,9 +28,11 @@ pub struct PullSnapshot {
     pub(super) short_name: String,
     /// The repository with its registry, and with the tag if known.
     pub(super) name: String,
+    /// The length of the task.
     pub(super) bytes: u64,
+    /// The number of pieces in the task.
     pub(super) pieces: u32,
-    /// The elapsed time, or the total time once it has ended.
+    /// The milliseconds since the pull began, or its duration once it has ended.
     pub(super) ms: u64,
     /// The bytes from the upstream.
     #[serde(rename = "from_source")]
@@ -39,26 +41,26 @@ pub struct PullSnapshot {
     pub(super) from_peers: u64,
     /// This node, followed by its neighbours.
     pub(super) holders: Vec<PieceHolder>,
-    /// The reason it ended early.
+    /// Why the pull has ended early.
     pub(super) error: Option<String>,
     /// What the pull has waited for.
     #[serde(skip)]
     pub(super) waits: Waits,
     /// Whether the task is one slice of a file: a part (see `parts`) or a segment (see `segments`).
-    /// The byte counts and waits are then those of the whole file.
+    /// `from_upstream`, `from_peers` and `waits` are then those of the whole file.
     #[serde(skip)]
     pub(super) is_slice_of_file: bool,
 }
 
-/// A member and its pieces.
+/// A member and the pieces that it has of the pull's task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PieceHolder {
     /// The member's ID, as it appears in the log.
     node: String,
-    /// The number of pieces that it has.
+    /// The number of pieces that the member has.
     held: u32,
-    /// One letter per displayed piece: `r` from the upstream, `m` from another member, `u` of
-    /// unknown origin, or `-` if it is missing.
+    /// One letter per displayed piece: `r` if the member has it from the upstream (the registry),
+    /// `m` if from another member, `u` if its origin is unknown, and `-` if the member lacks it.
     map: String,
 }
 
@@ -87,42 +89,44 @@ impl PieceLog {
         lock(&self.state).fetchers.contains_key(&piece)
     }
 
-    /// Records the upload of a piece to `peer`. `pieces` is the blob's piece count.
-    pub(super) fn record_upload(&self, peer: NodeId, piece: PieceIndex, pieces: u32) {
+    /// Records the upload of a piece to `peer`.
+    pub(super) fn record_upload(&self, peer: NodeId, piece: PieceIndex, piece_count: u32) {
         lock(&self.state)
             .uploaded
             .entry(peer)
-            .or_insert_with(|| Bitmap::new(pieces))
+            .or_insert_with(|| Bitmap::new(piece_count))
             .insert(piece);
     }
 
-    /// Describes a member that is known to have the pieces `held`.
-    pub(super) fn describe_holder(&self, node: NodeId, held: &Bitmap) -> PieceHolder {
+    /// Describes a member that has `known_pieces`, and also the pieces that this node has uploaded
+    /// to it.
+    pub(super) fn describe_holder(&self, node: NodeId, known_pieces: &Bitmap) -> PieceHolder {
         let state = lock(&self.state);
-        let mut held = held.clone();
+        let mut pieces = known_pieces.clone();
         for piece in state.uploaded.get(&node).into_iter().flat_map(Bitmap::iter) {
-            held.insert(piece);
+            pieces.insert(piece);
         }
         let letter = |piece| match state.fetchers.get(&piece) {
-            _ if !held.contains(piece) => '-',
+            _ if !pieces.contains(piece) => '-',
             Some(fetcher) if *fetcher == node => 'r',
             Some(_) => 'm',
             None => 'u',
         };
-        let map = cells(held.pieces()).map(letter).collect();
+        let piece_count = pieces.pieces();
+        let map = shown_pieces(piece_count).map(letter).collect();
         PieceHolder {
             node: node.to_string(),
-            held: held.count(),
+            held: pieces.count(),
             map,
         }
     }
 }
 
-/// Returns the pieces that a map shows.
-fn cells(pieces: u32) -> impl Iterator<Item = PieceIndex> {
-    let cells = pieces.min(CELLS_MAX);
-    (0..cells).map(move |cell| {
-        PieceIndex((u64::from(cell) * u64::from(pieces) / u64::from(cells)) as u32)
+/// Returns the pieces that `PieceHolder::map` shows.
+fn shown_pieces(piece_count: u32) -> impl Iterator<Item = PieceIndex> {
+    let cell_count = piece_count.min(CELLS_MAX);
+    (0..cell_count).map(move |cell| {
+        PieceIndex((u64::from(cell) * u64::from(piece_count) / u64::from(cell_count)) as u32)
     })
 }
 
@@ -130,32 +134,33 @@ fn cells(pieces: u32) -> impl Iterator<Item = PieceIndex> {
 mod tests {
     use super::*;
 
-    fn held(pieces: u32, indices: &[u32]) -> Bitmap {
-        let mut held = Bitmap::new(pieces);
+    fn bitmap(piece_count: u32, indices: &[u32]) -> Bitmap {
+        let mut bitmap = Bitmap::new(piece_count);
         for piece in indices {
-            held.insert(PieceIndex(*piece));
+            bitmap.insert(PieceIndex(*piece));
         }
-        held
+        bitmap
     }
 
     #[test]
     fn map_shows_piece_origins_per_member() {
         let [me, other] = [1, 2].map(|id| NodeId::from_bytes([id; 16]));
+        let piece_count = 5;
         let piece_log = PieceLog::default();
         piece_log.record_arrival(PieceIndex(0), me);
         piece_log.record_arrival(PieceIndex(1), other);
-        piece_log.record_upload(other, PieceIndex(0), 5);
-        let mine = piece_log.describe_holder(me, &held(5, &[0, 1, 3]));
+        piece_log.record_upload(other, PieceIndex(0), piece_count);
+        let mine = piece_log.describe_holder(me, &bitmap(piece_count, &[0, 1, 3]));
         assert_eq!((mine.held, mine.map.as_str()), (3, "rm-u-"));
         // The peer announced two pieces and received one from this node.
-        let theirs = piece_log.describe_holder(other, &held(5, &[1, 4]));
+        let theirs = piece_log.describe_holder(other, &bitmap(piece_count, &[1, 4]));
         assert_eq!((theirs.held, theirs.map.as_str()), (3, "mr--u"));
     }
 
     #[test]
     fn map_samples_large_blobs_evenly() {
         for pieces in [1, 127, 128, 129, 65_536] {
-            let shown: Vec<u32> = cells(pieces).map(|piece| piece.0).collect();
+            let shown: Vec<u32> = shown_pieces(pieces).map(|piece| piece.0).collect();
             assert_eq!(shown.len() as u32, pieces.min(CELLS_MAX));
             assert!(shown[0] == 0 && shown.is_sorted_by(|a, b| a < b));
             assert!(

@@ -9,39 +9,40 @@ use http::header::{AUTHORIZATION, DATE};
 use http::{HeaderMap, HeaderName, Uri};
 
 /// How long S3 accepts a signature in a header, counted from the request's date.
-const HEADER_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const HEADER_SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The time that a session of a directory bucket (S3 Express One Zone) is assumed to have left. A
 /// session lasts five minutes, and the request does not say when it began.
-const SESSION_LIFETIME: Duration = Duration::from_secs(60);
+const BUCKET_SESSION_TIME_LEFT: Duration = Duration::from_secs(60);
 
-/// The header that names such a session.
+/// The header with the token of a directory bucket's session.
 pub(super) const BUCKET_SESSION_HEADER: &str = "x-amz-s3session-token";
 
-/// The parameters that hold the signature of a presigned URL: versions 4 and 2, and Google's.
-const URL_SIGNATURES: [&str; 3] = ["X-Amz-Signature", "Signature", "X-Goog-Signature"];
+/// The query parameters with the signature of a presigned URL: in AWS Signature Version 4, in
+/// Version 2, and in Google Cloud Storage's version 4.
+const SIGNATURE_PARAMETERS: [&str; 3] = ["X-Amz-Signature", "Signature", "X-Goog-Signature"];
 
 /// A request's signature. The default is that of an anonymous client.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Signature<'a> {
-    /// The access key and its scope, if they are in a header. It is empty for a presigned URL and
-    /// for an anonymous client.
+    /// The `Credential` field of `Authorization`: the access key's ID, followed by the date, region
+    /// and service for which it signs. It is empty for a presigned URL and for an anonymous client.
     pub(super) signer: &'a str,
-    /// Whether the agent must leave `Range` as it is.
+    /// Whether `Range` is among the signed headers, so that the agent must not change it.
     pub(super) covers_range: bool,
     /// The time from which the store rejects the signature. `None` for an anonymous client.
     pub(super) expiry: Option<SystemTime>,
 }
 
 impl<'a> Signature<'a> {
-    /// Returns `None` if the signature is malformed, if a store could read it differently, or if it
-    /// is of an unsupported kind: a header of version 2, a presigned URL that covers `Range`, or a
-    /// presigned URL of Google's version 4.
+    /// Returns `None` if the signature is malformed, if the store could interpret it differently
+    /// from the agent, or if it is of an unsupported kind: an `Authorization` header of version 2,
+    /// a presigned URL that covers `Range`, or a presigned URL of Google's version 4.
     pub(super) fn parse(url: &Uri, headers: &'a HeaderMap) -> Option<Self> {
         let mut authorizations = headers.get_all(AUTHORIZATION).iter();
-        let is_presigned = URL_SIGNATURES
+        let is_presigned = SIGNATURE_PARAMETERS
             .iter()
-            .any(|name| parameter(url, name).is_some());
+            .any(|name| query_parameter(url, name).is_some());
         match (authorizations.next(), authorizations.next(), is_presigned) {
             (None, _, false) => Some(Self::default()),
             (None, _, true) => Self::from_url(url),
@@ -54,36 +55,36 @@ impl<'a> Signature<'a> {
     fn from_header(authorization: &'a str, headers: &HeaderMap) -> Option<Self> {
         let (_algorithm, fields) = authorization.strip_prefix("AWS4-")?.split_once(' ')?;
         let mut fields = fields.split(',').map(str::trim);
-        let mut field = |name| fields.next()?.strip_prefix(name);
-        let signer = field("Credential=")?;
-        let signed = field("SignedHeaders=")?;
-        field("Signature=")?;
+        let mut next_field = |name| fields.next()?.strip_prefix(name);
+        let signer = next_field("Credential=")?;
+        let signed_header_list = next_field("SignedHeaders=")?;
+        next_field("Signature=")?;
         if fields.next().is_some() {
             return None;
         }
         let date = headers.get("x-amz-date").or(headers.get(DATE))?;
         let date = parse_date(date.to_str().ok()?)?;
         let lifetime = if headers.contains_key(BUCKET_SESSION_HEADER) {
-            SESSION_LIFETIME
+            BUCKET_SESSION_TIME_LEFT
         } else {
-            HEADER_LIFETIME
+            HEADER_SIGNATURE_LIFETIME
         };
         Some(Self {
             signer,
-            covers_range: has_range(signed),
+            covers_range: lists_range_header(signed_header_list),
             expiry: Some(date + lifetime),
         })
     }
 
     fn from_url(url: &Uri) -> Option<Self> {
-        let seconds = |name| Some(Duration::from_secs(parameter(url, name)?.parse().ok()?));
-        let expiry = match parameter(url, "X-Amz-SignedHeaders") {
-            Some(signed) if has_range(&signed) => return None,
+        let seconds_in = |name| Some(Duration::from_secs(query_parameter(url, name)?.parse().ok()?));
+        let expiry = match query_parameter(url, "X-Amz-SignedHeaders") {
+            Some(header_list) if lists_range_header(&header_list) => return None,
             Some(_) => {
-                parse_date(&parameter(url, "X-Amz-Date")?)?.checked_add(seconds("X-Amz-Expires")?)
+                parse_date(&query_parameter(url, "X-Amz-Date")?)?.checked_add(seconds_in("X-Amz-Expires")?)
             }
             // A signature of version 2 has an absolute expiry.
-            None => SystemTime::UNIX_EPOCH.checked_add(seconds("Expires")?),
+            None => SystemTime::UNIX_EPOCH.checked_add(seconds_in("Expires")?),
         };
         Some(Self {
             expiry: Some(expiry?),
@@ -94,8 +95,11 @@ impl<'a> Signature<'a> {
 
 /// Returns whether a request has an S3 signature of any version.
 pub(crate) fn is_signed(url: &Uri, headers: &HeaderMap) -> bool {
-    let names = ["X-Amz-Credential", "AWSAccessKeyId"];
-    is_signed_in_authorization(headers) || names.iter().any(|name| parameter(url, name).is_some())
+    let access_key_parameters = ["X-Amz-Credential", "AWSAccessKeyId"];
+    is_signed_in_authorization(headers)
+        || access_key_parameters
+            .iter()
+            .any(|name| query_parameter(url, name).is_some())
 }
 
 /// Returns whether `Authorization` has an S3 signature of version 4 or 2.
@@ -104,7 +108,8 @@ pub(crate) fn is_signed_in_authorization(headers: &HeaderMap) -> bool {
     authorization.is_some_and(|value| value.starts_with(b"AWS4-") || value.starts_with(b"AWS "))
 }
 
-/// Returns the headers that a signature of version 4 covers, as S3 and Google write it.
+/// Returns the headers that a signature of version 4 covers. It reads both S3's and Google Cloud
+/// Storage's spelling of that list.
 pub(crate) fn signed_headers(url: &Uri, headers: &HeaderMap) -> Vec<HeaderName> {
     let authorizations = headers.get_all(AUTHORIZATION).iter();
     let in_header = authorizations.filter_map(|value| {
@@ -118,12 +123,12 @@ pub(crate) fn signed_headers(url: &Uri, headers: &HeaderMap) -> Vec<HeaderName> 
     names.filter_map(|name| name.trim().parse().ok()).collect()
 }
 
-fn has_range(signed_headers: &str) -> bool {
+fn lists_range_header(signed_headers: &str) -> bool {
     let mut names = signed_headers.split(';');
     names.any(|name| name.eq_ignore_ascii_case("range"))
 }
 
-fn parameter(url: &Uri, name: &str) -> Option<String> {
+fn query_parameter(url: &Uri, name: &str) -> Option<String> {
     let mut parameters = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
     parameters.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
 }
@@ -148,40 +153,43 @@ mod tests {
 
     #[test]
     fn a_signature_tells_which_ranges_can_be_fetched_and_until_when() {
-        let signed = |signer, covers_range, seconds| {
+        let signature = |signer, covers_range, expiry_unix_seconds| {
             Some(Signature {
                 signer,
                 covers_range,
-                expiry: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)),
+                expiry: Some(SystemTime::UNIX_EPOCH + Duration::from_secs(expiry_unix_seconds)),
             })
         };
-        let login = |signed| {
+        // `signed` is the list of signed headers.
+        let authorization = |signed| {
             format!("AWS4-HMAC-SHA256 Credential=k/s, SignedHeaders={signed},Signature=ab")
         };
         let presigned = "X-Amz-Date=19700101T000100Z&X-Amz-Expires=5&X-Amz-Signature=ab";
-        let with = |signed| format!("{presigned}&X-Amz-SignedHeaders={signed}");
+        let presigned_covering = |signed| format!("{presigned}&X-Amz-SignedHeaders={signed}");
+        // `logins` are the values of `Authorization`. The request's date is 3,600 s after the Unix
+        // epoch, so a signature in that header expires at 4,500 s.
         for (query, logins, expected) in [
             (String::new(), vec![], Some(Signature::default())),
             (
                 String::new(),
-                vec![login("host")],
-                signed("k/s", false, 4500),
+                vec![authorization("host")],
+                signature("k/s", false, 4500),
             ),
             (
                 String::new(),
-                vec![login("host;range")],
-                signed("k/s", true, 4500),
+                vec![authorization("host;range")],
+                signature("k/s", true, 4500),
             ),
-            (with("host"), vec![], signed("", false, 65)),
+            (presigned_covering("host"), vec![], signature("", false, 65)),
             (
                 "Signature=a&Expires=7".to_owned(),
                 vec![],
-                signed("", false, 7),
+                signature("", false, 7),
             ),
-            (with("host%3Brange"), vec![], None),
-            (with("host"), vec![login("host;range")], None),
-            (String::new(), vec![login("range"), login("range")], None),
-            (String::new(), vec![login("range") + ",Credential=b"], None),
+            (presigned_covering("host%3Brange"), vec![], None),
+            (presigned_covering("host"), vec![authorization("host;range")], None),
+            (String::new(), vec![authorization("range"), authorization("range")], None),
+            (String::new(), vec![authorization("range") + ",Credential=b"], None),
             (String::new(), vec!["AWS k:ab".to_owned()], None),
             (format!("Signature=a&Expires={}", u64::MAX), vec![], None),
         ] {

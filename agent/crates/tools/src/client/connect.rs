@@ -1,4 +1,4 @@
-//! A connection for one request: TCP, `CONNECT` through a proxy, TLS, HTTP/1.1.
+//! Opens a connection for one HTTP/1.1 request: directly or through a proxy, with or without TLS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,25 +23,26 @@ use super::RegistryClient;
 /// The timeout for connecting, including the tunnel and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Connects to the registry at `authority`, directly or through the client's proxy.
+/// Connects to the registry at `authority`, directly or through the client's proxy. Only TLS uses a
+/// `CONNECT` tunnel. Without TLS, the connection ends at the proxy.
 pub(super) async fn open(client: &RegistryClient, authority: &str) -> anyhow::Result<Box<dyn Io>> {
     let connecting = async {
         let stream: Box<dyn Io> = match (client.proxy, &client.tls) {
             (None, _) => Box::new(connect_tcp(authority).await?),
             (Some(proxy), None) => Box::new(connect_tcp(&proxy.to_string()).await?),
-            (Some(proxy), Some(_)) => Box::new(tunnel(proxy, authority).await?),
+            (Some(proxy), Some(_)) => Box::new(open_tunnel(proxy, authority).await?),
         };
         let Some(tls) = &client.tls else {
             return Ok(stream);
         };
         let name = ServerName::try_from(client.host.clone())
             .map_err(|_| anyhow!("{authority} is not a server name"))?;
-        let secure = TlsConnector::from(Arc::clone(tls))
+        let handshake = TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)
             .await;
-        let secure: Box<dyn Io> =
-            Box::new(secure.with_context(|| format!("no TLS with {authority}"))?);
-        anyhow::Ok(secure)
+        let tls_stream: Box<dyn Io> =
+            Box::new(handshake.with_context(|| format!("no TLS with {authority}"))?);
+        anyhow::Ok(tls_stream)
     };
     timeout(CONNECT_TIMEOUT, connecting)
         .await
@@ -49,7 +50,7 @@ pub(super) async fn open(client: &RegistryClient, authority: &str) -> anyhow::Re
 }
 
 /// Sends a request to a proxy, without a tunnel. The proxy must accept an absolute URL even for
-/// https, which an agent's proxy port does. The caller sets the timeout.
+/// https, which an agent's proxy port does. This has no timeout, so the caller must apply one.
 pub(crate) async fn send_to_proxy(
     proxy: &str,
     mut request: Request<Empty<Bytes>>,
@@ -77,7 +78,7 @@ async fn connect_tcp(authority: &str) -> anyhow::Result<TcpStream> {
 }
 
 /// Opens a tunnel to the registry through the proxy.
-async fn tunnel(proxy: SocketAddr, authority: &str) -> anyhow::Result<TokioIo<Upgraded>> {
+async fn open_tunnel(proxy: SocketAddr, authority: &str) -> anyhow::Result<TokioIo<Upgraded>> {
     let request = Request::builder()
         .method(Method::CONNECT)
         .uri(authority)
@@ -85,10 +86,10 @@ async fn tunnel(proxy: SocketAddr, authority: &str) -> anyhow::Result<TokioIo<Up
         .body(Empty::<Bytes>::new());
     let request = request.map_err(|_| anyhow!("{authority} is not a server name"))?;
     let proxy = proxy.to_string();
-    let no_http = || format!("no HTTP with {proxy}");
+    let failure_context = || format!("no HTTP with {proxy}");
     let mut response = send(connect_tcp(&proxy).await?, request)
         .await
-        .with_context(no_http)?;
+        .with_context(failure_context)?;
     if response.status() != StatusCode::OK {
         bail!(
             "the proxy answered CONNECT {authority} with {}",
@@ -98,5 +99,5 @@ async fn tunnel(proxy: SocketAddr, authority: &str) -> anyhow::Result<TokioIo<Up
     hyper::upgrade::on(&mut response)
         .await
         .map(TokioIo::new)
-        .with_context(no_http)
+        .with_context(failure_context)
 }

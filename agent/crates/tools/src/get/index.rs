@@ -1,6 +1,6 @@
 //! Downloads everything below a web server's directory index.
 //!
-//! An existing file with the upstream's length and date is skipped.
+//! A local file is skipped if it has the same length and modification time as at the upstream.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -34,14 +34,14 @@ const LINKS_MAX: usize = 100_000;
 /// The deepest allowed nesting. An index that links to itself under another name would never end.
 const DEPTH_MAX: usize = 16;
 
-/// The size limit for one index. An index of 100,000 files takes 10 MiB.
+/// An index of 100,000 files takes 10 MiB.
 const INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The timeout for one index.
+/// How long the body of one index may take to arrive.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Matches a link's target, with or without quotes.
-static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
+static LINK_PATTERN: LazyLock<Option<Regex>> = LazyLock::new(|| {
     Regex::new(r#"(?is)<a\s[^>]*?href\s*=\s*(?:"([^"]*)"|'([^']*)'|([^\s"'>]+))"#).ok()
 });
 
@@ -49,7 +49,8 @@ static LINK: LazyLock<Option<Regex>> = LazyLock::new(|| {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct IndexLink {
     url: Url,
-    /// The path relative to the output directory. Each component is a plain name.
+    /// The path relative to the output directory. Each component is a file name, and so never `..`
+    /// or the root.
     path: PathBuf,
     is_folder: bool,
 }
@@ -61,7 +62,8 @@ pub(super) struct FileCounts {
     /// Files that were already present.
     pub(super) skipped: usize,
     pub(super) failed: usize,
-    /// The bytes of the fetched files and the time taken, if a model hub has listed their sizes.
+    /// The total bytes of the fetched files, and the time until the last of them was complete. Only
+    /// the download of a model sets this, from the sizes that the hub has listed.
     pub(super) transferred: Option<(u64, Duration)>,
 }
 
@@ -96,7 +98,7 @@ pub(super) async fn run(
     display_mode: DisplayMode,
 ) -> ExitCode {
     let mut root = url.clone();
-    // Links are compared with this URL as a prefix, so it has to end in a slash.
+    // A link is followed only if it begins with this URL, which therefore has to end in a slash.
     root.set_query(None);
     if !root.path().ends_with('/') {
         root.set_path(&format!("{}/", root.path()));
@@ -117,7 +119,7 @@ pub(super) async fn run(
     print_summary(&folder, outcome, &counts, display_mode)
 }
 
-/// Prints the summary of a multi-file invocation.
+/// Prints the summary of a download of several files, and returns the exit code.
 pub(super) fn print_summary(
     folder: &Path,
     outcome: Result<anyhow::Result<()>, Interruption>,
@@ -161,21 +163,21 @@ async fn download_tree(
     display_mode: DisplayMode,
     counts: &mut FileCounts,
 ) -> anyhow::Result<()> {
-    let mut seen = BTreeSet::from([root.clone()]);
-    let mut folders = VecDeque::from([(root, PathBuf::new(), 0)]);
-    while let Some((url, relative_dir, depth)) = folders.pop_front() {
-        for link in links(&url, &relative_dir, &fetch_index(context, &url).await?) {
-            if !seen.insert(link.url.clone()) {
+    let mut seen_urls = BTreeSet::from([root.clone()]);
+    let mut pending_indexes = VecDeque::from([(root, PathBuf::new(), 0)]);
+    while let Some((url, relative_dir, depth)) = pending_indexes.pop_front() {
+        for link in links_below(&url, &relative_dir, &fetch_index(context, &url).await?) {
+            if !seen_urls.insert(link.url.clone()) {
                 continue;
             }
-            if seen.len() > LINKS_MAX {
+            if seen_urls.len() > LINKS_MAX {
                 bail!("there are more than {LINKS_MAX} files and directories");
             }
             if link.is_folder {
                 if depth == DEPTH_MAX {
                     bail!("{} is more than {DEPTH_MAX} directories deep", link.url);
                 }
-                folders.push_back((link.url, link.path, depth + 1));
+                pending_indexes.push_back((link.url, link.path, depth + 1));
             } else {
                 download_if_changed(
                     context,
@@ -191,8 +193,9 @@ async fn download_tree(
     Ok(())
 }
 
-/// Downloads one file, unless it is present with the upstream's length and date. A failure does not
-/// stop the other files, except for rejected credentials: further requests could lock the account.
+/// Downloads one file, unless the local file has the same length and modification time. A failure
+/// does not stop the other files, except for rejected credentials: further requests could lock the
+/// account.
 async fn download_if_changed(
     context: &mut GetContext<'_>,
     url: &Url,
@@ -201,11 +204,11 @@ async fn download_if_changed(
     counts: &mut FileCounts,
 ) -> anyhow::Result<()> {
     // A failed HEAD only means that the file cannot be skipped.
-    let followed = request(context, &Method::HEAD, url).await.ok();
-    let refused = followed
+    let head_result = request(context, &Method::HEAD, url).await.ok();
+    let is_unauthorized = head_result
         .as_ref()
-        .is_some_and(|followed| followed.response.status() == StatusCode::UNAUTHORIZED);
-    if refused && context.headers.contains_key(AUTHORIZATION) {
+        .is_some_and(|head| head.response.status() == StatusCode::UNAUTHORIZED);
+    if is_unauthorized && context.headers.contains_key(AUTHORIZATION) {
         counts.failed += 1;
         bail!(
             "{} answered {}: the user, password or token is wrong, so no more requests are sent",
@@ -213,14 +216,14 @@ async fn download_if_changed(
             StatusCode::UNAUTHORIZED
         );
     }
-    let remote = followed.and_then(|followed| remote_version(&followed));
-    if remote.is_some_and(|remote| Some(remote) == local_version(path)) {
+    let upstream_version = head_result.and_then(|head| version_in_response(&head));
+    if upstream_version.is_some_and(|version| Some(version) == local_version(path)) {
         counts.skipped += 1;
         return Ok(());
     }
-    // The file gets the upstream's date, so that the next invocation can skip it.
+    // The file gets the upstream's modification time, so that the next invocation can skip it.
     if download_and_count(context, url, path, display_mode, counts).await
-        && let Some((_, modified)) = remote
+        && let Some((_, modified)) = upstream_version
     {
         // If this fails, the next invocation just fetches the file again.
         let _ = File::options()
@@ -255,8 +258,8 @@ async fn download_and_count(
     result.is_ok()
 }
 
-/// Returns a file's length and date at the upstream.
-fn remote_version(followed: &FollowedResponse) -> Option<(u64, SystemTime)> {
+/// Returns a file's length and modification time at the upstream.
+fn version_in_response(followed: &FollowedResponse) -> Option<(u64, SystemTime)> {
     let modified = followed
         .response
         .headers()
@@ -269,7 +272,8 @@ fn remote_version(followed: &FollowedResponse) -> Option<(u64, SystemTime)> {
     ))
 }
 
-/// Returns a local file's length and date, in whole seconds.
+/// Returns a local file's length and modification time. The time is rounded down to a second, which
+/// is the precision of `Last-Modified`.
 fn local_version(path: &Path) -> Option<(u64, SystemTime)> {
     let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let seconds = metadata
@@ -309,12 +313,12 @@ async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<Stri
     if !head.status.is_success() {
         bail!("{url} answered {}", head.status);
     }
-    let kind = head
+    let content_type = head
         .headers
         .get(CONTENT_TYPE)
-        .and_then(|kind| kind.to_str().ok())
+        .and_then(|content_type| content_type.to_str().ok())
         .unwrap_or_default();
-    if !kind.to_ascii_lowercase().contains("html") {
+    if !content_type.to_ascii_lowercase().contains("html") {
         bail!("{url} is not a directory index: it is not HTML");
     }
     match timeout(INDEX_TIMEOUT, Limited::new(body, INDEX_BYTES_MAX).collect()).await {
@@ -324,19 +328,20 @@ async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<Stri
     }
 }
 
-/// Returns the links that lead below `url`. This skips links to the parent and to other sort
-/// orders. `relative_dir` is the index's local directory, relative to the output directory.
-fn links(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
-    let Some(pattern) = &*LINK else {
+/// Returns the links that lead below `url`. This skips links to the parent directory, and to the
+/// same index in another sort order. `relative_dir` is the index's local directory, relative to the
+/// output directory.
+fn links_below(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
+    let Some(pattern) = &*LINK_PATTERN else {
         return BTreeSet::new();
     };
     // The pattern has one group for each style of quotes, and one of them matches.
     let targets = pattern
         .captures_iter(html)
-        .filter_map(|found| found.iter().skip(1).flatten().next());
+        .filter_map(|groups| groups.iter().skip(1).flatten().next());
     targets
         .filter_map(|target| {
-            link(
+            resolve_link(
                 url,
                 relative_dir,
                 &html_escape::decode_html_entities(target.as_str()),
@@ -347,7 +352,7 @@ fn links(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
 
 /// Resolves one link of the index at `base`. Returns `None` unless it leads below that index, and
 /// each segment of its path below the index is a valid file name.
-fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
+fn resolve_link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
     let mut url = base.join(target).ok()?;
     url.set_fragment(None);
     // A link with a query is taken to be the same index in another sort order.
@@ -360,8 +365,8 @@ fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
         None => (rest, false),
     };
     let mut path = relative_dir.to_owned();
-    for part in rest.split('/') {
-        path.push(name::from_segment(part)?);
+    for path_segment in rest.split('/') {
+        path.push(name::from_segment(path_segment)?);
     }
     Some(IndexLink {
         url,
@@ -370,11 +375,11 @@ fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
     })
 }
 
-/// Returns the URLs and output paths of an index's links, for the targets in `fuzz/`. The paths
-/// begin with the arbitrary directory `in`.
+/// Returns the URLs and output paths of an index's links, for the fuzz targets in `fuzz/`. The
+/// paths begin with `in/`, an arbitrary directory name.
 #[cfg(feature = "fuzzing")]
 pub fn index_links(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
-    links(url, Path::new("in"), html)
+    links_below(url, Path::new("in"), html)
         .into_iter()
         .map(|link| (link.url, link.path))
         .collect()
@@ -385,9 +390,9 @@ pub fn index_links(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
 mod tests {
     use super::*;
 
-    /// Returns each path and whether it is a directory.
-    fn found(html: &str) -> Vec<(String, bool)> {
-        let links = links(&"http://h/pool/".parse().unwrap(), Path::new("in"), html);
+    /// Returns the local path of each link that is followed, and whether it is a directory.
+    fn followed_links(html: &str) -> Vec<(String, bool)> {
+        let links = links_below(&"http://h/pool/".parse().unwrap(), Path::new("in"), html);
         links
             .into_iter()
             .map(|link| (link.path.display().to_string(), link.is_folder))
@@ -397,7 +402,7 @@ mod tests {
     #[test]
     fn an_escaped_ampersand_is_not_unescaped_twice() {
         assert_eq!(
-            found("<a href='a&amp;lt;b&lt;'>"),
+            followed_links("<a href='a&amp;lt;b&lt;'>"),
             [("in/a&lt;b<".to_owned(), false)]
         );
     }
@@ -416,7 +421,7 @@ mod tests {
             ("in/e/f.txt", false),
             ("in/x&y'.txt", false),
         ];
-        let mut found = found(html);
+        let mut found = followed_links(html);
         found.sort();
         assert_eq!(
             found,

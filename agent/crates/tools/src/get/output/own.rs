@@ -1,5 +1,6 @@
 //! Opens the user's own files safely in a directory that others can write to, such as `/tmp`. It
-//! does not rely on the kernel's optional protections against planted links.
+//! does not rely on the kernel's optional protections against links that another user has put
+//! there.
 
 use std::fs::File;
 use std::io;
@@ -9,13 +10,13 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-/// The flags of every open. A symlink could point to any of the user's files, and a FIFO would
-/// block the open for ever.
-const FLAGS: OFlags = OFlags::NOFOLLOW
+/// Every open uses `NOFOLLOW`, because a symlink could point to any of the user's files. It uses
+/// `NONBLOCK`, because a FIFO would block the open for ever.
+const SAFE_OPEN_FLAGS: OFlags = OFlags::NOFOLLOW
     .union(OFlags::NONBLOCK)
     .union(OFlags::CLOEXEC);
 
-/// The entry found at a path.
+/// What `open_existing` has found at a path.
 #[derive(Debug)]
 pub(super) enum ExistingFile {
     /// The path does not exist.
@@ -28,7 +29,7 @@ pub(super) enum ExistingFile {
 
 /// Opens a path with the given `access` if it is the user's own file.
 pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
-    let file = match rustix::fs::open(path, access | FLAGS, Mode::empty()) {
+    let file = match rustix::fs::open(path, access | SAFE_OPEN_FLAGS, Mode::empty()) {
         Ok(file) => File::from(file),
         Err(Errno::NOENT) => return Ok(ExistingFile::Nothing),
         // A symlink, an inaccessible file, a directory or a socket.
@@ -39,8 +40,8 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
     };
     let metadata = file.metadata()?;
     // A hard link could be to any of the user's files.
-    let own = metadata.is_file() && metadata.nlink() <= 1 && is_current_user(metadata.uid(), path);
-    Ok(if own {
+    let is_own_file = metadata.is_file() && metadata.nlink() <= 1 && is_current_user(metadata.uid(), path);
+    Ok(if is_own_file {
         ExistingFile::Own(file)
     } else {
         ExistingFile::Untrusted
@@ -49,14 +50,16 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
 
 /// Creates a new file, failing if the path exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | FLAGS;
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | SAFE_OPEN_FLAGS;
     Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(0o666))?.into())
 }
 
-/// Returns whether `owner` is this user on the file system. Some network file systems map all users
-/// or root to another ID, so a test file is created to find out.
+/// Returns whether the user ID `owner` stands for this user on the file system of `path`. Some
+/// network file systems map all users or root to another ID. So if the IDs differ, this creates a
+/// temporary file beside `path` and compares its owner.
 fn is_current_user(owner: u32, path: &Path) -> bool {
-    let test_file = || tempfile::tempfile_in(super::parent_directory(path))?.metadata();
+    let temporary_file_metadata =
+        || tempfile::tempfile_in(super::parent_directory(path))?.metadata();
     owner == rustix::process::geteuid().as_raw()
-        || test_file().is_ok_and(|test_file| test_file.uid() == owner)
+        || temporary_file_metadata().is_ok_and(|metadata| metadata.uid() == owner)
 }
