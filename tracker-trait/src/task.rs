@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::digest::{self, Digest, DigestError};
 use crate::piece::{Bitmap, PieceIndex, PieceSize};
 
-/// Prefix of the id of a file without a digest. Messages name a task only by a digest, so the id
-/// has the form of a SHA-512. No content hashes to this prefix by chance.
+/// Prefix of the id of a file without a digest. Messages between members name a task only by a
+/// digest, so the id has the form of a SHA-512. No content hashes to this prefix by chance.
 const FILE_ID_PREFIX: [u8; 32] = *b"darter: a file without a digest.";
 
 /// Prefix of a file id in text form.
@@ -28,8 +28,8 @@ const CLAIM_SEPARATOR: char = '@';
 /// Identifies a task. There are three kinds:
 ///
 /// - A blob's digest. A layer that is in two repositories is thus transferred once.
-/// - A digest and an upstream, as long as it is unconfirmed that the upstream has that blob. This
-///   is called a *claimed* blob.
+/// - A digest and an upstream that claims to have that blob, if that claim alone is not trusted.
+///   This is called a *claimed* blob.
 /// - One version of a file with an unknown digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId(Digest);
@@ -46,26 +46,26 @@ impl TaskId {
     /// this version from other files and other versions.
     #[must_use]
     pub fn file(version: [u8; 32]) -> Self {
-        let mut name = [0; 64];
-        name[..32].copy_from_slice(&FILE_ID_PREFIX);
-        name[32..].copy_from_slice(&version);
-        Self(Digest::Sha512(name))
+        let mut id_bytes = [0; 64];
+        id_bytes[..32].copy_from_slice(&FILE_ID_PREFIX);
+        id_bytes[32..].copy_from_slice(&version);
+        Self(Digest::Sha512(id_bytes))
     }
 
-    /// The task for the blob that an upstream claims to serve under this SHA-256. `source` is a
-    /// hash that identifies the upstream. Only members that use the same upstream take part. They
+    /// The task for the blob that an upstream claims to serve under this SHA-256. `upstream_hash`
+    /// identifies the upstream. Only members that use the same upstream take part in the task. They
     /// exchange no pieces with the members of other tasks for the same blob.
     #[must_use]
-    pub fn claimed(sha256: [u8; 32], source: [u8; 16]) -> Self {
-        let mut name = [0; 64];
-        name[..16].copy_from_slice(&CLAIM_ID_PREFIX);
-        name[16..32].copy_from_slice(&source);
-        name[32..].copy_from_slice(&sha256);
-        Self(Digest::Sha512(name))
+    pub fn claimed(sha256: [u8; 32], upstream_hash: [u8; 16]) -> Self {
+        let mut id_bytes = [0; 64];
+        id_bytes[..16].copy_from_slice(&CLAIM_ID_PREFIX);
+        id_bytes[16..32].copy_from_slice(&upstream_hash);
+        id_bytes[32..].copy_from_slice(&sha256);
+        Self(Digest::Sha512(id_bytes))
     }
 
-    /// The task's name on the wire and on disk. It is the digest of the content only for a plain
-    /// blob (see `content`).
+    /// The task's name on the wire and on disk. For a claimed blob or a file, it is not the digest
+    /// of the content; see `content`.
     #[must_use]
     pub const fn digest(&self) -> &Digest {
         &self.0
@@ -80,19 +80,19 @@ impl TaskId {
         }
     }
 
-    /// The SHA-256 of a claimed blob, and its upstream.
+    /// The SHA-256 of a claimed blob, and the hash of its upstream. `None` for other kinds of task.
     fn claim(&self) -> Option<(&[u8; 32], &[u8])> {
-        let Digest::Sha512(name) = &self.0 else {
+        let Digest::Sha512(id_bytes) = &self.0 else {
             return None;
         };
-        let (source, sha256) = name.strip_prefix(&CLAIM_ID_PREFIX)?.split_at(16);
-        Some((sha256.try_into().ok()?, source))
+        let (upstream_hash, sha256) = id_bytes.strip_prefix(&CLAIM_ID_PREFIX)?.split_at(16);
+        Some((sha256.try_into().ok()?, upstream_hash))
     }
 
-    /// The version hash of a file without a digest.
+    /// The version hash of a file without a digest. `None` for other kinds of task.
     fn version(&self) -> Option<&[u8]> {
         match &self.0 {
-            Digest::Sha512(name) => name.strip_prefix(&FILE_ID_PREFIX),
+            Digest::Sha512(id_bytes) => id_bytes.strip_prefix(&FILE_ID_PREFIX),
             Digest::Sha256(_) => None,
         }
     }
@@ -100,9 +100,9 @@ impl TaskId {
 
 impl fmt::Display for TaskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some((sha256, source)) = self.claim() {
+        if let Some((sha256, upstream_hash)) = self.claim() {
             write!(f, "{}{CLAIM_SEPARATOR}", Digest::Sha256(*sha256))?;
-            return write_hex(f, source);
+            return write_hex(f, upstream_hash);
         }
         match self.version() {
             Some(version) => {
@@ -123,11 +123,11 @@ impl FromStr for TaskId {
     type Err = DigestError;
 
     fn from_str(text: &str) -> Result<Self, DigestError> {
-        if let Some((digest, source)) = text.split_once(CLAIM_SEPARATOR) {
+        if let Some((digest, upstream_hash)) = text.split_once(CLAIM_SEPARATOR) {
             let Digest::Sha256(sha256) = digest.parse()? else {
                 return Err(DigestError::Algorithm);
             };
-            return Ok(Self::claimed(sha256, digest::decode_hex(source)?));
+            return Ok(Self::claimed(sha256, digest::decode_hex(upstream_hash)?));
         }
         match text.strip_prefix(FILE_TEXT_PREFIX) {
             Some(version) => digest::decode_hex(version).map(Self::file),
@@ -150,7 +150,8 @@ pub struct Geometry {
     piece_size: PieceSize,
 }
 
-/// An invalid combination of length and piece size. The sender is at fault, and no state changed.
+/// An invalid combination of length and piece size. If it has arrived in a message, the message's
+/// sender is at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GeometryError {
     /// Empty blobs never enter the swarm.
@@ -222,8 +223,8 @@ impl Geometry {
     /// The length of `piece` in bytes. The last piece may be short. Returns 0 past the end.
     #[must_use]
     pub fn piece_length(&self, piece: PieceIndex) -> u32 {
-        let left = self.length.saturating_sub(self.offset(piece));
-        left.min(u64::from(self.piece_size.bytes())) as u32
+        let bytes_to_end = self.length.saturating_sub(self.offset(piece));
+        bytes_to_end.min(u64::from(self.piece_size.bytes())) as u32
     }
 
     /// The piece that holds the byte at `offset`, or the last piece if `offset` is past the end.
@@ -249,8 +250,9 @@ impl From<Geometry> for (u64, PieceSize) {
 /// The rule that derives a task's piece size from its length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PieceSizeRule {
-    /// The length / 1024, rounded up to a power of two and clamped to 256 KiB to 4 MiB. A small
-    /// layer thus still has several pieces, which a member can pass on while it downloads the rest.
+    /// The length / 1024, rounded up to a power of two but at least 256 KiB and at most 4 MiB. A
+    /// small layer thus still has several pieces, which a member can pass on while it downloads the
+    /// rest.
     #[default]
     Auto,
     /// Dragonfly v1's rule: 4 MiB for a blob of up to 200 MiB. A longer blob gets 2 MiB, plus 1 MiB
@@ -267,10 +269,10 @@ impl PieceSizeRule {
         const MIB: u64 = 1024 * 1024;
         match self {
             Self::Auto => {
-                let wanted = (length / 1024)
+                let unclamped_bytes = (length / 1024)
                     .checked_next_power_of_two()
                     .unwrap_or(u64::MAX);
-                PieceSize::clamped(wanted.clamp(MIB / 4, 4 * MIB))
+                PieceSize::clamped(unclamped_bytes.clamp(MIB / 4, 4 * MIB))
             }
             Self::Dragonfly if length <= 200 * MIB => PieceSize::clamped(4 * MIB),
             Self::Dragonfly => PieceSize::clamped(((length / (100 * MIB) + 2) * MIB).min(15 * MIB)),
@@ -300,6 +302,7 @@ mod tests {
         for task in [blob, file] {
             assert_eq!(task.to_string().parse(), Ok(task));
         }
+        // A version has 64 hexadecimal digits.
         assert_eq!(
             "file:07".parse::<TaskId>(),
             Err(DigestError::Value { expected: 64 })
@@ -309,7 +312,7 @@ mod tests {
     #[test]
     fn a_claimed_blob_has_one_task_per_upstream() {
         let digest = Digest::Sha256([7; 32]);
-        let [one, other] = [1, 2].map(|source| TaskId::claimed([7; 32], [source; 16]));
+        let [one, other] = [1, 2].map(|upstream_hash| TaskId::claimed([7; 32], [upstream_hash; 16]));
         assert!(one != other && one != TaskId::blob(digest));
         assert_eq!([one, other].map(|task| task.content()), [Some(digest); 2]);
         assert_eq!(one.to_string(), format!("{digest}@{}", "01".repeat(16)));
@@ -331,7 +334,7 @@ mod tests {
     fn piece_sizes_follow_their_rules() {
         const KIB: u64 = 1024;
         const MIB: u64 = 1024 * KIB;
-        for (length, auto, dragonfly) in [
+        for (length, auto_piece_bytes, dragonfly_piece_bytes) in [
             (1, 256 * KIB, 4 * MIB),
             (128 * MIB, 256 * KIB, 4 * MIB),
             (200 * MIB, 256 * KIB, 4 * MIB),
@@ -343,12 +346,12 @@ mod tests {
         ] {
             assert_eq!(
                 u64::from(PieceSizeRule::Auto.piece_size(length).bytes()),
-                auto,
+                auto_piece_bytes,
                 "auto {length}"
             );
             assert_eq!(
                 u64::from(PieceSizeRule::Dragonfly.piece_size(length).bytes()),
-                dragonfly,
+                dragonfly_piece_bytes,
                 "v1 {length}"
             );
         }
@@ -356,18 +359,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_tile_the_blob(length in 1..200_000_000u64, size in 12..24u32) {
-            let geometry = Geometry::new(length, PieceSize::new(1 << size).unwrap()).unwrap();
-            let total: u64 = (0..geometry.pieces())
-                .map(|p| u64::from(geometry.piece_length(PieceIndex(p))))
+        fn pieces_tile_the_blob(length in 1..200_000_000u64, piece_size_log2 in 12..24u32) {
+            let geometry = Geometry::new(length, PieceSize::new(1 << piece_size_log2).unwrap()).unwrap();
+            let total_bytes: u64 = (0..geometry.pieces())
+                .map(|index| u64::from(geometry.piece_length(PieceIndex(index))))
                 .sum();
-            prop_assert_eq!(total, length);
+            prop_assert_eq!(total_bytes, length);
             prop_assert!(geometry.piece_length(geometry.last()) > 0);
             prop_assert_eq!(geometry.piece_length(PieceIndex(geometry.pieces())), 0);
-            let byte = length / 3;
-            let piece = geometry.piece_at(byte);
-            prop_assert!(geometry.offset(piece) <= byte);
-            prop_assert!(byte < geometry.offset(piece) + u64::from(geometry.piece_length(piece)));
+            let byte_offset = length / 3;
+            let piece = geometry.piece_at(byte_offset);
+            prop_assert!(geometry.offset(piece) <= byte_offset);
+            let piece_end = geometry.offset(piece) + u64::from(geometry.piece_length(piece));
+            prop_assert!(byte_offset < piece_end);
         }
     }
 }

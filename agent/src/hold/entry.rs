@@ -2,9 +2,9 @@
 //! and removes it when it does not.
 //!
 //! An *entry* is an image, a model or a file that the configuration's section `hold` lists, and a
-//! *revision* is one version of its content. A record's `commit_or_digest` identifies the revision,
-//! and for an image is its digest. An entry is stored either in the cache or as a *folder* of plain
-//! files.
+//! *revision* is one version of its content. An entry's *record* (`HoldRecord`) describes the
+//! revision that this node has. The record's `commit` identifies that revision, and for an image is
+//! its digest. An entry is stored either in the cache, or as a held *folder* of plain files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,9 +30,9 @@ use crate::preheat::PREHEAT_TIMEOUT;
 use crate::preheat::client::{PreheatClient, PreheatProgress, StaleResponseFlags};
 use crate::preheat::model::HubModel;
 
-/// The delay after the first failure. It doubles with each further one, up to [`RETRY_MAX`].
-const RETRY_MIN: Duration = Duration::from_secs(2);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+/// The delay after the first failure. It doubles with each further one, up to [`RETRY_DELAY_MAX`].
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// The nodes of a cluster share a rate limit, so they spread their requests over this time after
 /// the limit has ended.
@@ -52,21 +52,22 @@ pub(super) struct HeldEntry {
     record: HoldRecord,
     state: EntryState,
     /// Whether the agent has, since its start, listed the files of the commit in `record`, and got
-    /// all of that commit's documents. Those are the model hub's listing and descriptions, which
-    /// clients need in an outage. The record of an earlier release may lack files and documents.
+    /// all of that commit's documents. The *documents* are the model hub's listing and
+    /// descriptions, which clients need in an outage. A record that an earlier release of darter
+    /// has written may lack some files and documents.
     has_checked_listing: bool,
 }
 
 impl HeldEntry {
-    /// Reads what was fetched for the entry before this start, and pins it before the cache can
-    /// evict it. Blocking.
+    /// Reads what was fetched for the entry before this start, and pins that content before the
+    /// cache can evict it. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
         let record = context.disk.read_record(&entry.name).unwrap_or_default();
         let is_cached = cached::replace_pins(&context, &entry.name, &record.pinned_tasks);
-        let has_folder = !entry.wants_held_folder
+        let has_folder_if_wanted = !entry.wants_held_folder
             || context.disk.has_complete_folder(&entry.name, &record.files);
         let state = EntryState {
-            is_ready: record.entry_id == entry_id(&entry) && is_cached && has_folder,
+            is_ready: record.entry_id == entry_id(&entry) && is_cached && has_folder_if_wanted,
             commit_or_digest: record.commit.clone(),
             ..EntryState::default()
         };
@@ -91,7 +92,7 @@ impl HeldEntry {
                 .is_node_selected(&entry.selector()?)
                 .await
         };
-        let deselected = async || {
+        let wait_until_deselected = async || {
             // The node's labels are cached for `LABELS_TTL`, so a faster poll would learn nothing.
             while is_selected().await != Ok(false) {
                 sleep(LABELS_TTL).await;
@@ -104,15 +105,16 @@ impl HeldEntry {
             match is_selected().await {
                 Ok(true) => {
                     tokio::select! {
-                        () = self.hold() => {}
-                        () = deselected() => {}
+                        () = self.fetch_and_check_forever() => {}
+                        () = wait_until_deselected() => {}
                     }
                     self.state.progress = None;
                     remove_at = Some(Instant::now() + context.status.labels.removal_delay());
                     continue;
                 }
                 Ok(false) => {
-                    context.status.set_entry_state(&entry.name, None);
+                    let no_state = None;
+                    context.status.set_entry_state(&entry.name, no_state);
                     if remove_at.is_some_and(|at| at <= Instant::now()) {
                         let is_removed = remove(&context, &entry.name).await;
                         if is_removed {
@@ -128,57 +130,57 @@ impl HeldEntry {
         }
     }
 
-    /// Fetches the entry, and again whenever a refresh is due or something is missing. Never
-    /// returns.
-    async fn hold(&mut self) {
+    /// Fetches the entry now, and again whenever a refresh is due or something is missing.
+    async fn fetch_and_check_forever(&mut self) {
         self.update_state(|state| state.problem = None);
-        // The token `cancelled_once_ready` is cancelled once the agent has joined the cluster.
-        // Before that, the agent would fetch from the upstream what its peers have.
+        // This waits until the agent has joined the cluster. Before that, the agent would fetch
+        // from the upstream what its peers have.
         self.context.preheats.cancelled_once_ready.cancelled().await;
-        let mut due = Instant::now();
-        let mut retry = RETRY_MIN;
+        let mut next_attempt_at = Instant::now();
+        let mut retry_delay = RETRY_DELAY_MIN;
         loop {
             let was_ready = self.state.is_ready;
-            let is_ready = was_ready && self.check().await;
+            let is_ready = was_ready && self.check_and_renew().await;
             self.update_state(|state| state.is_ready = is_ready);
-            if Instant::now() >= due || was_ready && !is_ready {
-                let outcome = self.attempt().await;
+            if Instant::now() >= next_attempt_at || was_ready && !is_ready {
+                let outcome = self.attempt_fetch().await;
                 let delay = match &outcome {
                     Ok(()) => {
-                        retry = RETRY_MIN;
+                        retry_delay = RETRY_DELAY_MIN;
                         self.entry.refresh_interval
                     }
                     Err(error) => {
                         let delay = if error.is_refusal() {
-                            retry.max(REFUSAL_RETRY_DELAY_MIN)
+                            retry_delay.max(REFUSAL_RETRY_DELAY_MIN)
                         } else {
-                            retry
+                            retry_delay
                         };
-                        retry = RETRY_MAX.min(delay * 2);
+                        retry_delay = RETRY_DELAY_MAX.min(delay * 2);
                         delay
                     }
                 };
                 // The nodes of a cluster start together, so jitter spreads their requests.
-                due = Instant::now() + delay.mul_f64(rand::random_range(0.9..=1.0));
-                // An error has a pause if it is a rate limit that names its end.
+                next_attempt_at = Instant::now() + delay.mul_f64(rand::random_range(0.9..=1.0));
+                // An error has a pause if it is a rate limit, and the upstream has said how long
+                // that lasts.
                 if let Some(pause) = outcome.err().and_then(|error| error.pause()) {
                     let jitter = RATE_LIMIT_JITTER.min(pause).mul_f64(rand::random());
-                    due = Instant::now() + pause + jitter;
-                    self.update_state(|state| state.rate_limited_until = Some(due));
+                    next_attempt_at = Instant::now() + pause + jitter;
+                    self.update_state(|state| state.rate_limited_until = Some(next_attempt_at));
                 }
             }
-            let delay = CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()));
+            let delay = CHECK_INTERVAL.min(next_attempt_at.saturating_duration_since(Instant::now()));
             // `darter hold --wait` wakes the entry when it needs a more recent check of the
             // upstream.
             if timeout(delay, self.state.wake.notified()).await.is_ok() {
-                due = Instant::now();
+                next_attempt_at = Instant::now();
             }
         }
     }
 
-    /// Returns whether the node still has all of the recorded revision. This also renews its pins,
-    /// or has the swarm serve its folder's files again.
-    async fn check(&self) -> bool {
+    /// Returns whether the node still has all of the recorded revision. This also pins a revision
+    /// in the cache again, or makes the swarm serve a folder's files again.
+    async fn check_and_renew(&self) -> bool {
         let context = &self.context;
         let name = &self.entry.name;
         if !self.entry.wants_held_folder {
@@ -191,9 +193,9 @@ impl HeldEntry {
     }
 
     /// Fetches the current revision once, and publishes the outcome in the entry's state.
-    async fn attempt(&mut self) -> Result<(), HoldError> {
+    async fn attempt_fetch(&mut self) -> Result<(), HoldError> {
         let progress = Arc::<PreheatProgress>::default();
-        let began = Instant::now();
+        let began_at = Instant::now();
         self.update_state(|state| state.progress = Some(progress.clone()));
         // `entry_id` changes with the entry's name, and with what the entry makes a node hold.
         // `content_id` stays the same if only the name or a model's revision changes.
@@ -206,12 +208,11 @@ impl HeldEntry {
         let fetch = self.fetch(&mut record, &progress, stale_responses.clone());
         let fetched = timeout(PREHEAT_TIMEOUT, Box::pin(fetch)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
-        // Whether the upstream has shown a revision that differs from the one on this node.
-        let has_upstream_moved = match &record.commit {
+        let has_new_upstream_revision = match &record.commit {
             Some(_) => record.commit != self.record.commit,
-            // Without a commit, a download that has begun is taken as the sign of a new revision.
-            // That does not hold for a file without a task. The swarm does not share such a file,
-            // so it never comes from the cache, and is downloaded even if it is unchanged.
+            // Without a commit, a download that has begun is taken as the sign of a new revision. A
+            // file without a task is the exception. The swarm does not share such a file, so it is
+            // downloaded even if it is unchanged.
             None => {
                 progress.total_bytes.load(Ordering::Relaxed) > 0
                     && self.record.files.iter().all(|file| file.task.is_some())
@@ -221,15 +222,15 @@ impl HeldEntry {
             Ok(()) => self.finish_revision(record).await,
             Err(error) => Err(error),
         };
-        self.free_staged(outcome.as_ref().err()).await;
+        self.free_attempt_space(outcome.as_ref().err()).await;
         if self.entry.wants_held_folder {
             upkeep::sweep_old_revisions(&self.context).await;
         }
         let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
             || outcome.as_ref().is_err_and(|error| error.pause().is_some());
         // Whether a rate limit has kept this attempt from learning the commit of a model's branch.
-        let is_check_rate_limited = met_rate_limit && !has_upstream_moved && self.follows_branch();
-        let problem = outcome.as_ref().err().map(|error| self.explain(error));
+        let is_check_rate_limited = met_rate_limit && !has_new_upstream_revision && self.follows_branch();
+        let problem = outcome.as_ref().err().map(|error| self.describe_failure(error));
         if problem.is_some() && problem != self.state.problem {
             tracing::warn!(
                 entry = self.entry.name,
@@ -240,12 +241,13 @@ impl HeldEntry {
         self.update_state(|state| {
             state.problem = problem;
             state.progress = None;
-            state.last_attempt_at = Some(began);
+            state.last_attempt_at = Some(began_at);
             state.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
-            // A failure means that the node's revision may be outdated. An outage is the exception,
-            // unless the upstream has shown another revision or the entry was behind already.
+            // After a failure, the node's revision may be outdated. An outage or a rate limit alone
+            // does not suggest that, so the flag then stays as it was, unless the upstream has
+            // shown a new revision.
             state.may_be_outdated = outcome.as_ref().is_err_and(|error| {
-                has_upstream_moved || !error.is_outage_or_rate_limit() || state.may_be_outdated
+                has_new_upstream_revision || !error.is_outage_or_rate_limit() || state.may_be_outdated
             });
             state.got_stale_response = stale_responses.has_any.load(Ordering::Relaxed);
             state.is_check_rate_limited = is_check_rate_limited;
@@ -261,8 +263,9 @@ impl HeldEntry {
         self.record.commit.as_deref() != Some(model.revision())
     }
 
-    /// Returns the text for a failure. The remedy comes first, because the text may be truncated.
-    fn explain(&self, error: &HoldError) -> String {
+    /// Returns the message for the operator. For a rate limit or a refusal, the explanation
+    /// precedes the upstream's error, because the message may be truncated.
+    fn describe_failure(&self, error: &HoldError) -> String {
         if let Some(pause) = error.pause() {
             let minutes = pause.as_secs().div_ceil(60);
             return format!(
@@ -270,14 +273,13 @@ impl HeldEntry {
             );
         }
         if matches!(error, HoldError::Disk(DiskError::Space { .. })) {
-            let old_revisions = self.context.status.space().describe_old();
-            // The advice says how the entry could take less space.
+            let old_revisions_text = self.context.status.space().describe_old();
             let advice = self
                 .state
                 .space_saving_advice
                 .as_ref()
                 .map(|advice| format!("Also, {advice}"));
-            let sentences = [Some(format!("{error}.")), old_revisions, advice];
+            let sentences = [Some(format!("{error}.")), old_revisions_text, advice];
             return Vec::from_iter(sentences.into_iter().flatten()).join(" ");
         }
         if !error.is_refusal() {
@@ -292,10 +294,10 @@ impl HeldEntry {
         format!("the name is wrong, or the login has no access{remedy}: {error}")
     }
 
-    /// Frees the space of an attempt. After a failure, the staged files, which are those collected
-    /// for the folder's next revision, stay for the next attempt, unless the failure was a lack of
-    /// space.
-    async fn free_staged(&self, error: Option<&HoldError>) {
+    /// Frees the disk space that an attempt has reserved, and its *staged* files, which it has
+    /// collected for the folder's next revision. After any `error` other than a lack of space, the
+    /// staged files stay for the next attempt.
+    async fn free_attempt_space(&self, error: Option<&HoldError>) {
         let will_resume =
             error.is_some_and(|error| !matches!(error, HoldError::Disk(DiskError::Space { .. })));
         let name = self.entry.name.clone();
@@ -319,7 +321,7 @@ impl HeldEntry {
         stale_responses: Arc<StaleResponseFlags>,
     ) -> Result<(), HoldError> {
         let context = &*self.context.clone();
-        self.activate().await?;
+        self.mark_held_on_disk().await?;
         let name = &self.entry.name;
         let source = self.entry.parsed_source()?;
         let (mut job, digest) = context
@@ -329,7 +331,7 @@ impl HeldEntry {
             cached::configure_client(context, name, &mut job.client, &self.record.pinned_tasks);
         }
         record.commit = digest.map(hex_digits);
-        // A model always has a hub here, because `context.job` fails without one.
+        // A model always has a hub here, because `build_preheat_job` fails without one.
         match (&source, &context.preheats.hub) {
             (HoldSource::Model(model), Some(hub)) => {
                 return self
@@ -337,7 +339,7 @@ impl HeldEntry {
                     .await;
             }
             // The upstream does not identify the file's version, so only a new download could show
-            // a change. The file is too long to repeat that at each refresh.
+            // a change. The file is too large to download at each refresh.
             (HoldSource::File(_), _)
                 if self.state.is_ready && self.record.has_large_unversioned_file() =>
             {
@@ -351,10 +353,10 @@ impl HeldEntry {
                 record.files =
                     folder::fetch(&download, &Revision::from_url(url), &resumption).await?;
             }
-            // An image that is unpacked into containerd's snapshots is preheated again, because
-            // that renews the containerd lease which protects the snapshots from garbage
-            // collection.
-            _ if self.holds(record) && !self.entry.unpack => record.clone_from(&self.record),
+            // An unchanged image needs no work, unless it is unpacked into containerd's snapshots.
+            // It is then preheated again, which renews the containerd lease that protects the
+            // snapshots from garbage collection.
+            _ if self.has_commit_of(record) && !self.entry.unpack => record.clone_from(&self.record),
             _ => {
                 record.pinned_tasks =
                     cached::preheat_and_pin(context, name, job, &source, progress).await?
@@ -363,8 +365,9 @@ impl HeldEntry {
         Ok(())
     }
 
-    /// Returns whether the node already has the commit of `next`, the record that is being fetched.
-    fn holds(&self, next: &HoldRecord) -> bool {
+    /// Returns whether the node already has the commit of `next`, the record of the revision that
+    /// is being fetched.
+    fn has_commit_of(&self, next: &HoldRecord) -> bool {
         self.state.is_ready && next.commit.is_some() && next.commit == self.record.commit
     }
 
@@ -379,20 +382,20 @@ impl HeldEntry {
         let context = &*self.context.clone();
         let patterns = self.entry.patterns.clone();
         let model = HubModel::new(client, &context.preheats.pulls, hub, model, &patterns);
-        let held = self
+        let held_files = self
             .record
             .files
             .iter()
             .filter(|_| self.record.content_id == record.content_id);
-        let largest = held.max_by_key(|file| file.length);
-        // The hub names the commit in its response for any file, so the path of a held one is
-        // passed.
+        let largest_held_file = held_files.max_by_key(|file| file.length);
+        // The hub names the commit in its response for any file, so it is asked for one that this
+        // node already has.
         record.commit = model
-            .resolve_commit(largest.map(|file| file.path.as_str()))
+            .resolve_commit(largest_held_file.map(|file| file.path.as_str()))
             .await?;
-        // If the node has this commit already, one byte of its largest file is requested. That
+        // If the node has this commit already, one byte of the largest file is requested. That
         // checks the credentials, and renews the grant on which the model is served in an outage.
-        if let Some(file) = largest.filter(|_| self.has_checked_listing && self.holds(record)) {
+        if let Some(file) = largest_held_file.filter(|_| self.has_checked_listing && self.has_commit_of(record)) {
             model
                 .authorize(record.commit.as_deref(), &file.path, Some(file.length))
                 .await?;
@@ -425,9 +428,10 @@ impl HeldEntry {
         Ok(())
     }
 
-    /// Marks the entry on the disk as one that this node holds. Otherwise the deletion of old
-    /// revisions (`upkeep::sweep_old_revisions`) could take it for an entry that has been removed.
-    async fn activate(&self) -> Result<(), DiskError> {
+    /// Marks the entry on the disk as one that this node holds, and saves its settings for how long
+    /// old revisions stay. Without the mark, the deletion of old revisions
+    /// (`upkeep::sweep_old_revisions`) could take it for an entry that has been removed.
+    async fn mark_held_on_disk(&self) -> Result<(), DiskError> {
         let entry = self.entry.clone();
         self.context
             .run_disk_work(move |disk| Ok(disk.mark_entry_held(&entry)?))
@@ -438,7 +442,7 @@ impl HeldEntry {
     async fn finish_revision(&mut self, record: HoldRecord) -> Result<(), HoldError> {
         if record != self.record {
             let name = self.entry.name.clone();
-            let saved = record.clone();
+            let record_to_save = record.clone();
             let is_folder = self.entry.wants_held_folder;
             self.context
                 .run_disk_work(move |disk| {
@@ -448,7 +452,7 @@ impl HeldEntry {
                         disk.unpublish(&name)?;
                         disk.replace_documents(&name, &[] as &[&[u8]])?;
                     }
-                    Ok(disk.save_record(&name, &saved)?)
+                    Ok(disk.save_record(&name, &record_to_save)?)
                 })
                 .await?;
             tracing::info!(
@@ -457,11 +461,12 @@ impl HeldEntry {
                 "an entry is ready"
             );
         }
-        // A new entry had no directory when the attempt began, so its settings for old revisions
-        // can only be saved now.
-        self.activate().await?;
+        // A new entry had no directory when the attempt began, so the first `mark_held_on_disk`
+        // could not save its settings for old revisions.
+        self.mark_held_on_disk().await?;
         let entry = self.entry.clone();
-        // The pods of each of the entry's Kubernetes namespaces mount the folder through a link.
+        // Each Kubernetes namespace that the entry lists gets a link, through which its pods mount
+        // the folder.
         self.context
             .run_disk_work(move |disk| Ok(disk.link_volumes(&entry)?))
             .await?;

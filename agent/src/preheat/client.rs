@@ -1,5 +1,5 @@
-//! A preheat's requests to the proxy's pipeline. After a token challenge, the agent signs in with
-//! the credentials in the preheat's headers.
+//! Sends a preheat's requests through the proxy's pipeline, like those of a client. If a registry
+//! asks for a token, the agent signs in with the credentials in the preheat's headers.
 //!
 //! A *preheat* downloads content before any client asks for it. The *hub* is the model hub, such as
 //! Hugging Face.
@@ -31,8 +31,8 @@ use super::error::{FetchError, error_summary};
 use super::file_body::{FileBody, is_html_page};
 use super::status::NodeUnpack;
 
-/// The size limit for an error page.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// A longer error page is not quoted in the error.
+const ERROR_PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of redirects. A renamed repository needs one.
 const REDIRECTS_MAX: usize = 5;
@@ -60,7 +60,7 @@ pub(crate) struct PreheatProgress {
     pub(crate) nodes_done: AtomicU64,
     /// Each node's progress in unpacking.
     pub(crate) unpack: Mutex<Vec<NodeUnpack>>,
-    /// The latest message for the user that is no error.
+    /// The latest message for the user, such as advice. Errors are reported elsewhere.
     pub(crate) notice: Mutex<Option<String>>,
 }
 
@@ -69,9 +69,9 @@ pub(crate) struct PreheatClient {
     proxy: Arc<Proxy>,
     /// Headers for every request to the host that the preheat names. They may contain credentials.
     headers: HeaderMap,
-    /// Whether the proxy is told to sign in on behalf of this client (delegation). It is set once
-    /// the registry has asked for a token.
-    delegates: AtomicBool,
+    /// Whether the proxy is told to sign in with the credentials in `headers`. It is set once the
+    /// registry has asked for a token.
+    agent_signs_in: AtomicBool,
     /// Whether this client has got stale responses, which the agent builds from stored content
     /// while the upstream is down or rate-limited.
     pub(crate) stale_responses: Arc<StaleResponseFlags>,
@@ -91,7 +91,7 @@ impl PreheatClient {
         Self {
             proxy,
             headers,
-            delegates: AtomicBool::new(false),
+            agent_signs_in: AtomicBool::new(false),
             stale_responses: Arc::default(),
             download_bytes_max: u64::MAX,
             cached: BTreeSet::new(),
@@ -99,20 +99,21 @@ impl PreheatClient {
         }
     }
 
-    /// Fetches a body of the accepted media types, such as a manifest, of up to `bytes_max`.
+    /// Fetches a body, such as a manifest, of up to `bytes_max`. `accept` is the request's `Accept`
+    /// header.
     pub(crate) async fn fetch_body(
         &self,
         url: &Uri,
         accept: String,
         bytes_max: usize,
     ) -> Result<Bytes, FetchError> {
-        let (url, response) = self.open(url, accept).await?;
+        let (url, response) = self.get_with_same_server_redirects(url, accept).await?;
         read_body(&url, response, bytes_max).await
     }
 
-    /// Calls the hub's API.
+    /// Sends a `GET` to the hub's API, and reads the response.
     pub(super) async fn call_hub(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
-        let (url, response) = self.open(url, "application/json".to_owned()).await?;
+        let (url, response) = self.get_with_same_server_redirects(url, "application/json".to_owned()).await?;
         api_response(&url, response).await
     }
 
@@ -134,25 +135,26 @@ impl PreheatClient {
     /// Sends a HEAD for a file of the hub, and returns the response whatever its status.
     pub(super) async fn head(&self, url: &Uri) -> Response<ResponseBody> {
         let headers = self.headers.clone();
-        let keeps_copy = false;
+        let fills_cache = false;
         let agent_signs_in = false;
         let sent = self.proxy.fetch_for_preheat(
             Method::HEAD,
             url.clone(),
             headers,
-            keeps_copy,
+            fills_cache,
             agent_signs_in,
         );
         let response = match sent.await {
             Ok(reply) => reply.response,
             Err(failure) => self.proxy.response_for_failure(url, failure),
         };
-        self.note_stale(&response);
+        self.record_if_stale(&response);
         response
     }
 
-    /// Requests `url`, and follows redirects on its server. Returns the last URL too.
-    async fn open(
+    /// Requests `url`, and follows the redirects that stay on its server. Returns the last URL with
+    /// its response.
+    async fn get_with_same_server_redirects(
         &self,
         url: &Uri,
         accept: String,
@@ -172,18 +174,18 @@ impl PreheatClient {
         Err(FetchError::TooManyRedirects { path: redact(&url) })
     }
 
-    /// Downloads blobs or files into the cache, and discards the responses. Each is given by its
-    /// URL, and by its length if that is known. Returns the task and length of each, unless it is
-    /// too short for the swarm or its upstream reports no length.
+    /// Downloads blobs or files into the cache. Each is given by its URL, and by its length if that
+    /// is known. Returns the task and length of each, but leaves out those that are too short for
+    /// the swarm or whose upstream reports no length.
     pub(crate) async fn download_all(
         &self,
-        contents: Vec<(Uri, Option<u64>)>,
+        urls_and_lengths: Vec<(Uri, Option<u64>)>,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
-        let known = contents.iter().filter_map(|(_, length)| *length);
-        self.add_to_total(known.fold(0, u64::saturating_add), progress)?;
+        let known_lengths = urls_and_lengths.iter().filter_map(|(_, length)| *length);
+        self.add_to_total(known_lengths.fold(0, u64::saturating_add), progress)?;
         let download = |(url, length)| async move { self.download(&url, length, progress).await };
-        let tasks = stream::iter(contents)
+        let tasks = stream::iter(urls_and_lengths)
             .map(download)
             .buffer_unordered(CONCURRENT_DOWNLOADS);
         Ok(tasks
@@ -200,41 +202,44 @@ impl PreheatClient {
         bytes: u64,
         progress: &PreheatProgress,
     ) -> Result<(), FetchError> {
-        let before = progress.total_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let bytes = before.saturating_add(bytes);
-        let room = self.download_bytes_max;
-        if bytes > room {
-            return Err(FetchError::TooLargeForCache { bytes, room });
+        let previous_total_bytes = progress.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let total_bytes = previous_total_bytes.saturating_add(bytes);
+        if total_bytes > self.download_bytes_max {
+            return Err(FetchError::TooLargeForCache {
+                bytes: total_bytes,
+                room: self.download_bytes_max,
+            });
         }
         Ok(())
     }
 
-    /// Requests all of a file. `length` is its length, if a listing has it.
+    /// Requests all of a file. `listed_length` is its length according to a listing, if one has it.
     pub(crate) async fn open_file(
         &self,
         url: &Uri,
-        length: Option<u64>,
+        listed_length: Option<u64>,
     ) -> Result<FileBody, FetchError> {
         let reply = self.get_file(url, self.headers.clone()).await?;
         match reply.response.status() {
-            StatusCode::OK => Ok(FileBody::new(url, reply, length.is_some())),
+            StatusCode::OK => Ok(FileBody::new(url, reply, listed_length.is_some())),
             _ => Err(status_error(url, reply.response).await),
         }
     }
 
     /// Downloads one blob or file into the cache, and returns its task and length. Returns `None`
     /// if it is too short for the swarm, or its upstream reports no length. Fails if it bypasses
-    /// the swarm for another reason. `length` is its length, if a listing has it.
+    /// the swarm for another reason. `listed_length` is its length according to a listing or a
+    /// manifest.
     pub(super) async fn download(
         &self,
         url: &Uri,
-        length: Option<u64>,
+        listed_length: Option<u64>,
         progress: &PreheatProgress,
     ) -> Result<Option<(TaskId, u64)>, FetchError> {
         let reply = self.get(url, self.headers.clone()).await?;
-        let mut body = FileBody::new(url, reply, length.is_some());
-        let sent_length = body.length;
-        let missed = |reason| FetchError::Bypassed {
+        let mut body = FileBody::new(url, reply, listed_length.is_some());
+        let response_length = body.length;
+        let bypass_error = |reason| FetchError::Bypassed {
             path: redact(url),
             reason,
         };
@@ -242,27 +247,27 @@ impl PreheatClient {
             // A file of unknown length has no single task, so `task` is then `None`.
             ServedFrom::Swarm(task) => task,
             ServedFrom::Missed(MissReason::Small, _) => None,
-            _ if sent_length.or(length) == Some(0) => None,
+            _ if response_length.or(listed_length) == Some(0) => None,
             ServedFrom::Missed(reason, detail) => {
-                return Err(missed(reason.message_with_detail(&detail)));
+                return Err(bypass_error(reason.message_with_detail(&detail)));
             }
-            // The body is no content that the swarm could serve, such as a web page.
-            ServedFrom::NotSwarmContent => return Err(missed(MissReason::Unusual.to_string())),
+            // The body is something that the swarm never serves, such as a web page.
+            ServedFrom::NotSwarmContent => return Err(bypass_error(MissReason::Unusual.to_string())),
         };
-        if let (None, Some(size)) = (length, sent_length) {
-            self.add_to_total(size, progress)?;
+        if let (None, Some(length)) = (listed_length, response_length) {
+            self.add_to_total(length, progress)?;
         }
-        let cached = task.filter(|task| self.cached.contains(task));
-        if let Some((task, size)) = cached.zip(sent_length) {
-            progress.received_bytes.fetch_add(size, Ordering::Relaxed);
-            return Ok(Some((task, size)));
+        let cached_task = task.filter(|task| self.cached.contains(task));
+        if let Some((task, length)) = cached_task.zip(response_length) {
+            progress.received_bytes.fetch_add(length, Ordering::Relaxed);
+            return Ok(Some((task, length)));
         }
         while body.next(&progress.received_bytes).await?.is_some() {}
-        Ok(task.zip(sent_length))
+        Ok(task.zip(response_length))
     }
 
     /// Returns the digest of a manifest, if its registry reports it in response to a `HEAD`. Unlike
-    /// a `GET`, that does not count against a pull quota.
+    /// a `GET`, a `HEAD` does not count against a pull quota.
     pub(super) async fn resolve_manifest_digest(
         &self,
         url: &Uri,
@@ -280,21 +285,20 @@ impl PreheatClient {
         Ok(digest.and_then(|value| value.to_str().ok()?.parse().ok()))
     }
 
-    /// Has the upstream authorize this client for a file of `length` bytes, by requesting its first
-    /// byte.
+    /// Makes the upstream authorize this client for a file, by requesting the file's first byte.
     pub(crate) async fn check_file_access(
         &self,
         url: &Uri,
-        length: Option<u64>,
+        listed_length: Option<u64>,
     ) -> Result<(), FetchError> {
         let mut headers = self.headers.clone();
         headers.insert(RANGE, HeaderValue::from_static("bytes=0-0"));
         let response = self.get_file(url, headers).await?.response;
         let status = response.status();
-        let total = content_range(response.headers()).map(|(_, total)| total);
+        let total_length = content_range(response.headers()).map(|(_, total_length)| total_length);
         // A gateway may answer an unauthorized client with its sign-in page and status 200. So the
         // response must have the listed length, or at least not be HTML.
-        let is_file = match total.or(response.size_hint().exact()).zip(length) {
+        let is_file = match total_length.or(response.size_hint().exact()).zip(listed_length) {
             Some((sent, listed)) => sent == listed,
             None => !is_html_page(&response),
         };
@@ -306,11 +310,11 @@ impl PreheatClient {
     }
 
     /// Requests a file, and follows the redirects that the proxy leaves to its clients.
-    async fn get_file(&self, original: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
-        let mut url = original.clone();
+    async fn get_file(&self, original_url: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
+        let mut url = original_url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let next = match self.get(&url, headers.clone()).await {
-                Ok(Reply { response, .. }) if url != *original && is_html_page(&response) => {
+                Ok(Reply { response, .. }) if url != *original_url && is_html_page(&response) => {
                     // A redirect to an HTML page is taken for a sign-in page.
                     let path = redact(&url);
                     let status = response.status();
@@ -332,14 +336,14 @@ impl PreheatClient {
             }
             if Server::from_url(&next) != Server::from_url(&url) {
                 strip_credentials(&mut headers);
-                // The upstream has chosen this server. With `Via`, the proxy does not present the
-                // node's client certificate to it.
+                // The upstream has chosen this server. The `Via` header keeps the proxy from
+                // presenting the node's client certificate to that server.
                 headers.insert(VIA, HeaderValue::from_static("1.1 darter"));
             }
             url = next;
         }
         Err(FetchError::TooManyRedirects {
-            path: redact(original),
+            path: redact(original_url),
         })
     }
 
@@ -348,42 +352,44 @@ impl PreheatClient {
     }
 
     /// Sends a request with the headers as they are. Once an upstream has asked for a token, the
-    /// proxy is told to sign in, for this request and all later ones. The last argument of
-    /// `Proxy::fetch_for_preheat` tells it so.
+    /// proxy is told to sign in, for this request and all later ones.
     async fn send(
         &self,
         method: Method,
         url: &Uri,
         headers: HeaderMap,
     ) -> Result<Reply, FetchError> {
-        if !self.delegates.load(Ordering::Relaxed) {
+        let fills_cache = self.waits_for_slow_disk;
+        if !self.agent_signs_in.load(Ordering::Relaxed) {
+            let agent_signs_in = false;
             let outcome = self
                 .proxy
                 .fetch_for_preheat(
                     method.clone(),
                     url.clone(),
                     headers.clone(),
-                    self.waits_for_slow_disk,
-                    false,
+                    fills_cache,
+                    agent_signs_in,
                 )
                 .await;
             if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
-                return self.reply(url, outcome).await;
+                return self.reply_or_error(url, outcome).await;
             }
-            self.delegates.store(true, Ordering::Relaxed);
+            self.agent_signs_in.store(true, Ordering::Relaxed);
         }
+        let agent_signs_in = true;
         let outcome = self
             .proxy
-            .fetch_for_preheat(method, url.clone(), headers, self.waits_for_slow_disk, true)
+            .fetch_for_preheat(method, url.clone(), headers, fills_cache, agent_signs_in)
             .await;
-        self.reply(url, outcome).await
+        self.reply_or_error(url, outcome).await
     }
 
-    /// Converts a failure into an error, and notes a stale response.
-    async fn reply(&self, url: &Uri, outcome: Result<Reply, Failure>) -> Result<Reply, FetchError> {
+    /// Converts the proxy's `Failure` into a `FetchError`, and records whether a reply is stale.
+    async fn reply_or_error(&self, url: &Uri, outcome: Result<Reply, Failure>) -> Result<Reply, FetchError> {
         match outcome {
             Ok(reply) => {
-                self.note_stale(&reply.response);
+                self.record_if_stale(&reply.response);
                 Ok(reply)
             }
             Err(failure) => {
@@ -392,15 +398,15 @@ impl PreheatClient {
         }
     }
 
-    fn note_stale(&self, response: &Response<ResponseBody>) {
+    fn record_if_stale(&self, response: &Response<ResponseBody>) {
         let Some(reason) = response.headers().get(STALE_RESPONSE_HEADER) else {
             return;
         };
-        let seen = &self.stale_responses;
-        seen.has_any.store(true, Ordering::Relaxed);
+        let flags = &self.stale_responses;
+        flags.has_any.store(true, Ordering::Relaxed);
         // The header begins with the verdict: `down`, or `limiting` for a rate limit.
         let is_rate_limit = reason.as_bytes().starts_with(b"limiting");
-        seen.has_rate_limit
+        flags.has_rate_limit
             .fetch_or(is_rate_limit, Ordering::Relaxed);
     }
 
@@ -436,7 +442,7 @@ fn redirect_target(url: &Uri, response: &Response<ResponseBody>) -> Option<Uri> 
         .filter(|_| is_redirect(response.status()))
 }
 
-/// Reads the body of a 200.
+/// Reads the body of a response with status 200. Any other status is an error.
 async fn read_body(
     url: &Uri,
     response: Response<ResponseBody>,
@@ -445,11 +451,11 @@ async fn read_body(
     if response.status() != StatusCode::OK {
         return Err(status_error(url, response).await);
     }
-    collect(url, response, bytes_max).await
+    read_limited_body(url, response, bytes_max).await
 }
 
 /// Reads a body of up to `bytes_max`.
-async fn collect(
+async fn read_limited_body(
     url: &Uri,
     response: Response<ResponseBody>,
     bytes_max: usize,
@@ -475,14 +481,14 @@ pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) ->
         };
     }
     let status = response.status();
-    let reset = time_until_rate_limit_reset(&response);
+    let time_until_reset = time_until_rate_limit_reset(&response);
     // The error quotes the reason that a hub gives in a header, or else the start of the body.
     let explanation = hub::error_explanation(response.headers());
-    let text = collect(url, response, MESSAGE_BYTES_MAX).await;
+    let text = read_limited_body(url, response, ERROR_PAGE_BYTES_MAX).await;
     FetchError::Status {
         path: redact(url),
         status,
         excerpt: explanation.unwrap_or_else(|| error_summary(&text.unwrap_or_default())),
-        reset,
+        reset: time_until_reset,
     }
 }

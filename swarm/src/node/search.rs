@@ -1,8 +1,8 @@
 //! Decides when a home asks all members for the holders of a task, and how long it waits for them.
 //!
 //! A home knows only the members that have registered with it, so it searches before it lets a
-//! member fetch a piece from the registry. The code that drives the node asks the members, and
-//! reports each [`SearchProgress`].
+//! member fetch a piece from the registry. This crate does no IO, so the code around the node asks
+//! the members, and passes each [`SearchProgress`] to the node.
 //!
 //! `times::GONE` and `times::FORGET_AFTER` serve here only as a short and a long duration.
 
@@ -16,12 +16,11 @@ use crate::home::TASKS_MAX;
 use crate::times;
 use crate::wire::Holder;
 
-/// Limit on concurrent searches. Beyond it, a task is fetched without one.
+/// Limit on concurrent searches. Beyond it, a task is fetched from the registry without a search.
 const RUNNING_MAX: usize = 1024;
 
-/// The lowest expected rate at which a member verifies a blob in its container runtime's store, in
-/// bytes per second.
-const READ_RATE_MIN: u64 = 32 << 20;
+/// The lowest expected rate at which a member verifies a blob in its container runtime's store.
+const VERIFY_BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 
 /// The progress of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,14 +32,14 @@ pub enum SearchProgress {
     Verifying,
     /// All members have answered, except those that failed to answer an earlier search.
     ResponsiveMembersAnswered,
-    /// The search has ended. Every search must report this.
+    /// The search has ended. The node must be told this for every search.
     Over,
 }
 
 /// Returns how long a search waits for a member that verifies a blob of `length` bytes.
 #[must_use]
 pub fn verification_timeout(length: u64) -> Duration {
-    (times::GONE + Duration::from_secs(length / READ_RATE_MIN)).min(times::FORGET_AFTER)
+    (times::GONE + Duration::from_secs(length / VERIFY_BYTES_PER_SECOND_MIN)).min(times::FORGET_AFTER)
 }
 
 /// The running and the recent searches of a home.
@@ -52,15 +51,15 @@ pub(super) struct Searches {
 
 #[derive(Debug)]
 struct RunningSearch {
-    /// The layout that the pulling members use.
+    /// The piece layout that the pulling members use.
     geometry: Geometry,
     started_at: Instant,
     /// Until this time, leases wait for the members' answers.
-    awaited_until: Instant,
+    answers_awaited_until: Instant,
     /// Until this time, leases wait for a member that is verifying its runtime's copy.
-    verifying_until: Instant,
-    /// Whether the registry has failed meanwhile. Only a holder that answers the search late can
-    /// then supply the blob, so the wait is longer.
+    verification_awaited_until: Instant,
+    /// Whether the registry seems to have failed during the search. Only a holder that answers late
+    /// can then supply the blob, so leases wait longer.
     has_registry_failed: bool,
 }
 
@@ -68,29 +67,30 @@ struct RunningSearch {
 struct RecentSearch {
     /// Until this time, the result is trusted and no new search begins.
     valid_until: Instant,
-    /// A member is fetching the task until at least this time. A search preceded its lease, so no
-    /// further search is needed meanwhile.
-    fetched_until: Instant,
-    /// The number of consecutive searches. Each result stays valid twice as long as the one before,
-    /// which bounds the cost of a task that stays unavailable.
-    repeats: u32,
-    /// Whether the home has since forgotten a member that may still hold pieces.
+    /// Until this time, a member counts as fetching the task from the registry. A search preceded
+    /// its lease, so no further search is needed meanwhile.
+    fetching_until: Instant,
+    /// Each search's result stays valid twice as long as the one before, up to
+    /// `times::FORGET_AFTER`. That bounds the cost of a task that stays unavailable.
+    consecutive_searches: u32,
+    /// Whether, since the last search began, the home has forgotten a member that may still hold
+    /// pieces.
     is_outdated: bool,
 }
 
 impl Searches {
     /// Whether a search for `task` may begin: none is running, no earlier result is still trusted,
-    /// and the limits leave room.
+    /// and neither `RUNNING_MAX` nor `TASKS_MAX` would be exceeded.
     pub(super) fn may_begin(&self, task: &TaskId, now: Instant) -> bool {
-        let is_over = |recent: &RecentSearch| {
-            recent.is_outdated || now >= recent.valid_until.max(recent.fetched_until)
+        let needs_new_search = |recent: &RecentSearch| {
+            recent.is_outdated || now >= recent.valid_until.max(recent.fetching_until)
         };
         self.running.len() < RUNNING_MAX
             && !self.running.contains_key(task)
             && self
                 .recent
                 .get(task)
-                .map_or(self.recent.len() < TASKS_MAX, is_over)
+                .map_or(self.recent.len() < TASKS_MAX, needs_new_search)
     }
 
     pub(super) fn begin(&mut self, task: TaskId, geometry: Geometry, now: Instant) {
@@ -98,18 +98,18 @@ impl Searches {
             geometry,
             started_at: now,
             // A member that takes longer to answer counts as silent.
-            awaited_until: now + times::SILENCE,
-            verifying_until: now,
+            answers_awaited_until: now + times::SILENCE,
+            verification_awaited_until: now,
             has_registry_failed: false,
         };
         self.running.insert(task, search);
-        if let Some(recent) = self.recent(task, now) {
+        if let Some(recent) = self.get_or_create_recent(task, now) {
             recent.is_outdated = false;
         }
     }
 
-    /// Records that a member has ended its pull with some of the pieces. Only a new search tells
-    /// whether it has kept them, so the last result is no longer trusted.
+    /// Records that a member has ended its pull with only some of the pieces. Only a new search
+    /// tells whether it still has them, so the last result is no longer trusted.
     pub(super) fn invalidate_result(&mut self, task: &TaskId) {
         if let Some(recent) = self.recent.get_mut(task) {
             recent.is_outdated = true;
@@ -118,22 +118,22 @@ impl Searches {
 
     /// Like [`Self::invalidate_result`], for each task of which a departed member held some pieces.
     /// The member may return with them under another id.
-    pub(super) fn invalidate_results_where(&mut self, is_held: impl Fn(&TaskId) -> bool) {
+    pub(super) fn invalidate_results_where(&mut self, was_partly_held: impl Fn(&TaskId) -> bool) {
         for (task, recent) in &mut self.recent {
-            recent.is_outdated |= is_held(task);
+            recent.is_outdated |= was_partly_held(task);
         }
     }
 
     /// Whether leases must wait for the search of `task`.
     pub(super) fn must_leases_wait(&self, task: &TaskId, now: Instant) -> bool {
         self.running.get(task).is_some_and(|search| {
-            now < search.awaited_until.max(search.verifying_until)
+            now < search.answers_awaited_until.max(search.verification_awaited_until)
                 || (search.has_registry_failed && now < search.started_at + times::GONE)
         })
     }
 
-    /// Applies a search's progress, and returns the holder that it names if that holder has the
-    /// piece layout of the pulling members.
+    /// Updates the running search for `task`. If `progress` names a holder that has the piece
+    /// layout of the pulling members, returns that holder.
     pub(super) fn apply(
         &mut self,
         task: TaskId,
@@ -146,16 +146,16 @@ impl Searches {
                 return (holder.geometry == search.geometry).then_some(holder);
             }
             SearchProgress::Verifying => {
-                search.verifying_until =
+                search.verification_awaited_until =
                     search.started_at + verification_timeout(search.geometry.length());
             }
-            SearchProgress::ResponsiveMembersAnswered => search.awaited_until = now,
+            SearchProgress::ResponsiveMembersAnswered => search.answers_awaited_until = now,
             SearchProgress::Over => {
                 self.running.remove(&task);
-                let recent = self.recent(task, now)?;
+                let recent = self.get_or_create_recent(task, now)?;
                 recent.valid_until =
-                    now + backoff(times::GONE, recent.repeats, times::FORGET_AFTER);
-                recent.repeats += 1;
+                    now + backoff(times::GONE, recent.consecutive_searches, times::FORGET_AFTER);
+                recent.consecutive_searches += 1;
             }
         }
         None
@@ -163,14 +163,14 @@ impl Searches {
 
     /// Records that a member is fetching pieces of `task` from the registry.
     pub(super) fn record_upstream_fetch(&mut self, task: TaskId, now: Instant) {
-        if let Some(recent) = self.recent(task, now) {
-            recent.fetched_until = now + times::GONE;
+        if let Some(recent) = self.get_or_create_recent(task, now) {
+            recent.fetching_until = now + times::GONE;
         }
-        // A member is already fetching, perhaps under the lease of a home that went silent. While
-        // leases wait for the search, that member would get no new lease, which would only stop its
-        // fetching.
+        // The member may be fetching under the lease of an earlier home that went silent. If leases
+        // went on waiting for the answers, the member would get no new lease. That would only
+        // interrupt its download, so the wait ends now.
         if let Some(search) = self.running.get_mut(&task) {
-            search.awaited_until = now;
+            search.answers_awaited_until = now;
         }
     }
 
@@ -187,29 +187,29 @@ impl Searches {
     pub(super) fn handle_membership_change(&mut self, now: Instant) {
         for recent in self.recent.values_mut() {
             recent.valid_until = now;
-            recent.repeats = 0;
+            recent.consecutive_searches = 0;
         }
     }
 
-    /// Forgets the results that expired `times::GONE` ago without a new search. The next search of
-    /// such a task counts as its first.
+    /// Forgets the results that expired at least `times::GONE` ago, unless a new search is running.
+    /// The next search of such a task counts as its first.
     pub(super) fn expire(&mut self, now: Instant) {
         self.recent.retain(|task, recent| {
-            now < recent.valid_until.max(recent.fetched_until) + times::GONE
+            now < recent.valid_until.max(recent.fetching_until) + times::GONE
                 || self.running.contains_key(task)
         });
     }
 
-    /// Returns the record of recent searches for `task`, creating it if the limit allows.
-    fn recent(&mut self, task: TaskId, now: Instant) -> Option<&mut RecentSearch> {
-        let has_room = self.recent.len() < TASKS_MAX || self.recent.contains_key(&task);
-        if !has_room {
+    /// Returns `None` if `task` has no record yet, and `TASKS_MAX` other tasks have one.
+    fn get_or_create_recent(&mut self, task: TaskId, now: Instant) -> Option<&mut RecentSearch> {
+        let is_within_limit = self.recent.len() < TASKS_MAX || self.recent.contains_key(&task);
+        if !is_within_limit {
             return None;
         }
         Some(self.recent.entry(task).or_insert(RecentSearch {
             valid_until: now,
-            fetched_until: now,
-            repeats: 0,
+            fetching_until: now,
+            consecutive_searches: 0,
             is_outdated: false,
         }))
     }

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 /// The commit passed to [`set_commit`].
 static COMMIT: OnceLock<&str> = OnceLock::new();
 
-/// Sets the commit that the program was built from. Only `main.rs` is recompiled for each commit,
-/// so the libraries cannot embed it.
+/// Sets the commit that the program was built from. Only the binary's crate embeds it, so that a
+/// new commit does not recompile the libraries.
 pub fn set_commit(commit: Option<&'static str>) {
     if let Some(commit) = commit {
         // The program calls this only once, so the value cannot be set already.
@@ -19,7 +19,7 @@ pub fn commit() -> Option<&'static str> {
     COMMIT.get().copied()
 }
 
-/// Returns the program's name, version, target architecture and commit.
+/// Returns the program's name, version, target platform and commit.
 #[must_use]
 pub fn version() -> String {
     format!("darter {}", build_info())

@@ -1,8 +1,8 @@
 //! Checks whether clients will accept the agent's certificates for the hosts whose TLS it
 //! intercepts.
 //!
-//! Its findings are only warnings. A proxy that does not start fails every pull, while a wrong CA
-//! only affects the intercepted hosts.
+//! The findings are warnings, not errors. An agent that refuses to start fails every pull, while a
+//! wrong CA only affects the intercepted hosts.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -19,23 +19,25 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::types::TlsIdentity;
 
-/// Returns the reasons for which clients would reject `identity` for `hosts`, and the *uncovered*
-/// hosts: those that the CA's name constraints exclude. The agent tunnels uncovered hosts without
-/// interception. A pattern `*.suffix` never counts as uncovered.
+/// Returns a warning for each of `hosts` for which clients would reject `identity`, and the
+/// *excluded* hosts: those that the CA's name constraints rule out. The agent tunnels excluded
+/// hosts without interception. A pattern `*.suffix` never counts as excluded. `identity` is either
+/// a CA, with which the agent signs a certificate for each host, or a *static certificate*, which
+/// the agent presents for all hosts.
 pub(super) fn warnings_and_excluded_hosts(
     identity: &TlsIdentity,
     hosts: &[HostPattern],
 ) -> (Vec<String>, Vec<HostPattern>) {
     let file = identity.cert_file.display();
     let mut warnings = Vec::new();
-    let mut uncovered = Vec::new();
-    let Some(first) = identity.chain.first() else {
-        return (warnings, uncovered);
+    let mut excluded_hosts = Vec::new();
+    let Some(certificate_der) = identity.chain.first() else {
+        return (warnings, excluded_hosts);
     };
-    let Ok((_, certificate)) = X509Certificate::from_der(first) else {
-        return (warnings, uncovered);
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate_der) else {
+        return (warnings, excluded_hosts);
     };
-    let has_constraints = matches!(certificate.name_constraints(), Ok(Some(_)));
+    let has_name_constraints = matches!(certificate.name_constraints(), Ok(Some(_)));
     for host in hosts {
         let name = &host.host.host;
         // A pattern `*.suffix` is tested with the sample name `any.suffix`.
@@ -45,19 +47,19 @@ pub(super) fn warnings_and_excluded_hosts(
             name.clone()
         };
         let verified = if certificate.is_ca() {
-            verify_signed_leaf(identity, first, name)
+            verify_signed_leaf(identity, certificate_der, name)
         } else {
-            verify_name(first, name)
+            verify_name(certificate_der, name)
         };
         let Err(error) = verified else { continue };
         // An error from rustls counts as a rejection of the name. Any other error, such as a
         // failure to sign the leaf, says nothing about the name constraints.
-        let is_excluded = has_constraints && error.is::<rustls::Error>();
+        let violates_constraints = has_name_constraints && error.is::<rustls::Error>();
         // A pattern `*.suffix` stays intercepted, because the CA may cover names other than the
-        // sample. So does a host that a static certificate (one that is no CA) does not name,
-        // because that certificate still serves clients that do not verify it.
-        let outcome = if is_excluded && !host.matches_subdomains {
-            uncovered.push(host.clone());
+        // sample. A host that a static certificate does not name stays intercepted too, because
+        // clients that do not verify the certificate still accept it.
+        let outcome = if violates_constraints && !host.matches_subdomains {
+            excluded_hosts.push(host.clone());
             "the agent tunnels it"
         } else {
             "clients will refuse it"
@@ -66,7 +68,7 @@ pub(super) fn warnings_and_excluded_hosts(
             "hijack.hosts: {host} is not among the names that {file} covers; {outcome}"
         ));
     }
-    (warnings, uncovered)
+    (warnings, excluded_hosts)
 }
 
 /// Checks that a certificate is valid for a name.
@@ -77,7 +79,8 @@ fn verify_name(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box
     )?)
 }
 
-/// Signs a leaf for `name` with the CA, and checks that a client that trusts the CA accepts it.
+/// Signs a leaf certificate for `name` with the CA, and checks that a client that trusts the CA
+/// accepts the leaf.
 fn verify_signed_leaf(
     identity: &TlsIdentity,
     ca: &CertificateDer<'static>,
@@ -87,14 +90,16 @@ fn verify_signed_leaf(
     let leaf = CertificateParams::new([name.clone()])?.signed_by(&KeyPair::generate()?, &issuer)?;
     let mut roots = RootCertStore::empty();
     roots.add(ca.clone())?;
-    let client =
+    let verifier =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()))
             .build()?;
-    client.verify_server_cert(
+    let intermediates: &[CertificateDer<'_>] = &[];
+    let ocsp_response: &[u8] = &[];
+    verifier.verify_server_cert(
         leaf.der(),
-        &[],
+        intermediates,
         &ServerName::try_from(name)?,
-        &[],
+        ocsp_response,
         UnixTime::now(),
     )?;
     Ok(())

@@ -1,5 +1,6 @@
-//! Cluster membership, and which members hold which tasks: the socket, clock and randomness around
-//! [`darter_swarm::membership`] and [`darter_swarm::holdings`].
+//! Gossips who the members are, and which of them hold which tasks. This module supplies the
+//! socket, the clock and the randomness for [`darter_swarm::membership`] and
+//! [`darter_swarm::holdings`].
 //!
 //! One tokio task owns all state. In `drive`, that *gossip task* feeds datagrams, deadlines and
 //! requests to the membership state machine, and executes its outputs. The [`Gossip`] handle only
@@ -42,7 +43,7 @@ pub use join_status::AloneStatus;
 
 use drive::{GossipCommand, GossipState};
 
-/// The longest time that leaving takes, regardless of the network.
+/// The longest time that leaving the cluster takes, regardless of the network.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The gossip configuration.
@@ -59,7 +60,7 @@ pub struct GossipSettings {
     pub falls_back_to_tcp: bool,
     /// The port on which this node serves peers.
     pub peer_port: u16,
-    /// This node's role.
+    /// Whether this node is a seed or an ordinary member.
     pub role: Role,
     /// This node's zone number, or 0 for no zone.
     pub zone: u16,
@@ -90,7 +91,7 @@ pub enum GossipError {
     /// The system's random number generator failed.
     #[error("the system's random number generator failed")]
     Randomness,
-    /// The crypto library failed.
+    /// The membership state machine could not be created, because the crypto library failed.
     #[error(transparent)]
     Membership(#[from] MembershipError),
 }
@@ -104,7 +105,6 @@ pub struct Gossip {
     state: GossipState,
     events: broadcast::Sender<MembershipEvent>,
     metrics: Arc<Metrics>,
-    /// The bootstrap addresses.
     bootstrap_addresses: Seeds,
     /// The gossip task. `None` after `leave` or `abort`.
     task: Mutex<Option<AbortOnDropHandle<()>>>,
@@ -123,7 +123,8 @@ impl Gossip {
         self.roster.clone()
     }
 
-    /// Whether `peer` is known to be in another zone than this node. Both must have a zone.
+    /// Whether `peer` is known to be in another zone than this node. It is `false` if either has no
+    /// zone.
     pub(crate) fn is_in_other_zone(&self, peer: NodeId) -> bool {
         let roster = self.roster.borrow();
         let own_zone = roster.me.zone;
@@ -178,14 +179,15 @@ impl Gossip {
 
     /// Withdraws this node's announcement of a task, if it has made one.
     pub async fn withdraw_announcement(&self, task: TaskId) {
-        // An error means that the gossip task has ended, so nothing can be announced.
+        // An error means that the gossip task has ended, so no member can be told of the
+        // withdrawal.
         let _ = self.commands.send(GossipCommand::Withdraw(task)).await;
     }
 
     /// Sets this node's zone number, and tells the other members. It is meant for a zone that
     /// becomes known only after startup.
     pub async fn set_zone(&self, zone: u16) {
-        // An error means that the gossip task has ended, so nothing can be announced.
+        // An error means that the gossip task has ended, so no member can be told.
         let _ = self.commands.send(GossipCommand::SetZone(zone)).await;
     }
 
@@ -209,17 +211,17 @@ impl Gossip {
         holdings.quarters_announced_by(node, task).is_some()
     }
 
-    /// Returns the announced progress of other live members, in quarters, by task and by the
-    /// address of the member's peer port.
+    /// Returns how many quarters of each task the other live members have announced. A member is
+    /// identified by the address of its peer port.
     #[must_use]
     pub fn progress_by_task(&self) -> BTreeMap<TaskId, BTreeMap<SocketAddr, u8>> {
         let holdings = self.state.holdings.borrow();
         let roster = self.roster.borrow();
-        let address =
+        let with_peer_address =
             |(node, quarters)| Some((roster.other_members.get(&node)?.peer_address, quarters));
         let tasks = holdings
             .tasks()
-            .map(|(task, holders)| (task, holders.into_iter().filter_map(address).collect()));
+            .map(|(task, holders)| (task, holders.into_iter().filter_map(with_peer_address).collect()));
         tasks
             .filter(|(_, holders): &(TaskId, BTreeMap<_, _>)| !holders.is_empty())
             .collect()
@@ -246,15 +248,15 @@ impl Gossip {
         self.state.holdings.borrow().geometry(task)
     }
 
-    /// Tells the other members that this node is leaving, and closes the socket. Takes at most a
-    /// second. Later calls do nothing.
+    /// Tells the other members that this node is leaving, and closes the socket. Takes at most
+    /// `LEAVE_TIMEOUT`. Calling it again does nothing.
     pub async fn leave(&self) {
-        let Some(mut task) = self.task.lock().await.take() else {
+        let Some(mut gossip_task) = self.task.lock().await.take() else {
             return;
         };
         let leaving = async {
             if self.commands.send(GossipCommand::Leave).await.is_ok()
-                && let Err(error) = (&mut task).await
+                && let Err(error) = (&mut gossip_task).await
             {
                 tracing::error!(%error, "gossip had failed");
             }
@@ -266,6 +268,7 @@ impl Gossip {
 
     /// Stops gossip without notifying the other members, as a crash would.
     pub async fn abort(&self) {
+        // Dropping the `AbortOnDropHandle` stops the gossip task.
         self.task.lock().await.take();
     }
 }

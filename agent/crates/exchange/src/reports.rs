@@ -1,7 +1,7 @@
 //! Asks all members for their health and traffic, for `darter status --cluster`. The same request
 //! serves as a probe, which shows whether this node reaches any member. `departures` tracks the
-//! members that are being replaced. This module also sends the question of `darter why` to all
-//! members.
+//! members that are being replaced. This module also asks all members for what `darter why` needs,
+//! and for their traffic between zones.
 //!
 //! A *report* is a member's reply about its health and traffic. A member's *successor* is the agent
 //! that replaces it at the same gossip address, after a hot restart or an ordinary restart.
@@ -35,26 +35,27 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How many members one round of [`MemberReports::monitor_reachability`] probes.
 const PROBED_MEMBERS_MAX: usize = 3;
-/// The pause between two such rounds.
+/// The delay between two rounds of probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How many rounds must fail before this node counts as cut off. Gossip removes a dead member
-/// sooner, so dead peers alone do not make this node count as cut off.
+/// How many rounds of probes must fail before this node counts as isolated. Gossip removes a dead
+/// member sooner, so dead peers alone do not make this node count as isolated.
 const PROBE_ROUNDS_MIN: usize = 4;
 
 /// How long an operator's command waits for members that restart.
-const RESTART_MAX: Duration = Duration::from_secs(30);
+const SUCCESSOR_WAIT_MAX: Duration = Duration::from_secs(30);
 
 type ReportReply = MemberResponse<NodeReport>;
-type Replies = Arc<[(Member, ReportReply)]>;
+type ReportReplies = Arc<[(Member, ReportReply)]>;
 
 /// Collects the reports of the other members.
 pub struct MemberReports {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
-    /// When the last round of requests ended, and its replies. The lock is held while a round runs.
-    last_round: Mutex<Option<(Instant, Replies)>>,
-    is_cut_off: AtomicBool,
+    /// When `collect` last finished asking the members, and their replies. The lock is held while
+    /// it asks.
+    last_collection: Mutex<Option<(Instant, ReportReplies)>>,
+    is_isolated: AtomicBool,
     departures: std::sync::Mutex<Departures>,
 }
 
@@ -67,33 +68,33 @@ impl MemberReports {
             departures,
             transport,
             roster,
-            last_round: Mutex::default(),
-            is_cut_off: AtomicBool::new(false),
+            last_collection: Mutex::default(),
+            is_isolated: AtomicBool::new(false),
         }
     }
 
     /// Asks all peers for their reports. For a member that is being replaced, it asks the
-    /// successor. Callers that arrive during a round of requests share its result.
-    pub async fn collect(&self) -> Replies {
+    /// successor. Callers that arrive while the peers are being asked share the replies.
+    pub async fn collect(&self) -> ReportReplies {
         let called_at = Instant::now();
-        let mut last_round = self.last_round.lock().await;
-        if let Some((_, replies)) = last_round.as_ref().filter(|(ended, _)| *ended > called_at) {
+        let mut last_collection = self.last_collection.lock().await;
+        if let Some((_, replies)) = last_collection.as_ref().filter(|(ended_at, _)| *ended_at > called_at) {
             return replies.clone();
         }
-        let latest = self.departures().latest_member_by_address().into_values();
-        let requests = latest.map(|(member, due)| self.ask_member_or_successor(member, due));
+        let latest_members = self.updated_departures().latest_member_by_address().into_values();
+        let requests = latest_members.map(|(member, successor_deadline)| self.ask_member_or_successor(member, successor_deadline));
         let replies: Vec<_> = members::ask_many(requests).collect().await;
-        let replies: Replies = replies.into_iter().flatten().collect();
-        *last_round = Some((Instant::now(), replies.clone()));
+        let replies: ReportReplies = replies.into_iter().flatten().collect();
+        *last_collection = Some((Instant::now(), replies.clone()));
         replies
     }
 
-    /// Asks all peers what they have recorded about `what`, which names an image, a file or a
-    /// model. Each reply is JSON; see [`OpeningFrame::Why`].
-    pub async fn ask_why(&self, what: &str) -> Vec<(Member, MemberResponse<String>)> {
+    /// Asks all peers what they have recorded about `content_name`, which names an image, a file or
+    /// a model. Each reply is JSON; see [`OpeningFrame::Why`].
+    pub async fn ask_why(&self, content_name: &str) -> Vec<(Member, MemberResponse<String>)> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
-            let request = OpeningFrame::Why(what.to_owned());
+            let request = OpeningFrame::Why(content_name.to_owned());
             let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
             (member, reply)
         };
@@ -119,51 +120,50 @@ impl MemberReports {
     pub async fn record_departures(&self) {
         let mut roster = self.roster.clone();
         while roster.changed().await.is_ok() {
-            // `departures` records the changes of the roster, the list of members, as a side
-            // effect.
-            drop(self.departures());
+            // Only the update matters here, so the lock is released at once.
+            drop(self.updated_departures());
         }
     }
 
     /// Returns the members that have left most recently.
     #[must_use]
     pub fn departed(&self) -> Vec<Member> {
-        self.departures().all()
+        self.updated_departures().all()
     }
 
     /// Returns whether any member may be in the middle of a hot restart.
     #[must_use]
     pub fn is_hot_restart_in_progress(&self) -> bool {
-        self.departures().is_hot_restart_in_progress()
+        self.updated_departures().is_hot_restart_in_progress()
     }
 
-    /// Waits until no successor is expected, but at most for `RESTART_MAX`, and returns the
+    /// Waits until no successor is expected, but at most for `SUCCESSOR_WAIT_MAX`, and returns the
     /// members.
     pub async fn wait_for_successors(&self) -> Arc<Roster> {
-        let next_replaced = || {
-            self.departures()
+        let next_departed_member = || {
+            self.updated_departures()
                 .latest_member_by_address()
                 .into_values()
-                .find_map(|(member, due)| Some((member, due?)))
+                .find_map(|(member, successor_deadline)| Some((member, successor_deadline?)))
         };
-        let settle = async {
-            while let Some((member, due)) = next_replaced() {
-                self.wait_for_member_at(member, due, |_| true).await;
+        let wait_for_all = async {
+            while let Some((member, successor_deadline)) = next_departed_member() {
+                self.wait_for_member_at_address_of(member, successor_deadline, |_| true).await;
             }
         };
-        let _ = timeout(RESTART_MAX, settle).await;
+        let _ = timeout(SUCCESSOR_WAIT_MAX, wait_for_all).await;
         self.roster.borrow().clone()
     }
 
-    /// Waits for the successor of a member at which an operator's command has failed. Returns
-    /// `None` if the member is still running, or if no successor joins in time.
+    /// Waits for the successor of `member`, after an operator's command to that member has failed.
+    /// Returns `None` if the member is still running, or if no successor joins in time.
     pub async fn wait_for_successor(&self, member: Member) -> Option<Member> {
         let called_at = Instant::now();
         let has_left = self.has_left_by(member, called_at + REPLY_TIMEOUT).await;
-        if !has_left && self.ask(member).await != MemberResponse::NoResponse {
+        if !has_left && self.ask_for_report(member).await != MemberResponse::NoResponse {
             return None;
         }
-        self.wait_for_member_at(member, called_at + RESTART_MAX, |other| {
+        self.wait_for_member_at_address_of(member, called_at + SUCCESSOR_WAIT_MAX, |other| {
             other.id != member.id
         })
         .await
@@ -172,14 +172,14 @@ impl MemberReports {
     /// Returns whether gossip lists peers, but none of those probed has responded for a while.
     #[must_use]
     pub fn is_this_node_isolated(&self) -> bool {
-        self.is_cut_off.load(Ordering::Relaxed)
+        self.is_isolated.load(Ordering::Relaxed)
     }
 
     /// Keeps [`Self::is_this_node_isolated`] up to date. Whenever a pull fails to reach a member,
     /// this probes members until one responds.
     ///
-    /// The node's loop also judges whether the node is cut off ([`Isolation`]), but that changes
-    /// only during pulls. `is_cut_off` stays valid between pulls, and clears without a pull.
+    /// The node's loop also judges whether the node is isolated ([`Isolation`]), but that judgement
+    /// changes only during pulls. The probes keep `is_isolated` up to date between pulls too.
     pub async fn monitor_reachability(&self, tracker: &GossipTracker) {
         let mut reachability = tracker.reachability.clone();
         while reachability.changed().await.is_ok() {
@@ -188,9 +188,9 @@ impl MemberReports {
                 continue;
             }
             for round in 1.. {
-                let are_silent = self.probes_fail().await;
-                let is_cut_off = are_silent && round >= PROBE_ROUNDS_MIN;
-                self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+                let are_silent = self.are_probed_peers_silent().await;
+                let is_isolated = are_silent && round >= PROBE_ROUNDS_MIN;
+                self.is_isolated.store(is_isolated, Ordering::Relaxed);
                 sleep(PROBE_INTERVAL).await;
                 if !are_silent {
                     break;
@@ -200,19 +200,20 @@ impl MemberReports {
     }
 
     /// Probes a few random peers. Returns `true` if there are peers and none of them responds.
-    async fn probes_fail(&self) -> bool {
+    async fn are_probed_peers_silent(&self) -> bool {
         let roster = self.roster.borrow().clone();
         let members = roster.other_members.values().copied();
         let members = members.sample(&mut rand::rng(), PROBED_MEMBERS_MAX);
-        let replies = join_all(members.into_iter().map(|member| self.ask(member))).await;
+        let replies = join_all(members.into_iter().map(|member| self.ask_for_report(member))).await;
         !replies.is_empty()
             && replies
                 .iter()
                 .all(|reply| *reply == MemberResponse::NoResponse)
     }
 
-    /// Locks the departures, and first brings them up to date with the roster.
-    fn departures(&self) -> MutexGuard<'_, Departures> {
+    /// Locks the departures, and brings them up to date with the roster, which is the list of
+    /// members.
+    fn updated_departures(&self) -> MutexGuard<'_, Departures> {
         let mut departures = lock(&self.departures);
         departures.update(self.roster.borrow().clone());
         departures
@@ -220,16 +221,16 @@ impl MemberReports {
 
     /// Asks a member for its report, or asks its successor if the member leaves meanwhile.
     ///
-    /// `due` is set if the member has already left, and says until when its successor is expected.
-    /// Returns `None` if the member has left and no successor joins in time.
+    /// `successor_deadline` is `Some` if the member has already left, and says until when its
+    /// successor is expected. Returns `None` if the member has left and no successor joins in time.
     async fn ask_member_or_successor(
         &self,
         member: Member,
-        due: Option<Instant>,
+        successor_deadline: Option<Instant>,
     ) -> Option<(Member, ReportReply)> {
-        if due.is_none() {
+        if successor_deadline.is_none() {
             let asked_at = Instant::now();
-            let reply = self.ask(member).await;
+            let reply = self.ask_for_report(member).await;
             // A member that sends no report may be restarting. Gossip has until this deadline to
             // show that the member has left. A member that has closed the stream without a reply
             // gets no extra time.
@@ -242,9 +243,9 @@ impl MemberReports {
                 return Some((member, reply));
             }
         }
-        let due = due.unwrap_or(Instant::now() + HOT_RESTART_MAX);
-        let successor = self.wait_for_member_at(member, due, |_| true).await?;
-        Some((successor, self.ask(successor).await))
+        let successor_deadline = successor_deadline.unwrap_or(Instant::now() + HOT_RESTART_MAX);
+        let successor = self.wait_for_member_at_address_of(member, successor_deadline, |_| true).await?;
+        Some((successor, self.ask_for_report(successor).await))
     }
 
     /// Returns whether a member has left by `deadline`.
@@ -254,20 +255,20 @@ impl MemberReports {
         timeout_at(deadline, left).await.is_ok()
     }
 
-    /// Waits until `deadline` for a member that has the gossip address of `former` and satisfies
-    /// `fits`.
-    async fn wait_for_member_at(
+    /// Waits until `deadline` for a member that has the gossip address of `predecessor` and
+    /// satisfies `is_wanted`.
+    async fn wait_for_member_at_address_of(
         &self,
-        former: Member,
+        predecessor: Member,
         deadline: Instant,
-        fits: impl Fn(&Member) -> bool,
+        is_wanted: impl Fn(&Member) -> bool,
     ) -> Option<Member> {
         let mut roster = self.roster.clone();
         loop {
             let current = roster.borrow_and_update().clone();
             let mut members = current.other_members.values();
             if let Some(found) = members
-                .find(|member| member.gossip_address == former.gossip_address && fits(member))
+                .find(|member| member.gossip_address == predecessor.gossip_address && is_wanted(member))
             {
                 return Some(*found);
             }
@@ -278,7 +279,7 @@ impl MemberReports {
         }
     }
 
-    async fn ask(&self, member: Member) -> ReportReply {
+    async fn ask_for_report(&self, member: Member) -> ReportReply {
         members::ask(
             &self.transport,
             member,

@@ -1,10 +1,10 @@
 //! Finds out whether the running runtime is *connected*, which means that it pulls through the
 //! agent. Each registry is tested separately.
 //!
-//! The runtime's files cannot tell: it may not have read them, or may have settings that override
-//! them. So the runtime is told to pull an image that cannot exist, and `observer` reports whether
-//! the runtime's request has arrived at the agent. If it has not, the files serve to find the
-//! *likely cause* of that failure.
+//! The runtime's configuration files cannot show that: the runtime may not have read them, or may
+//! have settings that override them. So `api` tells the runtime to pull an image that cannot exist,
+//! and `observer` reports whether the runtime's request has arrived at the agent. If it has not,
+//! the files serve to find the *likely cause* of that failure.
 
 mod api;
 mod observer;
@@ -37,8 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The result of the test.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionTestResult {
-    /// Whether the test has run. If so, the remedies in `problems` are all that the operator still
-    /// has to do to connect the runtime.
+    /// Whether the test has run, whatever its outcome. If so, the remedies in `problems` are all
+    /// that the operator still has to do to connect the runtime.
     pub(super) is_tested: bool,
     /// Whether the test was left out, because nothing could report the runtime's requests.
     pub(super) was_skipped_as_unobservable: bool,
@@ -49,72 +49,74 @@ pub(super) struct ConnectionTestResult {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Tests each registry of `setup`, after the files of `plan` were written.
+/// Tests each registry of `setup`, after the configuration files in `plan` have been written.
 pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> ConnectionTestResult {
     let runtime = setup.runtime();
     let hosts = hosts_to_test(setup, plan);
-    let mut unconnected: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
-    // Each registry gets the first cause that explains it. `plan.hosts_before_agent` has the
-    // registries for which the runtime asks another host before the agent.
+    let mut unconnected_registries: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
+    // Each unconnected registry gets the first cause that explains it. The causes in
+    // `plan.hosts_before_agent` say that the runtime asks another host before the agent.
     let mut causes = [
         &plan.hosts_before_agent[..],
         &plan.likely_test_failure_causes,
     ]
     .concat();
-    let mut connection = ConnectionTestResult::default();
-    match run(setup, &hosts).await {
-        Ok(Tested {
-            mut seen,
-            more_causes,
+    let mut result = ConnectionTestResult::default();
+    match run_test(setup, &hosts).await {
+        Ok(Observations {
+            mut requested_registries,
+            docker_causes,
         }) => {
-            // Such a registry is not connected even if its request has arrived. The other host
-            // lacks the test image, but would serve real ones.
-            seen.retain(|name| {
+            // If the runtime asks another host first, the registry is not connected even if its
+            // request has arrived. The other host lacks the test image, but would serve real ones.
+            requested_registries.retain(|name| {
                 !plan
                     .hosts_before_agent
                     .iter()
                     .any(|cause| cause.explains(name))
             });
-            let connected: Vec<_> = unconnected
-                .extract_if(.., |name| seen.contains(name))
+            let connected: Vec<_> = unconnected_registries
+                .extract_if(.., |name| requested_registries.contains(name))
                 .collect();
-            connection.is_tested = true;
-            connection.summary = summary(setup, &connected);
-            causes.extend(more_causes);
-            let default = plan.default_test_failure_cause.clone();
+            result.is_tested = true;
+            result.summary = summary(setup, &connected);
+            causes.extend(docker_causes);
+            let default_cause = plan.default_test_failure_cause.clone();
             causes.push(LikelyCause::for_all(
-                default.unwrap_or_else(|| usual_cause(setup)),
+                default_cause.unwrap_or_else(|| usual_cause(setup)),
             ));
         }
-        Err(Untested::Failed(error)) => causes.push(LikelyCause::for_all(untested(setup, &error))),
-        Err(Untested::Unobservable(error)) => {
-            connection.was_skipped_as_unobservable = true;
-            connection.summary = Some(format!(
+        Err(NoTestReason::NoResponse(error)) => causes.push(LikelyCause::for_all(untestable_problem(setup, &error))),
+        Err(NoTestReason::Unobservable(error)) => {
+            result.was_skipped_as_unobservable = true;
+            result.summary = Some(format!(
                 "{runtime} was not tested, because no agent reports its requests: {error:#}"
             ));
         }
-        Err(Untested::OnlyFiles) => {}
+        Err(NoTestReason::NoRuntime) => {}
     }
-    // A registry that has failed the test counts as connected once the agent sees this evidence.
-    // containerd's CRI plugin reads its settings only at its start. A request before the next start
-    // may come from `ctr` or nerdctl, so it proves nothing.
-    let evidence = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
+    // A registry that has failed the test counts as connected once the agent later sees this
+    // evidence. containerd's CRI plugin reads its settings only at its start. A request before
+    // containerd's next start may come from `ctr` or nerdctl, and so proves nothing.
+    let evidence = if result.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
         ConnectionEvidence::after_restart(containerd::socket(setup))
     } else {
         ConnectionEvidence::Request
     };
     for (index, cause) in causes.into_iter().enumerate() {
-        let registries: Vec<_> = unconnected
+        let registries: Vec<_> = unconnected_registries
             .extract_if(.., |name| cause.explains(name))
             .collect();
+        // `causes` begins with `plan.hosts_before_agent`.
+        let asks_other_host_first = index < plan.hosts_before_agent.len();
         if !registries.is_empty() {
-            connection.problems.push(Problem {
+            result.problems.push(Problem {
                 condition: Condition::NotConnected {
                     runtime,
                     registries,
                     // If the runtime asks another host first, the agent still gets the requests
-                    // that fail there. So only a new test can show that this is fixed.
-                    proof: if index < plan.hosts_before_agent.len() {
+                    // that fail there. So a request proves nothing, and only a new test does.
+                    proof: if asks_other_host_first {
                         ConnectionEvidence::Test
                     } else {
                         evidence.clone()
@@ -124,11 +126,10 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
             });
         }
     }
-    connection
+    result
 }
 
-/// Returns the problem of a runtime that could not be tested.
-fn untested(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
+fn untestable_problem(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
     let runtime = setup.runtime();
     let remedy = if error.is::<CriOff>() {
         format!(
@@ -156,40 +157,39 @@ fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> 
     hosts
 }
 
-/// The observations of a test.
-struct Tested {
+struct Observations {
     /// The registries whose request has arrived, as image names spell them.
-    seen: BTreeSet<String>,
+    requested_registries: BTreeSet<String>,
     /// The likely causes that the output of `docker info` suggests.
-    more_causes: Vec<LikelyCause>,
+    docker_causes: Vec<LikelyCause>,
 }
 
-/// The reason that there was no test.
-enum Untested {
-    /// `--root` names a directory in which no runtime runs, or the host has only clients such as
-    /// skopeo.
-    OnlyFiles,
-    /// In a pod, neither this process nor an agent can report requests: the previous agent is of
-    /// release 0.4.0, or the ports have TLS and no agent runs yet. That is no sign of a fault.
+enum NoTestReason {
+    /// `--root` names a directory in which no runtime can be reached, or the host has no podman but
+    /// only clients that share its configuration files, such as skopeo.
+    NoRuntime,
+    /// In a pod, neither this process nor an agent can report requests: the agent that still runs
+    /// on the node is of release 0.4.0, or the ports have TLS and no agent runs yet. That is no
+    /// sign of a fault.
     Unobservable(anyhow::Error),
     /// The runtime or the agent does not respond.
-    Failed(anyhow::Error),
+    NoResponse(anyhow::Error),
 }
 
-async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Untested> {
+async fn run_test(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Observations, NoTestReason> {
     let api = RuntimeApi::find(setup);
     let must_be_running = setup.root.is_host() && setup.runtime() != Runtime::Podman;
     if !api.exists() && !must_be_running {
-        return Err(Untested::OnlyFiles);
+        return Err(NoTestReason::NoRuntime);
     }
     let observer_error = |error| {
         if setup.is_in_pod {
-            Untested::Unobservable(error)
+            NoTestReason::Unobservable(error)
         } else {
-            Untested::Failed(error)
+            NoTestReason::NoResponse(error)
         }
     };
-    let docker_info = api.check_accepts_pulls().await.map_err(Untested::Failed)?;
+    let docker_info = api.check_accepts_pulls().await.map_err(NoTestReason::NoResponse)?;
     let observer = Observer::start(setup).await.map_err(observer_error)?;
     let mut pulls = JoinSet::new();
     for host in hosts {
@@ -197,32 +197,35 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
         pulls.spawn(api.clone().pull(repository, CONNECTION_TEST_DIGEST));
     }
     let deadline = Instant::now() + TEST_TIMEOUT;
-    let seen = loop {
+    let requested_registries = loop {
         sleep(POLL_INTERVAL).await;
         while pulls.try_join_next().is_some() {}
-        let seen = observer
+        let requested_registries = observer
             .requested_registries()
             .await
             .map_err(observer_error)?;
-        let has_all = hosts
+        let have_all_arrived = hosts
             .iter()
-            .all(|host| seen.contains(&host.image_name_host()));
-        // Only containerd's pulls are cancelled early. The other runtimes send further requests,
-        // which a token service may refuse. Those must arrive before `Observer::finish`, which
-        // makes the agent forget such refusals.
-        let may_cancel = has_all && setup.args.runtime == RuntimeKind::Containerd;
+            .all(|host| requested_registries.contains(&host.image_name_host()));
+        // Leaving the loop cancels the remaining pulls, and only containerd's are cancelled early.
+        // The other runtimes send further requests, which a token service may refuse. Those
+        // requests must arrive before `Observer::finish`, which makes the agent forget such
+        // refusals.
+        let may_cancel = have_all_arrived && setup.args.runtime == RuntimeKind::Containerd;
         if may_cancel || pulls.is_empty() || Instant::now() > deadline {
-            break seen;
+            break requested_registries;
         }
     };
-    observer.finish(setup, &seen).await;
-    let more_causes = docker_info.map(|info| docker::likely_causes(setup, &info));
-    Ok(Tested {
-        seen,
-        more_causes: more_causes.unwrap_or_default(),
+    observer.finish(setup, &requested_registries).await;
+    let docker_causes = docker_info.map(|info| docker::likely_causes(setup, &info));
+    Ok(Observations {
+        requested_registries,
+        docker_causes: docker_causes.unwrap_or_default(),
     })
 }
 
+/// Returns the line that names the `connected` registries. If `UNNAMED_TEST_REGISTRY`, the made-up
+/// host of `hosts_to_test`, is among them, it is the last.
 fn summary(setup: &RuntimeSetup<'_>, connected: &[String]) -> Option<String> {
     let names = match connected {
         [] => return None,

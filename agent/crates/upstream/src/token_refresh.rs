@@ -2,7 +2,8 @@
 //!
 //! Without the agent, the download would be one request, which goes on after the token has expired.
 //! The agent sends many requests for ranges, so it needs a new token. It signs in with the
-//! credentials behind the client's token, which the proxy has put in the request's `Auth`.
+//! credentials for which the client got its token. The proxy has put those credentials in the
+//! request's `Auth`.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -21,14 +22,14 @@ use crate::error::UpstreamError;
 use crate::redirect::FollowedResponse;
 use crate::request::UpstreamRequest;
 
-/// How long the other requests with an expired token wait for its first refresh. They then attempt
-/// a refresh of their own.
+/// How long requests with the same expired token wait for the first of them to refresh it. They
+/// then attempt a refresh of their own.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Upstream {
     /// Sets the function that is called when a registry refuses a request after a token refresh. It
-    /// gets that request and the head of the refusal. The function can be set once, and later ones
-    /// are ignored.
+    /// gets that request, and the status and headers of the refusal. Only the first listener that
+    /// is set takes effect.
     pub fn on_refused_refresh(
         &self,
         listener: impl Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()>
@@ -54,57 +55,60 @@ impl Upstream {
         if !is_refused_by_registry(&response) {
             return Ok(response);
         }
-        let repeated = Box::pin(self.refresh_and_repeat(request, ranges)).await;
-        repeated.unwrap_or(Ok(response))
+        let repeated_result = Box::pin(self.refresh_and_repeat(request, ranges)).await;
+        repeated_result.unwrap_or(Ok(response))
     }
 
-    /// Returns `None` if the token cannot be refreshed, or the registry has refused an earlier
-    /// refresh of it.
+    /// Signs in, and requests `ranges` again. Returns `None` if the token cannot be refreshed, or
+    /// the registry has refused an earlier refresh of it.
     async fn refresh_and_repeat(
         &self,
         request: &UpstreamRequest,
         ranges: &[Range<u64>],
     ) -> Option<Result<FollowedResponse, UpstreamError>> {
         let delegation = request.auth.delegation_for_token_refresh()?;
-        // The hash covers the expired token, so all requests with that token share one record.
+        // `credential_hash` covers the expired token, so all requests with that token share one
+        // `TokenRefresh`.
         let refresh = self.accounts.get_or_create_token_refresh(AccountKey {
             registry: self.server_of(&request.url).ok()?,
             credentials: request.credential_hash(),
         });
-        let mut delegated = request.clone();
-        delegated.delegate(delegation.clone());
+        let mut delegated_request = request.clone();
+        delegated_request.delegate(delegation.clone());
         let mut attempt = pin!(maybe_done(
-            self.attempt_refresh(&refresh, delegated, ranges)
+            self.attempt_refresh(&refresh, delegated_request, ranges)
         ));
-        // The first caller starts its attempt here, and all others wait.
+        // The first caller starts its attempt here. All others wait, because a registry may lock
+        // out a user who repeats a wrong password.
         refresh
             .first_attempt
             .get_or_init(|| timeout(FIRST_ATTEMPT_TIMEOUT, &mut attempt).map(drop))
             .await;
-        // The others start theirs here, and the first finishes its own if that was slow.
+        // The other callers start their attempts here. The first caller finishes its attempt, if
+        // that has taken longer than `FIRST_ATTEMPT_TIMEOUT`.
         attempt.as_mut().await;
         attempt.take_output()?
     }
 
-    /// Repeats the request as `delegated`, for which the agent signs in. Returns `None` if the
-    /// registry has already refused a refresh of this token.
+    /// Sends `delegated_request`, a copy of the client's request for which the agent signs in.
+    /// Returns `None` if the registry has already refused a refresh of this token.
     async fn attempt_refresh(
         &self,
         refresh: &TokenRefresh,
-        delegated: UpstreamRequest,
+        delegated_request: UpstreamRequest,
         ranges: &[Range<u64>],
     ) -> Option<Result<FollowedResponse, UpstreamError>> {
         if refresh.is_refused.load(Ordering::Relaxed) {
             return None;
         }
-        let result = self.get_ranges_from_cached_target(&delegated, ranges).await;
+        let result = self.get_ranges_from_cached_target(&delegated_request, ranges).await;
         let refusal = match &result {
             Ok(response) if is_refused_by_registry(response) => head_of(response),
             _ => return Some(result),
         };
         refresh.is_refused.store(true, Ordering::Relaxed);
         if let Some(listener) = self.refused_refresh_listener.get() {
-            listener(delegated, refusal).await;
+            listener(delegated_request, refusal).await;
         }
         Some(result)
     }

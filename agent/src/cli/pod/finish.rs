@@ -1,9 +1,9 @@
 //! `darter pod finish`, the last step of an uninstall. It waits for the DaemonSet that removes the
-//! agent from the runtimes' configuration, and reports the nodes that this DaemonSet does not
-//! reach. A node counts as *cleaned* once its pod of the DaemonSet is ready.
+//! agent from the runtimes' configuration, and reports the nodes that it has not cleaned. A node
+//! counts as *cleaned* once that DaemonSet's pod on it is ready.
 //!
-//! Such nodes do not fail the uninstall. The agents are gone by then, and a runtime falls back to
-//! its registry.
+//! Nodes that are not cleaned do not fail the uninstall. The agents are gone by then, and a runtime
+//! falls back to its registry.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep};
 /// How long the command waits for the first node to be cleaned, and then for each further one.
 const STALL_MAX: Duration = Duration::from_secs(45);
 
-/// The limit for all nodes together. Helm waits for five minutes by default.
+/// How long the command waits for all nodes together. It must end before Helm gives up, which is
+/// after five minutes by default.
 const WAIT_MAX: Duration = Duration::from_secs(240);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -29,7 +30,8 @@ const ADVICE: &str = "Their runtimes still try the agent first, and then pull fr
 /// Runs the command for the DaemonSet `name`.
 pub(super) async fn run(name: &str) {
     let pods = tokio::select! {
-        // This waits until the DaemonSet is ready on all its nodes, and then deletes it.
+        // This waits until the DaemonSet is ready on all its nodes, deletes it, and returns the
+        // number of those nodes.
         nodes = kubernetes::finish_and_count(name) => {
             _ = print(&match nodes {
                 0 => "No node was cleaned, because none matches nodeSelector and affinity".to_owned(),
@@ -49,21 +51,21 @@ pub(super) async fn run(name: &str) {
 
 /// Returns the DaemonSet's pods once no more of them become ready, or after `WAIT_MAX`.
 async fn wait_until_stalled(name: &str) -> Result<Vec<Pod>, ApiError> {
-    let labels = format!("app.kubernetes.io/name={name},app.kubernetes.io/component=node");
+    let label_selector = format!("app.kubernetes.io/name={name},app.kubernetes.io/component=node");
     let deadline = Instant::now() + WAIT_MAX;
-    let mut progress_at = Instant::now();
-    let mut cleaned = 0;
+    let mut last_progress_at = Instant::now();
+    let mut cleaned_count = 0;
     loop {
         sleep(POLL_INTERVAL).await;
-        // The empty field selector matches all pods.
-        let pods = kubernetes::pods(&labels, "").await;
+        let no_field_selector = "";
+        let pods = kubernetes::pods(&label_selector, no_field_selector).await;
         let states = pods.iter().flatten().map(|pod| &pod.state);
-        let ready = states.filter(|state| **state == PodState::Ready).count();
-        if ready > cleaned {
-            cleaned = ready;
-            progress_at = Instant::now();
+        let ready_count = states.filter(|state| **state == PodState::Ready).count();
+        if ready_count > cleaned_count {
+            cleaned_count = ready_count;
+            last_progress_at = Instant::now();
         }
-        if Instant::now() >= deadline.min(progress_at + STALL_MAX) {
+        if Instant::now() >= deadline.min(last_progress_at + STALL_MAX) {
             return pods;
         }
     }
@@ -75,7 +77,8 @@ fn report(pods: Result<Vec<Pod>, ApiError>) -> String {
         Ok(pods) => pods,
         Err(error) => return format!("Some nodes may not be cleaned: {error}. {ADVICE}"),
     };
-    // A terminating pod belongs to an earlier uninstall, and stays for as long as its node is away.
+    // A terminating pod belongs to an earlier uninstall, and stays for as long as its node is
+    // unreachable.
     pods.retain(|pod| !pod.is_terminating && pod.state != PodState::Ready);
     pods.sort_by(|one, other| one.node.cmp(&other.node));
     let nodes = pods.iter().map(|pod| {
@@ -102,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_report_names_each_node_that_was_not_reached_and_why() {
+    fn the_report_names_each_node_that_was_not_cleaned_and_why() {
         let pod = |node: &str, state| Pod {
             node: node.to_owned(),
             state,
@@ -114,7 +117,7 @@ mod tests {
             pod("b", PodState::Assigned),
         ];
         let report = report(Ok(pods));
-        let nodes = "cleaned: b (the kubelet does not respond), c (DiskPressure).";
-        assert!(report.contains(nodes), "{report}");
+        let expected = "cleaned: b (the kubelet does not respond), c (DiskPressure).";
+        assert!(report.contains(expected), "{report}");
     }
 }

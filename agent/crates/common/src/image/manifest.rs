@@ -1,10 +1,11 @@
-//! Parses manifests of every kind.
+//! Parses image manifests and indexes, in the formats of OCI and Docker.
 //!
 //! Most registries are written in Go, whose JSON parser ignores case and so reads the key `URLs` as
 //! `urls`. Somebody who pushes an image could use that to make the agent see a blob in a manifest
 //! where the registry sees none. The agent lets whoever may read a manifest have its blobs, so the
-//! pusher would gain access to a private blob. So a manifest is refused if a key that decides its
-//! content (`CONTENT_KEYS`) appears twice, or in a different case from the specification.
+//! pusher would gain access to a private blob. Parsing therefore fails if a key that decides the
+//! manifest's content (`CONTENT_KEYS`) appears twice, or is capitalized differently than in the
+//! specification.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -46,7 +47,7 @@ pub struct Manifest {
     /// The image's layers.
     #[serde(deserialize_with = "objects")]
     pub layers: Vec<ManifestEntry>,
-    /// The manifest that this one describes, as a signature does.
+    /// The manifest that this one refers to. For a signature, it is the manifest that is signed.
     #[serde(deserialize_with = "object")]
     pub subject: Option<ManifestEntry>,
     /// The layers of a Docker schema 1 manifest.
@@ -62,12 +63,13 @@ pub struct ManifestEntry {
     pub media_type: Option<String>,
     /// The digest of the content, which may have an unknown algorithm.
     pub digest: String,
-    /// The size in bytes. It is 0 if the manifest states none, or one above [`CONTENT_BYTES_MAX`].
+    /// The size in bytes. It is 0 if the manifest states no size, or a size above
+    /// [`CONTENT_BYTES_MAX`].
     #[serde(default, deserialize_with = "size")]
     pub size: u64,
     /// The platform that the image runs on.
     pub platform: Option<Platform>,
-    /// External locations of the content. If there are any, the registry does not have it.
+    /// External locations of the content. If there are any, the registry does not have the content.
     #[serde(default, deserialize_with = "list")]
     pub urls: Vec<String>,
 }
@@ -118,12 +120,12 @@ impl Manifest {
     }
 }
 
-/// Reads a size. One above [`CONTENT_BYTES_MAX`] becomes 0, which means unknown.
+/// Reads a size. A size above [`CONTENT_BYTES_MAX`] becomes 0, which means unknown.
 fn size<'de, D: Deserializer<'de>>(json: D) -> Result<u64, D::Error> {
     u64::deserialize(json).map(|size| if size > CONTENT_BYTES_MAX { 0 } else { size })
 }
 
-/// Reads a list. Go writes an empty one as `null`.
+/// Reads a list, and accepts `null`, which is how Go writes an empty list.
 fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Vec<T>, D::Error> {
     Option::deserialize(json).map(Option::unwrap_or_default)
 }
@@ -141,7 +143,7 @@ fn object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Opt
     Ok(Option::deserialize(json)?.map(|ExactObject(object)| object))
 }
 
-/// A JSON object that has [`CONTENT_KEYS`] only in their exact spelling.
+/// A JSON object in which no key differs from one of [`CONTENT_KEYS`] only in case.
 struct ExactObject<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for ExactObject<T> {
@@ -195,8 +197,8 @@ fn has_wrong_case(key: &str) -> bool {
             .any(|known| fold_case(key).eq(fold_case(known)))
 }
 
-/// Folds case like Go's encoding/json. Converting both ways also covers the long s and the kelvin
-/// sign.
+/// Folds case like Go's encoding/json. Converting to lower and then to upper case also maps the
+/// long s (U+017F) to `S`, and the kelvin sign (U+212A) to `K`.
 fn fold_case(key: &str) -> impl Iterator<Item = char> {
     key.chars()
         .flat_map(char::to_lowercase)
@@ -216,8 +218,8 @@ mod tests {
         let image =
             parse(r#"{"config": {"digest": "b", "size": 2, "urls": null}, "layers": null}"#);
         assert_eq!((image.config.unwrap().size, image.layers.len()), (2, 0));
-        let old = parse(r#"{"schemaVersion": 1, "fsLayers": [{"blobSum": "c"}]}"#);
-        assert_eq!(old.fs_layers[0].blob_sum, "c");
+        let schema1 = parse(r#"{"schemaVersion": 1, "fsLayers": [{"blobSum": "c"}]}"#);
+        assert_eq!(schema1.fs_layers[0].blob_sum, "c");
         // Annotations may have any key.
         let annotated = parse(r#"{"layers": [{"digest": "d", "annotations": {"Size": "1"}}]}"#);
         assert_eq!(annotated.layers[0].digest, "d");
@@ -225,8 +227,8 @@ mod tests {
 
     #[test]
     fn a_manifest_that_a_registry_may_read_differently_is_refused() {
-        let of_length = |bytes: usize| format!("{{{}}}", " ".repeat(bytes - "{}".len()));
-        assert!(Manifest::parse(of_length(MANIFEST_BYTES_MAX).as_bytes()).is_ok());
+        let empty_object_of_length = |bytes: usize| format!("{{{}}}", " ".repeat(bytes - "{}".len()));
+        assert!(Manifest::parse(empty_object_of_length(MANIFEST_BYTES_MAX).as_bytes()).is_ok());
         for wrong in [
             r#"{"layers": [], "layers": []}"#,
             r#"{"LAYERS": []}"#,
@@ -239,7 +241,7 @@ mod tests {
             r#"{"layers": [[null, "a", 1, null]]}"#,
             "[]",
             "null",
-            &of_length(MANIFEST_BYTES_MAX + 1),
+            &empty_object_of_length(MANIFEST_BYTES_MAX + 1),
         ] {
             assert!(Manifest::parse(wrong.as_bytes()).is_err(), "{wrong:.80}");
         }

@@ -22,19 +22,19 @@ use crate::messages::dispatch;
 /// The calls that have no reply yet.
 pub(super) struct PendingCalls<'a, T> {
     /// Executes the calls that concern a pull, which are the five methods of [`Tracker`].
-    homes: Arc<T>,
-    /// Executes the other calls: those about image tags, and those between homes.
-    wire: Arc<WireTracker>,
-    /// The calls that this node makes to itself as a home.
-    own_calls: &'a mut mpsc::Receiver<CallToOwnHome>,
+    pull_tracker: Arc<T>,
+    /// Sends the other calls over the network: those about image tags, and those between homes.
+    wire_tracker: Arc<WireTracker>,
+    /// The calls whose home is this node itself.
+    calls_to_own_home: &'a mut mpsc::Receiver<CallToOwnHome>,
     /// The outgoing calls in progress.
     pub(super) outgoing: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
     /// The tokio tasks outside the loop that wait for the reply to an outgoing call.
     pub(super) callers: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
-    /// The incoming calls whose replies wait for a search for holders.
+    /// The callers of incoming calls that are answered only after a search for holders.
     pub(super) waiting_for_search: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
-    /// The number of incoming calls so far, which gives each its request number.
-    received: u64,
+    /// Gives each incoming call its request number.
+    incoming_call_count: u64,
 }
 
 /// The result of an outgoing call.
@@ -47,18 +47,18 @@ pub(super) struct CallOutcome {
 
 impl<'a, T> PendingCalls<'a, T> {
     pub(super) fn new(
-        homes: Arc<T>,
-        wire: Arc<WireTracker>,
-        own_calls: &'a mut mpsc::Receiver<CallToOwnHome>,
+        pull_tracker: Arc<T>,
+        wire_tracker: Arc<WireTracker>,
+        calls_to_own_home: &'a mut mpsc::Receiver<CallToOwnHome>,
     ) -> Self {
         Self {
-            homes,
-            wire,
-            own_calls,
+            pull_tracker,
+            wire_tracker,
+            calls_to_own_home,
             outgoing: FuturesUnordered::new(),
             callers: BTreeMap::new(),
             waiting_for_search: BTreeMap::new(),
-            received: 0,
+            incoming_call_count: 0,
         }
     }
 }
@@ -72,8 +72,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         call: Call,
         caller: oneshot::Sender<Reply>,
     ) {
-        self.calls.received += 1;
-        let number = RequestNumber(self.calls.received);
+        self.calls.incoming_call_count += 1;
+        let number = RequestNumber(self.calls.incoming_call_count);
         let now = clock::now();
         match self.node.handle_call(from, number, call, &*self.view, now) {
             Some(reply) => drop(caller.send(reply)),
@@ -87,7 +87,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
             TrackerEvent::Call(home, call, caller) => {
                 let number = self.node.track_call_outside_pull(home, &*self.view, now);
                 self.calls.callers.insert(number, caller);
-                self.send_call(home, None, number, *call);
+                let task = None;
+                self.send_call(home, task, number, *call);
             }
             TrackerEvent::CallAbandoned => {
                 // The event does not say which caller has stopped waiting.
@@ -110,7 +111,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 if let Some((pull, step)) =
                     outcome.task.and_then(|task| self.pull_io_and_step(&task))
                 {
-                    // The pull removes a pause from the reply if it has another client to use.
+                    // The reply may pause the upstream requests for one client. The pull removes
+                    // that pause if it can use another client's credentials.
                     pull.record_and_adjust_reply(&mut reply, step.node);
                 }
                 self.node.handle_reply(number, reply, now);
@@ -132,34 +134,35 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         number: RequestNumber,
         mut call: Call,
     ) {
-        let homes = self.calls.homes.clone();
-        let wire = self.calls.wire.clone();
+        let pull_tracker = self.calls.pull_tracker.clone();
+        let wire_tracker = self.calls.wire_tracker.clone();
         let pull = task.and_then(|task| self.pulls.get(&task));
         if let Some(pull) = pull {
-            // The node does not know the pull's clients, so the pull adds what the home needs to
-            // know about the one whose URL and credentials it uses.
+            // The pull sends its upstream requests with the URL and credentials of one of its
+            // clients. The node does not know that client, so the pull adds what the home needs to
+            // know about it.
             pull.add_client_to_call(&mut call);
         }
-        // The token counts this call as in progress until it is dropped, so that the pull can wait
-        // for its calls before it ends.
-        let token = pull.map(|pull| pull.calls.token());
-        let mut outcome = Box::pin(async move {
-            let reply = dispatch(&*homes, home, call, |call| wire.call(home, call)).await;
-            drop(token);
+        // The call counts as in progress until this guard is dropped, so that the pull can wait for
+        // its calls before it ends.
+        let in_progress_guard = pull.map(|pull| pull.calls.token());
+        let mut outcome_future = Box::pin(async move {
+            let reply = dispatch(&*pull_tracker, home, call, |call| wire_tracker.call(home, call)).await;
+            drop(in_progress_guard);
             CallOutcome {
                 number,
                 task,
                 reply,
             }
         });
-        // The call is polled once right here. If this node is the home, that queues the call, and
-        // the node answers it below before any other event.
-        let outcome: BoxFuture<'static, CallOutcome> = match (&mut outcome).now_or_never() {
+        // The call is polled once right here. If this node is the home, that puts the call in
+        // `calls_to_own_home`, and the node answers it below before any other event.
+        let outcome_future: BoxFuture<'static, CallOutcome> = match (&mut outcome_future).now_or_never() {
             Some(outcome) => Box::pin(ready(outcome)),
-            None => outcome,
+            None => outcome_future,
         };
-        self.calls.outgoing.push(outcome);
-        if let Ok((call, caller)) = self.calls.own_calls.try_recv() {
+        self.calls.outgoing.push(outcome_future);
+        if let Ok((call, caller)) = self.calls.calls_to_own_home.try_recv() {
             self.dispatch_call(self.node.id(), call, caller);
         }
     }

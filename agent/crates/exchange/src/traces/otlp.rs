@@ -1,4 +1,5 @@
-//! Sends spans to a collector: OTLP over HTTP, in JSON.
+//! Sends the spans of traces to an OpenTelemetry collector: OTLP over HTTP, in JSON. *Exporter*,
+//! *resource* and *batch* have OpenTelemetry's meanings here.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,19 +19,19 @@ use tokio_util::sync::CancellationToken;
 
 use super::{SPAN_QUEUE_MAX, Span, SpanKind, Traces};
 
-/// Limit on the spans in one request. Further spans go into the next request.
-const SPANS_MAX: usize = 512;
+/// Further spans go into the next request.
+const SPANS_PER_REQUEST_MAX: usize = 512;
 
-/// The batching interval.
+/// How long spans collect in the queue before they are sent.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The timeout of one request. The next batch is sent afterwards.
+/// After this time a request is given up, and the next batch is sent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most that is read of a response body, which is ignored.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The timeout for the last spans when the agent stops.
+/// How long a stopping agent tries to send its last spans.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node that produces the spans.
@@ -46,12 +47,12 @@ pub struct TraceResource {
 
 /// The exporter that sends spans to a collector.
 pub struct TraceExporter {
+    /// The agent's HTTP client, which is used for the collector too.
     upstream: Arc<Upstream>,
     url: Uri,
     resource: TraceResource,
     spans: mpsc::Receiver<Span>,
-    /// Whether the last request failed.
-    failing: bool,
+    has_last_request_failed: bool,
 }
 
 impl TraceExporter {
@@ -67,22 +68,23 @@ impl TraceExporter {
                 url,
                 resource,
                 spans,
-                failing: false,
+                has_last_request_failed: false,
             },
         )
     }
 
-    /// Sends the queued spans once a second until `stopping`, and then the rest.
+    /// Sends the queued spans once a second until `stopping` is cancelled, and then sends the
+    /// remaining ones.
     pub fn run(mut self, stopping: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let rounds = async {
+            let send_forever = async {
                 loop {
                     sleep(BATCH_INTERVAL).await;
                     self.send_all().await;
                 }
             };
             // A hanging collector must not delay shutdown.
-            let _: Option<Infallible> = stopping.run_until_cancelled(rounds).await;
+            let _: Option<Infallible> = stopping.run_until_cancelled(send_forever).await;
             let _ = timeout(SHUTDOWN_TIMEOUT, self.send_all()).await;
         })
     }
@@ -90,7 +92,7 @@ impl TraceExporter {
     async fn send_all(&mut self) {
         loop {
             let spans: Vec<Span> = std::iter::from_fn(|| self.spans.try_recv().ok())
-                .take(SPANS_MAX)
+                .take(SPANS_PER_REQUEST_MAX)
                 .collect();
             if spans.is_empty() {
                 return;
@@ -104,16 +106,16 @@ impl TraceExporter {
         let posted = timeout(REQUEST_TIMEOUT, self.post(&spans)).await;
         let posted = posted.unwrap_or_else(|_| Err("no answer in time".to_owned()));
         match &posted {
-            Err(error) if !self.failing => {
+            Err(error) if !self.has_last_request_failed => {
                 tracing::warn!(
                     error,
                     "the collector does not accept traces; they are dropped until it does"
                 );
             }
-            Ok(()) if self.failing => tracing::info!("the collector accepts traces again"),
+            Ok(()) if self.has_last_request_failed => tracing::info!("the collector accepts traces again"),
             _ => {}
         }
-        self.failing = posted.is_err();
+        self.has_last_request_failed = posted.is_err();
     }
 
     async fn post(&self, spans: &[Span]) -> Result<(), String> {
@@ -144,7 +146,7 @@ impl TraceExporter {
 
 /// Builds an OTLP export request in JSON, with ids in hexadecimal and 64-bit numbers as strings.
 pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
-    let resource = [
+    let resource_attributes = [
         ("service.name", "darter".into()),
         ("service.version", env!("CARGO_PKG_VERSION").into()),
         ("service.instance.id", node.instance.as_str().into()),
@@ -152,20 +154,19 @@ pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
         ("darter.cluster", node.cluster.as_str().into()),
     ];
     json!({"resourceSpans": [{
-        "resource": {"attributes": attributes(&resource)},
+        "resource": {"attributes": encode_attributes(&resource_attributes)},
         "scopeSpans": [{
             "scope": {"name": "darter"},
-            "spans": spans.iter().map(span).collect::<Value>(),
+            "spans": spans.iter().map(encode_span).collect::<Value>(),
         }],
     }]})
 }
 
 /// Encodes one span. The numbers are the values of OTLP's enums `SpanKind` and `StatusCode`.
-fn span(span: &Span) -> Value {
+fn encode_span(span: &Span) -> Value {
     let operation = &span.operation;
     let started_at = span.ended_at.checked_sub(operation.duration);
-    // The root span covers the whole pull, and is the parent of each span that has a
-    // `id_unless_root`.
+    // The root span covers the whole pull, and is the parent of all other spans.
     let root_id = hex(&span.ids.root_span);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),
@@ -176,9 +177,9 @@ fn span(span: &Span) -> Value {
             SpanKind::Server => 2,
             SpanKind::Client => 3,
         },
-        "startTimeUnixNano": nanoseconds(started_at.unwrap_or(span.ended_at)),
-        "endTimeUnixNano": nanoseconds(span.ended_at),
-        "attributes": attributes(&operation.attributes),
+        "startTimeUnixNano": unix_nanoseconds(started_at.unwrap_or(span.ended_at)),
+        "endTimeUnixNano": unix_nanoseconds(span.ended_at),
+        "attributes": encode_attributes(&operation.attributes),
     });
     if span.id_unless_root.is_some() {
         encoded["parentSpanId"] = root_id.into();
@@ -189,19 +190,20 @@ fn span(span: &Span) -> Value {
     encoded
 }
 
-/// Encodes attributes as OTLP's list of keys and typed values.
-fn attributes(attributes: &[(&str, Value)]) -> Value {
-    let value = |attribute: &Value| match attribute {
+/// Encodes attributes as OTLP's list of keys and typed values. Each value must be a string or an
+/// integer.
+fn encode_attributes(attributes: &[(&str, Value)]) -> Value {
+    let typed_value = |attribute: &Value| match attribute {
         Value::String(text) => json!({"stringValue": text}),
         number => json!({"intValue": number.to_string()}),
     };
     attributes
         .iter()
-        .map(|(key, attribute)| json!({"key": key, "value": value(attribute)}))
+        .map(|(key, attribute)| json!({"key": key, "value": typed_value(attribute)}))
         .collect()
 }
 
-fn nanoseconds(time: SystemTime) -> String {
+fn unix_nanoseconds(time: SystemTime) -> String {
     time.duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_nanos()

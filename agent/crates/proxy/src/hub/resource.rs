@@ -1,5 +1,5 @@
-//! Parses the URLs with which a client loads a model from a hub: those of its branches and tags, of
-//! a revision, of a listing, and of its files.
+//! Parses the URLs with which a client loads a model from a model hub, such as Hugging Face. They
+//! ask for the model's branches and tags, the description of a revision, a listing, or a file.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::endpoint::{Endpoint, has_dot_segments, unescape};
 use crate::outage::{SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT};
 
 /// The query parameters that such URLs are known to have. Any other may be a credential.
-const PARAMETERS: [&str; 8] = [
+const KNOWN_PARAMETERS: [&str; 8] = [
     "blobs",
     "cursor",
     "download",
@@ -23,9 +23,10 @@ const PARAMETERS: [&str; 8] = [
     "securityStatus",
 ];
 
-/// The endings of the file names of weights, data and their configuration. A gated repository
-/// restricts these to approved users, but shows some of its other files to everybody, such as its
-/// model card and licence. Only reading one of these proves access to all files.
+/// The endings of the file names of weights, data and their configuration. A *gated* repository
+/// restricts such files to approved users, but shows some others to everybody, such as its model
+/// card and licence. So a read proves access to all files only if the file has one of these
+/// endings.
 const GATED_ENDINGS: [&str; 19] = [
     "/config.json",
     ".arrow",
@@ -48,19 +49,20 @@ const GATED_ENDINGS: [&str; 19] = [
     ".zst",
 ];
 
-/// A grant's *class* says which of a repository's files it covers. This one covers all files. The
+/// A grant's *class* says which of a repository's files it covers. This class covers all files. The
 /// class of a grant for a single file is that file's path.
 const ALL_FILES_CLASS: &str = "files";
 
 /// The class of a grant for the list of branches and tags. A gated repository may hide that list
-/// from a client that sees its model card. No file has this path, so the class is no file's.
+/// from a client that sees its model card. No file has the path `/`, so this class differs from
+/// that of every single file.
 const REFS_CLASS: &str = "/";
 
 /// The default branch.
 pub(super) const DEFAULT_BRANCH: &str = "main";
 
-/// The queries with which the hub sends all fields of a revision's description. The second adds
-/// each file's size and hash.
+/// The query strings for which the hub responds with all fields of a revision's description. The
+/// second adds each file's size and hash.
 pub(super) const DESCRIPTION_QUERIES: [&str; 2] = ["", "blobs=true"];
 
 /// What a URL asks for: an item of a repository, at a revision.
@@ -71,7 +73,7 @@ pub(crate) struct HubResource {
     /// A branch, a tag or a commit.
     pub(super) revision: String,
     pub(super) item: HubItem,
-    /// The query in a canonical form, or `None` if it has an unknown parameter.
+    /// The URL's query after `canonical_query`, or `None` if it has an unknown parameter.
     pub(super) query: Option<String>,
 }
 
@@ -92,8 +94,8 @@ impl HubItem {
     /// The listing of the whole repository.
     pub(super) const ROOT: Self = Self::Tree(String::new());
 
-    /// Returns the subject of the fact about this item at a revision. Spaces can separate the
-    /// fields, because no revision has one in its name.
+    /// Returns the subject of the fact about this item at a revision. The subject's fields are
+    /// separated by spaces, which is unambiguous because no revision's name has a space.
     pub(super) fn subject(&self, query: &str, revision: &str) -> Subject {
         match self {
             Self::File(path) => Subject::File(format!("{revision} {path}")),
@@ -112,7 +114,7 @@ impl HubResource {
             let item = HubItem::File(unescape(&format!("/{path}"))?);
             (repository_url_path.to_owned(), revision, item)
         } else {
-            parse_api_call(hub, url)?
+            parse_api_url(hub, url)?
         };
         Some(Self {
             repository_url_path,
@@ -133,12 +135,12 @@ impl HubResource {
     }
 
     /// Returns how long the hub may be silent before the agent turns to a stale response.
-    /// huggingface_hub waits 10 s for a file, but longer for a call that resolves a branch to its
-    /// commit. For such a call the agent waits longer too, because the branch may have moved since
-    /// the stale response was saved.
+    /// huggingface_hub waits 10 s for a file, but longer for an API request that resolves a branch
+    /// to its commit. For such a request the agent waits longer too, because the branch may have
+    /// moved since the hub's last response was saved.
     pub(super) fn silence_timeout(&self) -> Duration {
-        let names_commit = matches!(self.item, HubItem::RevisionDescription | HubItem::Refs);
-        if names_commit && !file_url::is_commit(&self.revision) {
+        let response_names_commit = matches!(self.item, HubItem::RevisionDescription | HubItem::Refs);
+        if response_names_commit && !file_url::is_commit(&self.revision) {
             SILENCE_TIMEOUT
         } else {
             SHORT_SILENCE_TIMEOUT
@@ -155,8 +157,9 @@ impl HubResource {
         }
     }
 
-    /// Returns the classes of files whose grants cover this read. A successful read earns a grant
-    /// for the first. There are none if a grant for the repository, without a class, is enough.
+    /// Returns the grant classes, any one of which covers this read. A successful read earns a
+    /// grant of the first class in the list. The list is empty if a grant for the repository,
+    /// without a class, is enough.
     pub(super) fn grant_classes(&self) -> Vec<String> {
         match &self.item {
             HubItem::File(path) if GATED_ENDINGS.iter().any(|ending| path.ends_with(ending)) => {
@@ -169,24 +172,26 @@ impl HubResource {
     }
 }
 
-/// Parses `/api/KIND/NAME`, and then any `/refs`, `/revision/REVISION` or `/tree/REVISION/PATH`.
-fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> {
+/// Parses `/api/KIND/NAME`, which `/refs`, `/revision/REVISION` or `/tree/REVISION/PATH` may
+/// follow. Returns the `repository_url_path`, the revision and the item of a `HubResource`.
+fn parse_api_url<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> {
     let path = hub
         .relative_path(url)
         .filter(|path| paths::is_repository_api_url(hub, url) && !has_dot_segments(path))?;
     let segments: Vec<&str> = path.strip_prefix("/api/")?.split('/').collect();
     let (kind, segments) = segments.split_first()?;
-    // A repository's name has one segment or two, and ends where the name of a call begins.
-    let is_call = |at: usize| {
+    // A repository's name has one segment or two, and ends with the path or before the name of an
+    // API operation.
+    let may_name_end_at = |index: usize| {
         segments
-            .get(at)
+            .get(index)
             .is_none_or(|segment| ["refs", "revision", "tree"].contains(segment))
     };
-    let length = [2, 1]
+    let name_segment_count = [2, 1]
         .into_iter()
-        .find(|length| *length <= segments.len() && is_call(*length))?;
-    let (name, rest) = segments.split_at(length);
-    // A call without a revision means the default branch. The list of branches and tags has no
+        .find(|count| *count <= segments.len() && may_name_end_at(*count))?;
+    let (name, rest) = segments.split_at(name_segment_count);
+    // A URL without a revision means the default branch. The list of branches and tags has no
     // revision, and gets the default branch too.
     let (revision, item) = match rest {
         [] => (DEFAULT_BRANCH, HubItem::RevisionDescription),
@@ -198,6 +203,7 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
         }
         _ => return None,
     };
+    // The URLs of a model's files have no segment for the kind.
     let kind = if *kind == "models" {
         String::new()
     } else {
@@ -210,13 +216,14 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
     ))
 }
 
-/// Orders the parameters and drops those that change nothing. Clients spell booleans in upper and
-/// lower case. Returns `None` if a parameter is not among `PARAMETERS`.
+/// Sorts the parameters, and drops those that do not change the response's content. Converts
+/// booleans to lower case, because clients spell them both ways. Returns `None` if a parameter is
+/// not among `KNOWN_PARAMETERS`.
 pub(super) fn canonical_query(query: &str) -> Option<String> {
     let mut parameters = Vec::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match (&*name, &*value.to_lowercase()) {
-            (name, _) if !PARAMETERS.contains(&name) => return None,
+            (name, _) if !KNOWN_PARAMETERS.contains(&name) => return None,
             ("download", _) | (_, "false") => {}
             (name, "true") => parameters.push((name.to_owned(), "true".to_owned())),
             (name, _) => parameters.push((name.to_owned(), value.to_string())),
@@ -249,8 +256,8 @@ mod tests {
     }
 
     #[test]
-    fn a_call_and_a_file_name_the_same_repository_and_revision() {
-        for (call, file) in [
+    fn an_api_url_and_a_file_url_give_the_same_repository_and_revision() {
+        for (api_path, file_path) in [
             ("/api/models/org/name", "/org/name/resolve/main/a"),
             ("/api/models/gpt2/revision/v1", "/gpt2/resolve/v1/a"),
             (
@@ -262,9 +269,9 @@ mod tests {
                 "/datasets/org/name/resolve/refs/pr/1/a",
             ),
         ] {
-            let [call, file] = [call, file].map(|path| parse(path).unwrap());
+            let [api, file] = [api_path, file_path].map(|path| parse(path).unwrap());
             assert_eq!(
-                (call.repository_url_path, call.revision),
+                (api.repository_url_path, api.revision),
                 (file.repository_url_path, file.revision)
             );
         }

@@ -1,5 +1,5 @@
-//! Finds the repositories under which the cluster may know an image's tag, so that the operator
-//! can make it forget the tag.
+//! Finds the repositories under which the cluster may know an image's tag, so that the operator can
+//! make the cluster forget the tag.
 
 use std::collections::BTreeSet;
 
@@ -14,37 +14,41 @@ use http::{HeaderMap, Uri};
 use super::mirror::Mirror;
 use crate::authorize::Repository;
 
-/// Returns the repositories and the tag of an image such as `registry.example.org/team/app:1.2`.
-/// Returns `None` unless `image` has a registry and a tag, and no digest.
+/// Returns the repositories of an image such as `registry.example.org/team/app:1.2`, each paired
+/// with the image's tag. Returns `None` unless `image` has a registry and a tag, and no digest.
 ///
-/// This covers HTTP and HTTPS, the registry's other names, and any pull-through cache (`via`) in
-/// front of it.
+/// One image has several, because its registry may be reached over HTTP or HTTPS, under its other
+/// host names, or through a pull-through cache.
 pub(crate) fn repositories_with_tag(
     mirror: &Mirror,
     image: &str,
 ) -> Option<BTreeSet<(Repository, String)>> {
-    let written = ImageReference::parse_qualified(image).ok();
-    let name = written
+    let parsed_reference = ImageReference::parse_qualified(image).ok();
+    let name = parsed_reference
         .filter(|reference| reference.tag.is_some() && reference.digest.is_none())?
         .full_name();
     let url: Uri = name.manifest_url().parse().ok()?;
     let host = name.registry();
     let path = url.path();
     // This is the request that containerd would send to the agent as its mirror.
-    let mirrored = format!("{path}?ns={host}").parse().ok();
-    let mirrored = mirrored.and_then(|uri| mirror.resolve(&uri, Quirks::default(), None).ok());
-    let direct = host_aliases(host)
+    let mirror_uri = format!("{path}?ns={host}").parse().ok();
+    let port_registry = None;
+    let mirrored =
+        mirror_uri.and_then(|uri| mirror.resolve(&uri, Quirks::default(), port_registry).ok());
+    let direct_urls = host_aliases(host)
         .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());
-    let mirrored = mirrored.map(|mirrored| UpstreamRequest {
+    let request_through_mirror = mirrored.map(|mirrored| UpstreamRequest {
         // This is the name by which a pull-through cache, if there is one, knows the registry.
         namespace: mirror.pull_through_namespace(&mirrored.named_server),
         ..request_for(mirrored.contacted_url)
     });
-    let direct = direct.filter_map(|url| url.parse().ok()).map(request_for);
+    let direct_requests = direct_urls
+        .filter_map(|url| url.parse().ok())
+        .map(request_for);
     Some(
-        direct
-            .chain(mirrored)
+        direct_requests
+            .chain(request_through_mirror)
             .filter_map(repository_and_tag)
             .collect(),
     )

@@ -1,4 +1,5 @@
-//! Sends requests directly to the upstream, and retries them while it may be restarting.
+//! Sends requests of `darter get` directly to the upstream, and retries them while the upstream may
+//! be restarting.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use http::header::RETRY_AFTER;
 use http::{HeaderMap, Method, Uri};
 use tokio::time::{Instant, sleep};
 
-/// How long an upstream may take to restart. After that, requests are not retried until it has
-/// answered one, so that the download of a directory does not wait again for each file.
+/// How long an upstream may take to restart. Once it has failed for this long, no request is
+/// retried until one has a result that does not look like a restart. So the download of a directory
+/// does not wait again for each file.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause between attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The client for all direct requests of one invocation.
+/// The client for all direct requests of one `darter get` command.
 pub(super) struct DirectClient {
     upstream: Upstream,
     /// Since when all requests have failed in a way that looks like a restart. It is `None` if the
@@ -54,16 +55,17 @@ impl DirectClient {
             if lock(&self.failing_since).get_or_insert(sent_at).elapsed() >= RESTART_TIMEOUT {
                 return result;
             }
-            // Release the connection before the pause.
+            // Release the connection before sleeping.
             drop(result);
             sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Returns whether a failure looks like a restart. The server may be an agent, if the URL is on its
-/// endpoint `/hf`. An agent's own error does not count, because the agent has already retried. Nor
-/// does a response with `Retry-After`, which forbids an early retry.
+/// Returns whether `result` looks as if the server were restarting. A response with `Retry-After`
+/// does not count, because it forbids an early retry. The server may itself be an agent, if the URL
+/// names an agent's endpoint `/hf`. An error that such an agent generates does not count either,
+/// because the agent has already retried.
 fn may_be_restart(result: &Result<FollowedResponse, UpstreamError>) -> bool {
     match result {
         Ok(FollowedResponse { response, .. }) => {
