@@ -1,11 +1,13 @@
 //! Fetches images and files ahead of time, like `/preheats` in Dragonfly v1. Harbor requests a
 //! preheat when an image is pushed, and `darter preheat` does so on demand.
 //!
-//! A preheat's requests take the proxy's pipeline, so they are authorized and routed like any
+//! A preheat's requests take the proxy's pipeline, so they are authorized and served like any
 //! client's. The data stays in the cache. Other nodes fetch it from there: immediately if the
-//! request names them, otherwise on demand.
+//! preheat selects those nodes, otherwise on demand.
 //!
-//! The routes are in `admin::preheats`.
+//! The HTTP API is in `admin::preheats`, and `status` has its responses. `job` runs one preheat.
+//! `image`, `model` and `file_body` download the content, and `client` sends their requests to the
+//! proxy. `members` and `unpack` send the commands to other nodes.
 
 pub(crate) mod client;
 pub(crate) mod docker_credentials;
@@ -37,23 +39,24 @@ pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
 use self::job::{PreheatJob, PreheatQueues, content_id, preheat_id};
 pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 
-/// The most concurrent preheats, where those of the same content count once. Further ones are
-/// refused and can be retried.
+/// The limit on concurrent preheats. Those with the same `PreheatRecord::content_id` count once. A
+/// further preheat is refused, and can be retried.
 const RUNNING_MAX: usize = 16;
 
-/// The most preheats that may wait for nodes to unpack their image into containerd's snapshots
+/// The number of preheats that may wait for nodes to unpack their image into containerd's snapshots
 /// without counting towards [`RUNNING_MAX`].
 const UNPACKING_MAX: usize = 256;
 
-/// The most unfinished preheats of all kinds.
+/// The limit on unfinished preheats. Every one counts, even if it is unpacking or has the same
+/// content as another.
 const UNFINISHED_MAX: usize = 512;
 
-/// The most preheats to remember. The least recently used one is forgotten, whatever its state.
+/// The limit on remembered preheats. The least recently used one is forgotten, whatever its state.
 const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// For this long after a preheat has succeeded, an identical request is answered without running it
-/// again. After that, its tag may point to another image.
-const REPEAT_AFTER: Duration = Duration::from_secs(60);
+/// For this long after a preheat has succeeded, an identical request is answered without a new
+/// preheat. The time is short, because a tag may move to another image.
+const SUCCESS_TTL: Duration = Duration::from_secs(60);
 
 /// The timeout for a preheat, longer than any image takes.
 pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -62,8 +65,8 @@ pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// this text, which is the same in every release.
 pub const AGENT_STOPPED_MESSAGE: &str = "it was stopped";
 
-/// The end of the message for a preheat that a user has cancelled. It tells `darter preheat` that
-/// the preheat was not lost in a restart.
+/// The end of the error message with which the API answers a query for a cancelled preheat. It
+/// tells `darter preheat` that the preheat was not lost in a restart.
 pub const CANCELLED_MESSAGE_SUFFIX: &str = "it was cancelled";
 
 /// The reason that a preheat was not started.
@@ -102,12 +105,14 @@ pub enum PreheatStartOutcome {
 
 /// A running or finished preheat.
 struct PreheatRecord {
-    /// The ID of the content. It is equal for preheats that differ only in their headers.
+    /// A hash of the preheat's request without its headers, which may contain credentials. Preheats
+    /// *of the same content* are those for which it is equal.
     content_id: String,
-    /// The queues for its commands to other nodes, which it shares with running preheats of the
-    /// same content.
+    /// The locks that make the running preheats of the same content send their commands to other
+    /// nodes one at a time.
     queues: Weak<PreheatQueues>,
     started: SystemTime,
+    /// When the preheat ended, and its result. `None` while it runs.
     ended: Option<(SystemTime, Result<(), String>)>,
     progress: Arc<PreheatProgress>,
     stop: CancellationToken,
@@ -116,7 +121,7 @@ struct PreheatRecord {
 /// The preheats of this node.
 pub struct Preheats {
     context: PreheatContext,
-    records: Mutex<LruCache<String, PreheatRecord>>,
+    records_by_id: Mutex<LruCache<String, PreheatRecord>>,
     /// The IDs of preheats that were cancelled while they ran.
     cancelled: Mutex<LruCache<String, ()>>,
     /// A secret that is hashed into the IDs; see [`preheat_id`].
@@ -126,7 +131,7 @@ pub struct Preheats {
 }
 
 impl Preheats {
-    /// Creates an empty set. Cancelling `stopping` ends all preheats.
+    /// Creates a set without preheats. Cancelling `stopping` ends all preheats.
     #[must_use]
     pub fn new(
         context: PreheatContext,
@@ -135,7 +140,7 @@ impl Preheats {
     ) -> Arc<Self> {
         Arc::new(Self {
             context,
-            records: Mutex::new(LruCache::new(HISTORY_MAX)),
+            records_by_id: Mutex::new(LruCache::new(HISTORY_MAX)),
             cancelled: Mutex::new(LruCache::new(HISTORY_MAX)),
             salt: rand::random(),
             jobs,
@@ -168,42 +173,40 @@ impl Preheats {
             return Err(PreheatError::Stopping);
         }
         let job = PreheatJob::new(&request, &self.context).map_err(PreheatError::Invalid)?;
-        let content = content_id(&request, job.unpack.is_some());
-        let id = preheat_id(&content, &request, &self.salt);
-        let mut records = lock(&self.records);
+        let content_id = content_id(&request, job.unpack.is_some());
+        let id = preheat_id(&content_id, &request, &self.salt);
+        let mut records = lock(&self.records_by_id);
         if let Some(record) = records.get(&id) {
             match &record.ended {
                 None => return Ok(PreheatStartOutcome::Started(id)),
                 // A request to keep the image on a number of nodes is always run again, because
                 // `darter images --release` may have ended the keeping since.
                 Some((at, Ok(())))
-                    if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < REPEAT_AFTER) =>
+                    if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < SUCCESS_TTL) =>
                 {
                     return Ok(PreheatStartOutcome::RecentlySucceeded(id));
                 }
                 Some(_) => {}
             }
         }
-        let running = records.iter().filter(|(_, record)| record.ended.is_none());
-        // `progress.unpack` is empty until a preheat begins to unpack.
-        let running = running.map(|(_, record)| {
-            (
-                &*record.content_id,
-                !lock(&record.progress.unpack).is_empty(),
-            )
+        let unfinished = records.iter().filter(|(_, record)| record.ended.is_none());
+        let unfinished = unfinished.map(|(_, record)| {
+            // `progress.unpack` has an entry per node, but only once the preheat begins to unpack.
+            let is_unpacking = !lock(&record.progress.unpack).is_empty();
+            (&*record.content_id, is_unpacking)
         });
-        if !has_room(running.collect(), &content) {
+        if !may_start(unfinished.collect(), &content_id) {
             return Err(PreheatError::Busy);
         }
         let progress = Arc::<PreheatProgress>::default();
         let stop = self.stopping.child_token();
-        let mut siblings = records
+        let mut with_same_content = records
             .iter()
-            .filter(|(_, record)| record.content_id == content);
-        let queues = siblings.find_map(|(_, record)| record.queues.upgrade());
+            .filter(|(_, record)| record.content_id == content_id);
+        let queues = with_same_content.find_map(|(_, record)| record.queues.upgrade());
         let queues = queues.unwrap_or_default();
         let record = PreheatRecord {
-            content_id: content,
+            content_id,
             queues: Arc::downgrade(&queues),
             started: SystemTime::now(),
             ended: None,
@@ -214,12 +217,13 @@ impl Preheats {
         lock(&self.cancelled).pop(&id);
         drop(records);
         let this = self.clone();
-        let name = id.clone();
+        let job_id = id.clone();
         self.jobs.spawn(async move {
             let work = job.run(&this.context, &queues, &progress);
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
-                // A failure during a stop is reported as the stop, which may have caused it.
+                // If the preheat fails while it is being stopped, the error names the stop, because
+                // that may have caused the failure.
                 Some(Ok(Err(_))) if stop.is_cancelled() => Err(AGENT_STOPPED_MESSAGE.to_owned()),
                 Some(Ok(ended)) => ended.map(drop).map_err(|failure| failure.to_string()),
                 Some(Err(_)) => Err(format!(
@@ -230,15 +234,15 @@ impl Preheats {
             };
             match &ended {
                 Ok(()) => tracing::info!(
-                    preheat = name,
+                    preheat = job_id,
                     bytes = progress.received_bytes.load(Ordering::Relaxed),
                     "preheated"
                 ),
-                Err(error) => tracing::warn!(preheat = name, error, "a preheat failed"),
+                Err(error) => tracing::warn!(preheat = job_id, error, "a preheat failed"),
             }
             // The preheat may have been cancelled and started again under the same ID.
-            if let Some(record) = lock(&this.records)
-                .peek_mut(&name)
+            if let Some(record) = lock(&this.records_by_id)
+                .peek_mut(&job_id)
                 .filter(|record| Arc::ptr_eq(&record.progress, &progress))
             {
                 record.ended = Some((SystemTime::now(), ended));
@@ -250,14 +254,14 @@ impl Preheats {
     /// Returns a preheat's status, or `None` if it is unknown.
     #[must_use]
     pub fn status_of(&self, id: &str) -> Option<PreheatStatus> {
-        let mut records = lock(&self.records);
+        let mut records = lock(&self.records_by_id);
         let PreheatRecord {
             started,
             ended,
             progress,
             ..
         } = records.get(id)?;
-        let time = |at: SystemTime| humantime::format_rfc3339_seconds(at).to_string();
+        let format_time = |at: SystemTime| humantime::format_rfc3339_seconds(at).to_string();
         let (status, error) = match ended {
             None => (PreheatPhase::Running, ""),
             Some((_, Ok(()))) => (PreheatPhase::Success, ""),
@@ -265,8 +269,8 @@ impl Preheats {
         };
         Some(PreheatStatus {
             id: id.to_owned(),
-            start_time: time(*started),
-            finish_time: ended.as_ref().map(|(at, _)| time(*at)),
+            start_time: format_time(*started),
+            finish_time: ended.as_ref().map(|(at, _)| format_time(*at)),
             status,
             error_msg: error.to_owned(),
             bytes: progress.total_bytes.load(Ordering::Relaxed),
@@ -282,7 +286,7 @@ impl Preheats {
     /// recently used.
     #[must_use]
     pub fn find_full_id(&self, prefix: &str) -> Option<String> {
-        lock(&self.records)
+        lock(&self.records_by_id)
             .iter()
             .map(|(id, _)| id)
             .find(|id| id.starts_with(prefix))
@@ -292,7 +296,7 @@ impl Preheats {
     /// Cancels and forgets a preheat, and returns whether it existed. Downloaded data stays in the
     /// cache.
     pub fn cancel_and_forget(&self, id: &str) -> bool {
-        let mut records = lock(&self.records);
+        let mut records = lock(&self.records_by_id);
         let record = records.pop(id);
         if let Some(record) = record.as_ref().filter(|record| record.ended.is_none()) {
             lock(&self.cancelled).put(id.to_owned(), ());
@@ -308,15 +312,18 @@ impl Preheats {
     }
 }
 
-/// Returns whether a preheat of `content` may start, given each unfinished one's content and
-/// whether it is unpacking. Those of the same content share their download, and count once.
-fn has_room(unfinished: Vec<(&str, bool)>, content: &str) -> bool {
-    let count = unfinished.len();
-    let distinct = BTreeMap::from_iter(unfinished);
-    count < UNFINISHED_MAX && (distinct.contains_key(content) || !is_busy(distinct.into_values()))
+/// Returns whether a preheat with this `content_id` may start. `unfinished` has the content ID of
+/// each unfinished preheat, and whether that preheat is unpacking. Preheats of the same content
+/// share their download, and count once.
+fn may_start(unfinished: Vec<(&str, bool)>, content_id: &str) -> bool {
+    let unfinished_count = unfinished.len();
+    let by_content_id = BTreeMap::from_iter(unfinished);
+    unfinished_count < UNFINISHED_MAX
+        && (by_content_id.contains_key(content_id) || !is_busy(by_content_id.into_values()))
 }
 
-/// Returns whether no further preheat may start, given whether each unfinished one is unpacking.
+/// Returns whether `RUNNING_MAX` is reached. `are_unpacking` has one entry for each content with an
+/// unfinished preheat.
 fn is_busy(are_unpacking: impl Iterator<Item = bool>) -> bool {
     let (unpacking, fetching): (Vec<bool>, Vec<bool>) =
         are_unpacking.partition(|is_unpacking| *is_unpacking);
@@ -331,23 +338,33 @@ mod tests {
 
     #[test]
     fn preheats_of_one_image_with_different_credentials_count_once() {
-        let credentials = |count| vec![("image", false); count];
-        assert!(has_room(credentials(RUNNING_MAX), "another"));
-        assert!(!has_room(credentials(UNFINISHED_MAX), "image"));
+        let is_unpacking = false;
+        let of_one_image = |count| vec![("image", is_unpacking); count];
+        assert!(may_start(of_one_image(RUNNING_MAX), "another"));
+        assert!(!may_start(of_one_image(UNFINISHED_MAX), "image"));
         let images: Vec<_> = (0..RUNNING_MAX).map(|index| index.to_string()).collect();
-        let full = || images.iter().map(|image| (image.as_str(), false)).collect();
-        assert!(has_room(full(), "0") && !has_room(full(), "another"));
+        let one_per_image = || {
+            images
+                .iter()
+                .map(|image| (image.as_str(), is_unpacking))
+                .collect()
+        };
+        assert!(may_start(one_per_image(), "0") && !may_start(one_per_image(), "another"));
     }
 
     #[test]
     fn preheats_that_only_unpack_have_a_limit_of_their_own() {
-        for (fetching, unpacking, expected) in [
+        for (fetching, unpacking, should_be_busy) in [
             (RUNNING_MAX, 0, true),
             (RUNNING_MAX - 1, UNPACKING_MAX, false),
             (RUNNING_MAX - 1, UNPACKING_MAX + 1, true),
         ] {
-            let all = repeat_n(false, fetching).chain(repeat_n(true, unpacking));
-            assert_eq!(is_busy(all), expected, "{fetching} {unpacking}");
+            let are_unpacking = repeat_n(false, fetching).chain(repeat_n(true, unpacking));
+            assert_eq!(
+                is_busy(are_unpacking),
+                should_be_busy,
+                "{fetching} {unpacking}"
+            );
         }
     }
 }

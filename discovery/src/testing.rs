@@ -26,7 +26,7 @@ pub(crate) async fn wait_for_seeds(
 ) -> Duration {
     let started = Instant::now();
     let expected = seeds(expected);
-    let waited = tokio::time::timeout(DEADLINE, receiver.wait_for(|have| *have == expected))
+    let waited = tokio::time::timeout(DEADLINE, receiver.wait_for(|seeds| *seeds == expected))
         .await
         .map(|found| found.is_ok());
     assert_eq!(
@@ -40,19 +40,19 @@ pub(crate) async fn wait_for_seeds(
 
 /// Waits until every source has answered once, or `FIRST_ROUND_TIMEOUT` has passed.
 pub(crate) async fn wait_for_first_round(discovery: &Discovery) {
-    let mut over = discovery.first_round.clone();
-    tokio::time::timeout(DEADLINE, over.wait_for(|over| *over))
+    let mut first_round = discovery.first_round.clone();
+    tokio::time::timeout(DEADLINE, first_round.wait_for(|is_over| *is_over))
         .await
         .unwrap()
         .unwrap();
 }
 
-/// Waits for a condition on a server's requests.
+/// Polls `condition` until it is true, such as that a fake server has received a request.
 pub(crate) async fn wait_until(condition: impl Fn() -> bool) {
-    let waited = async {
+    let polling = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, waited).await.unwrap();
+    tokio::time::timeout(DEADLINE, polling).await.unwrap();
 }

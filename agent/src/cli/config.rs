@@ -52,8 +52,8 @@ pub enum ConfigCommand {
 /// The output for a valid file.
 const OK: &str = "OK";
 
-/// Runs the command. The environment applies as it does for an agent. An invalid file results in
-/// exit code 2, like a usage error.
+/// Runs the command. Environment variables override the checked file, as they do for an agent. An
+/// invalid file results in exit code 2, like a usage error.
 #[must_use]
 pub fn run(command: &ConfigCommand) -> ExitCode {
     match command {
@@ -87,24 +87,26 @@ fn check(file: &Path, show: bool) -> ExitCode {
     }
 }
 
-/// Warns if the disk of the cache, which may not exist yet, has less than `min_free`.
+/// Returns a warning if the disk of the cache has less free space than `min_free`. The cache's
+/// directory `dir` need not exist yet.
 fn full_disk_warning(dir: &Path, min_free: DiskSpace) -> Option<String> {
     let disk = dir
         .ancestors()
         .find_map(|dir| rustix::fs::statvfs(dir).ok())?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let reserved = min_free.bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
-    (free < reserved).then(|| {
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let min_free_bytes = min_free.bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
+    (free_bytes < min_free_bytes).then(|| {
         format!(
             "the disk of {} has {} free, less than cache.min_free ({}): this agent will share \
              running pulls but keep nothing",
             dir.display(),
-            ByteSize(free),
-            ByteSize(reserved)
+            ByteSize(free_bytes),
+            ByteSize(min_free_bytes)
         )
     })
 }
 
+/// Checks a file for another machine, so without the files and addresses that it refers to.
 fn check_offline(file: &Path, show: bool) -> ExitCode {
     match Config::check_offline(file, env_variables()) {
         Ok(OfflineReport {
@@ -159,10 +161,11 @@ mod tests {
     #[test]
     fn a_file_with_problems_has_an_exit_code_of_its_own() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        // Exit codes can only be compared by their debug output.
+        let show = false;
+        // Exit codes are compared by their debug output.
         let check = |text: &str| {
             std::fs::write(file.path(), text).unwrap();
-            format!("{:?}", check(file.path(), false))
+            format!("{:?}", check(file.path(), show))
         };
         assert_eq!(
             check("verify: streaming"),
@@ -174,11 +177,11 @@ mod tests {
             format!("{:?}", ExitCode::from(2))
         );
         assert_eq!(
-            format!("{:?}", check_offline(file.path(), false)),
+            format!("{:?}", check_offline(file.path(), show)),
             format!("{:?}", ExitCode::SUCCESS)
         );
         assert_eq!(
-            format!("{:?}", super::check(Path::new("/nowhere"), false)),
+            format!("{:?}", super::check(Path::new("/nowhere"), show)),
             format!("{:?}", ExitCode::from(2))
         );
     }
@@ -193,21 +196,26 @@ mod tests {
             "proxies: [{regx: 'blobs/sha256.*'}]\nratelimit: 100M\n",
         )
         .unwrap();
+        let (offline, show) = (false, false);
         let import = |overwrite| {
             format!(
                 "{:?}",
-                super::import(&from, Some(&output), overwrite, false)
+                super::import(&from, Some(&output), overwrite, offline)
             )
         };
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
-        assert_eq!(import(false), code(0));
-        assert_eq!(format!("{:?}", super::check(&output, false)), code(0));
+        let (overwrite, no_overwrite) = (true, false);
+        assert_eq!(import(no_overwrite), code(0));
+        assert_eq!(format!("{:?}", super::check(&output, show)), code(0));
         std::fs::write(&output, "mine").unwrap();
         assert_eq!(
-            (import(false), std::fs::read_to_string(&output).unwrap()),
+            (
+                import(no_overwrite),
+                std::fs::read_to_string(&output).unwrap()
+            ),
             (code(1), "mine".to_owned())
         );
-        assert_eq!(import(true), code(0));
+        assert_eq!(import(overwrite), code(0));
         assert!(
             std::fs::read_to_string(&output)
                 .unwrap()
@@ -221,7 +229,7 @@ mod tests {
         ] {
             std::fs::write(&from, refused).unwrap();
             assert_eq!(
-                (import(true), output.exists()),
+                (import(overwrite), output.exists()),
                 (code(2), false),
                 "{refused}"
             );

@@ -1,5 +1,5 @@
-//! The bootstrap addresses of a set of Kubernetes objects that change one at a time. This module
-//! does no I/O and ignores the objects' kind.
+//! The bootstrap addresses that a set of Kubernetes objects list. The objects change one at a time.
+//! This module does no I/O and ignores the objects' kind.
 //!
 //! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
 //! cluster.
@@ -7,18 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Limit on addresses across all objects. It fits a Service of tens of thousands of pods in a few
-/// MiB. Further addresses are dropped. `SeedIndex`, which combines all sources of bootstrap
-/// addresses, keeps far fewer anyway.
+/// Limit on addresses across all objects. It is enough for a Service of tens of thousands of pods,
+/// and takes a few MiB of memory. `SeedIndex`, which combines all sources of bootstrap addresses,
+/// keeps far fewer anyway.
 pub(super) const ADDRESSES_MAX: usize = 65_536;
 
-/// The addresses of each object, by name. Objects without addresses are not stored.
+/// The addresses of each object, by the object's name. Objects without addresses are not stored.
 #[derive(Debug, Default)]
 pub(super) struct AddressesByObject(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl AddressesByObject {
-    /// Replaces an object's addresses and returns whether they changed. A deleted object has none.
-    /// An object that would exceed the limit is treated as absent.
+    /// Replaces an object's addresses with `seeds`, which is empty for a deleted object. Returns
+    /// whether `seeds` differs from what was stored. An object that would exceed `ADDRESSES_MAX`
+    /// loses all its addresses.
     pub(super) fn set(&mut self, name: String, seeds: BTreeSet<SocketAddr>) -> bool {
         let before = self.0.remove(&name).unwrap_or_default();
         let changed = before != seeds;
@@ -51,10 +52,10 @@ mod tests {
     #[test]
     fn addresses_are_bounded_and_capacity_is_reclaimed() {
         let mut objects = AddressesByObject::default();
-        let many: BTreeSet<_> = (0..ADDRESSES_MAX as u32).map(address).collect();
-        let other: BTreeSet<_> = (1..=ADDRESSES_MAX as u32).map(address).collect();
+        let at_limit: BTreeSet<_> = (0..ADDRESSES_MAX as u32).map(address).collect();
+        let shifted: BTreeSet<_> = (1..=ADDRESSES_MAX as u32).map(address).collect();
         let one = BTreeSet::from([address(1)]);
-        assert!(objects.set("a".into(), many));
+        assert!(objects.set("a".into(), at_limit));
         objects.set("b".into(), one.clone());
         assert_eq!(
             objects.address_count(),
@@ -62,7 +63,7 @@ mod tests {
             "no room for the second"
         );
         // An object's old addresses do not count against its new ones.
-        assert!(objects.set("a".into(), other.clone()) && !objects.set("a".into(), other));
+        assert!(objects.set("a".into(), shifted.clone()) && !objects.set("a".into(), shifted));
         assert_eq!(objects.address_count(), ADDRESSES_MAX);
         assert!(
             objects.set("a".into(), BTreeSet::new()) && !objects.set("a".into(), BTreeSet::new())
@@ -81,18 +82,19 @@ mod tests {
             ),
         ) {
             let mut objects = AddressesByObject::default();
-            let mut last = BTreeMap::new();
-            for (name, numbers) in events {
+            let mut latest_by_name = BTreeMap::new();
+            for (name, address_numbers) in events {
                 let before = objects.seeds();
-                let changed =
-                    objects.set(name.to_string(), numbers.iter().copied().map(address).collect());
-                last.insert(name, numbers);
+                let seeds = address_numbers.iter().copied().map(address).collect();
+                let changed = objects.set(name.to_string(), seeds);
+                latest_by_name.insert(name, address_numbers);
                 prop_assert!(changed || before == objects.seeds());
-                let expected: BTreeSet<_> = last.values().flatten().copied().map(address).collect();
+                let expected: BTreeSet<_> =
+                    latest_by_name.values().flatten().copied().map(address).collect();
                 prop_assert_eq!(objects.seeds(), expected);
                 prop_assert_eq!(
                     objects.address_count(),
-                    last.values().map(BTreeSet::len).sum::<usize>()
+                    latest_by_name.values().map(BTreeSet::len).sum::<usize>()
                 );
             }
         }

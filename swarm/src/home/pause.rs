@@ -3,7 +3,8 @@
 //!
 //! Only the member that fetches from the registry sees the response, and no member with the same
 //! [`UpstreamKey`] should contact the registry until the pause ends. Such a key identifies a URL
-//! and a user, so members with another URL or user continue.
+//! and a user, so members with another URL or user continue. The fields and parameters named
+//! `registry` hold such a key.
 //!
 //! A member can lie, and a false pause stalls the pull. One member's report therefore counts for
 //! [`times::STALE`] and two members' reports for [`times::FORGET_AFTER`]. That time begins at a
@@ -11,7 +12,8 @@
 //! three members count in full, up to [`times::BACKOFF_MAX`]. If a pause ends too early, other
 //! members get the same response and add their reports.
 //!
-//! A registry that is still *preparing* its response to one member pauses the other members too.
+//! The other members are also paused while a registry is still *preparing* its response to one
+//! member.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,15 +22,17 @@ use darter_tracker::{NodeId, Pause, UpstreamKey};
 
 use crate::times;
 
-/// Limits on registries per task and on reports per registry. At a limit, new reports are ignored
-/// until old ones expire. `REPORTS_MAX` also limits the entries of `preparing`, which never expire.
-const REGISTRIES_MAX: usize = 8;
+/// The limit on a task's keys with reports. Reports for further keys are ignored until old reports
+/// expire.
+const KEYS_MAX: usize = 8;
+/// The limit on the reports per key. Those of further members are ignored until old reports expire.
+/// It also limits the entries of `Pauses::preparing`, which never expire.
 const REPORTS_MAX: usize = 64;
 
 /// The pauses reported for one task.
 #[derive(Debug, Default)]
 pub struct Pauses {
-    registries: BTreeMap<UpstreamKey, BTreeMap<NodeId, PauseReport>>,
+    reports_by_key: BTreeMap<UpstreamKey, BTreeMap<NodeId, PauseReport>>,
     /// The members that have reported that their registry is preparing its response.
     preparing: BTreeMap<NodeId, PendingResponse>,
 }
@@ -51,27 +55,27 @@ struct PauseReport {
     until: Instant,
 }
 
-/// How long a pause is trusted if one, two or three members report it. Each period begins with a
-/// member's first report.
+/// How long a pause is trusted if one, two, or at least three members report it. Each period begins
+/// with a member's first report.
 const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::FORGET_AFTER, times::LONGEST_WAIT];
 
 impl PauseReport {
     /// Returns the end of the pause that `reports` jointly support.
     fn agreed_end<'a>(reports: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
-        // With the reported ends sorted from the latest, the one at index `others` is the latest
-        // time until which `others + 1` members all claim a pause.
-        let together = |(others, trust_period): (usize, Duration)| {
-            let mut until: Vec<Instant> = reports
+        // With the reported ends sorted from the latest, the one at `index` is the latest time
+        // until which `index + 1` members all claim a pause.
+        let end_for_period = |(index, trust_period): (usize, Duration)| {
+            let mut ends: Vec<Instant> = reports
                 .clone()
                 .map(|report| report.until.min(report.first_at + trust_period))
                 .collect();
-            until.sort_unstable();
-            until.into_iter().rev().nth(others)
+            ends.sort_unstable();
+            ends.into_iter().rev().nth(index)
         };
         TRUST_PERIODS
             .into_iter()
             .enumerate()
-            .filter_map(together)
+            .filter_map(end_for_period)
             .max()
     }
 }
@@ -79,17 +83,18 @@ impl PauseReport {
 impl Pauses {
     /// Records a fetcher's report that its registry has asked for a backoff.
     pub fn record_pause(&mut self, from: NodeId, pause: Pause, now: Instant) {
-        for reports in self.registries.values_mut() {
+        for reports in self.reports_by_key.values_mut() {
             reports.retain(|_, report| {
                 now < report.until || now < report.first_at + times::LONGEST_WAIT
             });
         }
-        self.registries.retain(|_, reports| !reports.is_empty());
-        if !self.registries.contains_key(&pause.registry) && self.registries.len() >= REGISTRIES_MAX
+        self.reports_by_key.retain(|_, reports| !reports.is_empty());
+        if !self.reports_by_key.contains_key(&pause.registry)
+            && self.reports_by_key.len() >= KEYS_MAX
         {
             return;
         }
-        let reports = self.registries.entry(pause.registry).or_default();
+        let reports = self.reports_by_key.entry(pause.registry).or_default();
         if !reports.contains_key(&from) && reports.len() >= REPORTS_MAX {
             return;
         }
@@ -110,7 +115,7 @@ impl Pauses {
 
     /// Records that a fetcher's registry is still preparing its response, as a pull-through cache
     /// does while it downloads the blob. Other members then wait, so that they do not trigger the
-    /// same work. A member can hold them off for at most [`times::LONGEST_WAIT`].
+    /// same work. One member's reports can make them wait for at most [`times::LONGEST_WAIT`].
     pub fn record_preparing(&mut self, from: NodeId, pause: Pause, now: Instant) {
         if !self.preparing.contains_key(&from) && self.preparing.len() >= REPORTS_MAX {
             return;
@@ -128,18 +133,20 @@ impl Pauses {
     /// Records that a member's registry has started to respond, or that the member has stopped
     /// fetching.
     pub fn clear_preparing(&mut self, from: NodeId) {
-        // The entry stays, so that a new report cannot restart the member's `LONGEST_WAIT`.
+        // The entry stays, so that a new report cannot reset `since`, from which `LONGEST_WAIT`
+        // counts.
         if let Some(pending) = self.preparing.get_mut(&from) {
             pending.until = pending.since;
         }
     }
 
-    /// Returns the remaining pause of `registry`, or the longest of any registry if it is `None`.
-    /// The wait for a registry that is preparing its response counts as a pause.
+    /// Returns the remaining pause of `registry`, or the longest pause of any registry if
+    /// `registry` is `None`. The wait for a registry that is preparing its response counts as a
+    /// pause.
     #[must_use]
     pub fn remaining(&self, registry: Option<UpstreamKey>, now: Instant) -> Option<Pause> {
         let matching = self
-            .registries
+            .reports_by_key
             .iter()
             .filter(|(known, _)| registry.is_none_or(|registry| registry == **known));
         let pauses = matching.filter_map(|(registry, reports)| {
@@ -183,7 +190,7 @@ mod tests {
         }
     }
 
-    fn left(pauses: &Pauses, now: Instant) -> Duration {
+    fn time_left(pauses: &Pauses, now: Instant) -> Duration {
         pauses
             .remaining(Some(UpstreamKey(1)), now)
             .map_or(Duration::ZERO, |pause| pause.left)
@@ -194,7 +201,7 @@ mod tests {
         let mut pauses = Pauses::default();
         let now = Instant::now();
         pauses.record_pause(node(1), pause(3), now);
-        assert_eq!(left(&pauses, now), SECOND * 3);
+        assert_eq!(time_left(&pauses, now), SECOND * 3);
         assert_eq!(
             pauses.remaining(None, now),
             Some(pause(3)),
@@ -205,22 +212,23 @@ mod tests {
             None,
             "another registry is unaffected"
         );
-        assert_eq!(left(&pauses, now + SECOND * 3), Duration::ZERO);
+        assert_eq!(time_left(&pauses, now + SECOND * 3), Duration::ZERO);
     }
 
-    /// The liars report a pause continuously.
+    /// The liars report a pause continuously for twice `LONGEST_WAIT`, so they get two trust
+    /// periods.
     #[test]
     fn one_or_two_liars_pause_a_task_only_briefly() {
-        for (liars, seconds_max) in [(1, 10), (2, 30)] {
+        for (liars, trust_seconds) in [(1, 10), (2, 30)] {
             let mut pauses = Pauses::default();
             let start = Instant::now();
-            let mut stopped = 0;
+            let mut paused_seconds = 0;
             for second in 0..1200 {
                 let now = start + SECOND * second;
                 (0..liars).for_each(|liar| pauses.record_pause(node(liar), pause(u32::MAX), now));
-                stopped += u32::from(!left(&pauses, now).is_zero());
+                paused_seconds += u32::from(!time_left(&pauses, now).is_zero());
             }
-            assert_eq!(stopped, 2 * seconds_max, "{liars}");
+            assert_eq!(paused_seconds, 2 * trust_seconds, "{liars}");
         }
     }
 
@@ -230,11 +238,11 @@ mod tests {
         let now = Instant::now();
         pauses.record_pause(node(1), pause(60), now);
         pauses.record_pause(node(2), pause(100), now);
-        assert_eq!(left(&pauses, now), times::FORGET_AFTER);
+        assert_eq!(time_left(&pauses, now), times::FORGET_AFTER);
         pauses.record_pause(node(3), pause(80), now);
-        assert_eq!(left(&pauses, now), SECOND * 60);
+        assert_eq!(time_left(&pauses, now), SECOND * 60);
         (1..=3).for_each(|byte| pauses.record_pause(node(byte), pause(100_000), now));
-        assert_eq!(left(&pauses, now), times::BACKOFF_MAX);
+        assert_eq!(time_left(&pauses, now), times::BACKOFF_MAX);
     }
 
     #[test]
@@ -252,10 +260,10 @@ mod tests {
                 now,
             );
         }
-        assert_eq!(pauses.registries.len(), REGISTRIES_MAX);
+        assert_eq!(pauses.reports_by_key.len(), KEYS_MAX);
         assert!(
             pauses
-                .registries
+                .reports_by_key
                 .values()
                 .all(|reports| reports.len() <= REPORTS_MAX)
         );
@@ -267,6 +275,6 @@ mod tests {
             },
             now + times::LONGEST_WAIT,
         );
-        assert_eq!(pauses.registries.len(), 1, "old reports expire");
+        assert_eq!(pauses.reports_by_key.len(), 1, "old reports expire");
     }
 }

@@ -1,8 +1,8 @@
-//! The SWIM settings, which differ from foca's LAN defaults.
+//! The SWIM settings, which differ from the LAN defaults of foca, the library that implements SWIM.
 //!
-//! In a simulation with 128 members at 10 % loss, the LAN defaults declare 6 healthy members down
-//! in ten minutes. A partition takes 96 to 285 s to heal with them. These settings declare none
-//! down and heal in 11 to 29 s. They detect a dead member after 6 to 8 s.
+//! In a simulation with 128 members at 10 % packet loss, the LAN defaults declare 6 healthy members
+//! dead in ten minutes, and take 96 to 285 s to heal a partition. The settings here declare none
+//! dead, and heal it in 11 to 29 s. They detect a dead member after 6 to 8 s.
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
@@ -14,18 +14,19 @@ use super::limits::MESSAGE_BYTES_MAX;
 
 /// One member is probed per period.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
-/// Timeout before indirect probes are sent. It must leave time for them within the period.
-const PROBE_RTT: Duration = Duration::from_millis(500);
-/// Members asked to probe indirectly. With the LAN default of 3, 10 % loss already causes false
-/// deaths.
+/// Timeout before indirect probes are sent. The timeout must leave time for them within the period.
+const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of members that are asked to probe indirectly. With the LAN default of 3, 10 % loss
+/// already causes false deaths.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(5).unwrap();
-/// How often each member retransmits an update. This is enough for every update to survive 20 %
-/// loss.
+/// How many times each member retransmits an update. This is enough for every update to survive 20
+/// % loss.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a dead member is remembered and receives *announcements*, which are SWIM's requests to
-/// join. Longer partitions heal through announcements to the bootstrap addresses (`schedule`).
+/// join. Longer partitions heal through announcements to the bootstrap addresses (see the module
+/// `schedule`).
 const DOWN_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// Interval and fan-out of announcements to dead members, which heal partitions.
 const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {
@@ -40,24 +41,25 @@ const GOSSIP: PeriodicParams = PeriodicParams {
 /// The largest foca packet that fits in a datagram after its encryption.
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap();
 
-const _: () = assert!(PROBE_RTT.as_millis() * 2 <= PROBE_PERIOD.as_millis());
-// A probe that is repeated over TCP after `UDP_WAIT` needs time for its response (`fallback`).
-const _: () = assert!(UDP_WAIT.as_millis() * 2 <= PROBE_RTT.as_millis());
+const _: () = assert!(DIRECT_PROBE_TIMEOUT.as_millis() * 2 <= PROBE_PERIOD.as_millis());
+// A probe that is repeated over TCP after `UDP_WAIT` needs time for its response (see the module
+// `fallback`).
+const _: () = assert!(UDP_WAIT.as_millis() * 2 <= DIRECT_PROBE_TIMEOUT.as_millis());
 const _: () = assert!(SUSPICION_TIMEOUT.as_millis() >= 20 * GOSSIP.frequency.as_millis());
 
 /// The settings that every member uses.
 pub(super) fn config() -> Config {
     Config {
         probe_period: PROBE_PERIOD,
-        probe_rtt: PROBE_RTT,
+        probe_rtt: DIRECT_PROBE_TIMEOUT,
         num_indirect_probes: INDIRECT_PROBES,
         max_transmissions: TRANSMISSIONS_MAX,
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: Some(DOWN_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         // Partitions never heal without this, because neither side would learn that the other
-        // considers it dead. `Membership::is_refuted` prevents the needless rejoins that this
-        // setting causes.
+        // considers it dead. foca would also notify a member that has refuted its suspicion, and so
+        // make it rejoin needlessly. `Membership::is_refuted` prevents that.
         notify_down_members: true,
         // The module `compare` replaces periodic announcements. There two members compare their
         // lists of members. That finds the actual differences, whereas the reply to an announcement

@@ -14,10 +14,11 @@ use super::paths::{self, AddressFamilies};
 use super::seal::{DropReason, OpenOutcome};
 use super::{COMPARISON_PROTOCOL_BYTE, Membership, SWIM_PROTOCOL_BYTE};
 
-/// The number of events waiting to be gossiped at which other members' events are no longer
-/// forwarded.
+/// Once this many of darter's events about tasks wait to be gossiped, this member stops forwarding
+/// the events of other members.
 const RELAY_BACKLOG_MAX: usize = 512;
-/// Overhead of a member list: the message tag and the length.
+/// The bytes that a `Comparison::Members` needs besides its list: the variant's tag and the list's
+/// length.
 pub(super) const LIST_OVERHEAD_BYTES: usize = 4;
 
 impl Membership {
@@ -25,7 +26,8 @@ impl Membership {
     ///
     /// # Errors
     /// Returns why the datagram was dropped in whole or in part. The error may also concern an
-    /// earlier datagram, which `seal` has held until this one answered its check against replays.
+    /// earlier datagram. The module `seal` queues a new sender's datagrams until the sender has
+    /// proven that they are not replays, and this datagram may be that proof.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -35,7 +37,8 @@ impl Membership {
         self.receive(Transport::Udp, from, datagram, now)
     }
 
-    /// Like [`Self::handle_datagram`], for the TCP connection whose remote end is `from`.
+    /// Like [`Self::handle_datagram`], for a datagram that has arrived on the TCP connection whose
+    /// remote end is `from`.
     ///
     /// # Errors
     /// As [`Self::handle_datagram`].
@@ -98,16 +101,16 @@ impl Membership {
     fn handle_swim(&mut self, from: SocketAddr, plaintext: &[u8], now: Instant) -> Option<()> {
         let congested = self.foca.custom_broadcast_backlog() >= RELAY_BACKLOG_MAX;
         self.accepted_events.set_congested(congested);
-        let mut rest = plaintext;
-        let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut rest).ok()?;
+        let mut after_header = plaintext;
+        let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut after_header).ok()?;
         let sender = foca::Identity::addr(&header.src);
         let fallback = &mut self.datagrams.fallback;
         fallback.record_message(sender, &header.message, now);
         if fallback.last_datagram_came_over_udp() {
             self.paths.record_source(sender, from);
         }
-        // foca would probe a member of an unusable address family, and then declare it dead. It
-        // must not learn of such members.
+        // This node may lack IPv4 or IPv6. foca must not learn of members that it therefore cannot
+        // reach, because it would probe them and then declare them dead.
         let reachable = |member: &SwimIdentity| self.paths.can_reach(foca::Identity::addr(member));
         if !reachable(&header.src) {
             return Some(());
@@ -119,17 +122,18 @@ impl Membership {
         };
         let plaintext = filtered.as_deref().unwrap_or(plaintext);
         // If the sender's address is known with a higher epoch, the sender must learn that epoch
-        // before foca tells it that it is dead. Otherwise it would rejoin without knowing which
-        // epoch it must exceed.
+        // before foca notifies it of its death. Otherwise the sender would rejoin without knowing
+        // which epoch it must exceed.
         self.send_epoch(from, &header.src);
-        // `redirect` rewrites only announcements, and those have nothing after their header.
-        let redirected = if rest.is_empty() {
-            self.redirect(header)
+        // Only announcements, which are SWIM's requests to join, are readdressed. They have nothing
+        // after their header.
+        let readdressed = if after_header.is_empty() {
+            self.readdress_announcement(header)
         } else {
             None
         };
         let result = self.foca.handle_data(
-            redirected.as_deref().unwrap_or(plaintext),
+            readdressed.as_deref().unwrap_or(plaintext),
             &mut self.foca_output,
         );
         let is_accepted = result.is_ok();
@@ -138,8 +142,9 @@ impl Membership {
         is_accepted.then_some(())
     }
 
-    /// Answers a summary (checksums of another member's view), or merges that member's list
-    /// (`compare`). A leaving member ignores summaries. Returns `None` for a malformed message.
+    /// Answers a *summary*, which has checksums of another member's list of members, or merges the
+    /// entries that another member has sent from its list (see the module `compare`). A leaving
+    /// member ignores summaries. Returns `None` for a malformed message.
     fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
         let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
             return None;
@@ -148,12 +153,15 @@ impl Membership {
             Comparison::Summary { .. } if self.departure.is_leaving() => {}
             Comparison::Summary { sums, is_response } => {
                 let known = self.all_members();
-                let bytes = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
+                let list_bytes_max = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
                 let differing =
-                    compare::differing_member_lists(&sums, &known, bytes, &mut self.rng)?;
+                    compare::differing_member_lists(&sums, &known, list_bytes_max, &mut self.rng)?;
                 let needs_summary = !is_response && !differing.is_empty();
-                let ours = needs_summary.then(|| compare::summary(&known, true));
-                for response in differing.into_iter().chain(ours) {
+                let our_summary = needs_summary.then(|| {
+                    let is_response = true;
+                    compare::summary(&known, is_response)
+                });
+                for response in differing.into_iter().chain(our_summary) {
                     self.send_comparison(from, &response);
                 }
             }
@@ -163,10 +171,10 @@ impl Membership {
                 if self.is_full_after_evicting(now) {
                     members.retain(|member| self.knows(member.id()));
                 }
-                // `false` keeps foca from gossiping what it learns from the list.
+                let should_gossip = false;
                 let result =
                     self.foca
-                        .apply_many(members.into_iter(), false, &mut self.foca_output);
+                        .apply_many(members.into_iter(), should_gossip, &mut self.foca_output);
                 self.drain_foca_output(now, result);
                 self.plan_rejoin_if_address_claimed(now);
             }
@@ -191,31 +199,34 @@ impl Membership {
             .collect()
     }
 
-    /// Makes this member the destination of an announcement that names only an address. A newcomer
-    /// may know this member by a service address or one of the other address family, and foca 2.0
+    /// Makes this member the destination of an announcement whose destination is only an address,
+    /// and returns the encoded result. A newcomer may know this member by another address than the
+    /// advertised one, such as a service's address or one of the other address family, and foca 2.0
     /// would ignore such an announcement (`Foca::accept_payload`).
-    fn redirect(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
+    fn readdress_announcement(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_address_only() {
             return None;
         }
         header.dst = SwimIdentity::from_member(&self.me);
-        let mut redirected = Vec::new();
-        PostcardCodec.encode_header(&header, &mut redirected).ok()?;
-        Some(redirected)
+        let mut encoded = Vec::new();
+        PostcardCodec.encode_header(&header, &mut encoded).ok()?;
+        Some(encoded)
     }
 
-    /// Sends a member the epoch that it must exceed. foca 2.0 takes a member for an earlier process
-    /// at the same address, and ignores it, if its address is known with a higher epoch. That is
-    /// wrong if the member's clock was set back.
+    /// If another member with a higher epoch is known at the address of `sender`, sends that
+    /// member's entry, so that `sender` learns which epoch to exceed. Until then, foca 2.0 takes
+    /// `sender` for an earlier process and ignores it. That is wrong if the sender's clock was set
+    /// back, since epochs come from the clock.
     fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
         let at_address = |known: &&foca::Member<SwimIdentity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(sender)
         };
         let known = self.foca.iter_membership_state().find(at_address);
-        let ignored = |known: &&foca::Member<SwimIdentity>| {
+        let outranks_sender = |known: &&foca::Member<SwimIdentity>| {
             known.id().node != sender.node && foca::Identity::win_addr_conflict(known.id(), sender)
         };
-        if let Some(list) = known.filter(ignored).and_then(compare::single_member_list) {
+        let outranking = known.filter(outranks_sender);
+        if let Some(list) = outranking.and_then(compare::single_member_list) {
             self.send_comparison(to, &list);
         }
     }

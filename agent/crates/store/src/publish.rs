@@ -1,4 +1,4 @@
-//! The on-disk transitions of a blob: publishing, poisoning, and losing a piece.
+//! The on-disk transitions of a blob: publishing, poisoning, and dropping a corrupt piece.
 //!
 //! *Publishing* syncs a complete blob's data file and journal, and moves them from `partial/` to
 //! `blobs/`. Readers and peers do not wait for it: the bytes are verified, and a crash before the
@@ -18,11 +18,11 @@ use super::partial::BlobFiles;
 use super::state::{BlobState, BlobStatus};
 use super::{verify, writeback};
 
-/// Marks a blob that matched its digest, or has all pieces and no digest, as complete, which
-/// releases the last piece to readers. Then has it published.
+/// Marks a blob as complete, which lets readers have its last piece. Then publishes the blob, or
+/// schedules that. The blob must have matched its digest, or have all pieces and no digest.
 ///
-/// `generation` identifies the hashing pass (see `digest`). Returns `false` if the bytes have
-/// changed since they were hashed, so hashing must start over.
+/// `generation` identifies the hashing pass (see the module `digest`). Returns `false` if the bytes
+/// have changed since they were hashed, so hashing must start over.
 pub(super) fn mark_complete_and_publish(
     blob: &Arc<Blob>,
     files: &Arc<BlobFiles>,
@@ -31,14 +31,15 @@ pub(super) fn mark_complete_and_publish(
     if !blob.update_state(|state| state.record_digest_check(generation, BlobStatus::Complete)) {
         return false;
     }
-    if blob.task().content().is_some() {
+    let has_digest = blob.task().content().is_some();
+    if has_digest {
         // The digest has confirmed all pieces, so no guarantor (a member that has vouched for a
         // piece) can be to blame any more.
         blob.with_state(|state| state.guarantees.forget_guarantors());
     }
     // `piece_cache` caches recently received pieces, and is only for incomplete blobs.
     blob.context.piece_cache.remove_blob(blob.id);
-    // The bytes of an external blob are outside the cache, so it has no data file to publish.
+    // Such a blob's bytes are outside the cache, so it has no data file to publish.
     if blob.is_in_runtime_or_held_file() {
         return true;
     }
@@ -50,12 +51,14 @@ pub(super) fn mark_complete_and_publish(
     true
 }
 
-/// Syncs a complete blob of which no piece is only in memory, and moves its files to `blobs/`.
+/// Syncs a complete blob, and moves its files to `blobs/`. The caller must already have written any
+/// pieces that were only in memory.
 pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     files.save_midstates();
     // The journal's header may still say that only some ranges of the blob are wanted.
+    let is_sparse = false;
     let synced = files
-        .set_journal_sparse_flag(false)
+        .set_journal_sparse_flag(is_sparse)
         .and_then(|()| files.sync());
     let synced = synced.inspect_err(|_| {
         // After a failed `fsync`, Linux does not write the affected pages again, and may drop them.
@@ -81,27 +84,28 @@ pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     }
 }
 
-/// Moves the files of a blob, if they are at `from`, its status is `expected`, and it is still the
+/// Moves the files of a blob, if they are at `from`, it has `expected_status`, and it is still the
 /// store's blob for its task.
 fn relocate(
     blob: &Blob,
-    expected: BlobStatus,
+    expected_status: BlobStatus,
     from: CacheArea,
     to: CacheArea,
 ) -> std::io::Result<()> {
     // The files are held open, so that readers neither need their names nor wait for the move.
-    let _open = blob.files().map_err(std::io::Error::other)?;
+    let _open_files = blob.files().map_err(std::io::Error::other)?;
     let changed_directories = {
-        let _disk = lock(&blob.context.disk_lock);
-        let should_move = blob.with_state(|state| state.status() == expected && state.area == from);
+        let _disk_guard = lock(&blob.context.disk_lock);
+        let should_move =
+            blob.with_state(|state| state.status() == expected_status && state.area == from);
         if !should_move || !blob.is_in_store_index() {
             return Ok(());
         }
         let directory = &blob.context.directory;
         let digest = blob.task().digest();
         let changed = directory.relocate(from, to, digest).inspect_err(|_| {
-            // One file may have moved. If it cannot be moved back, the next open finds the blob
-            // gone.
+            // One of the files may have moved. If it cannot be moved back, the blob counts as gone
+            // when its files are next opened.
             drop(directory.relocate(to, from, digest));
         })?;
         blob.with_state(|state| state.area = to);
@@ -110,19 +114,20 @@ fn relocate(
     changed_directories.sync()
 }
 
-/// Poisons a blob if `decide` sets its status to `Poisoned`, and returns whether it did. Saves what
-/// members have signed about its pieces, which shows who is to blame, and removes the files.
+/// Calls `mark_poisoned`, which may set the blob's status to `Poisoned`, and returns whether it has
+/// done so. In that case, removes the files, but remembers the statements that members have signed
+/// about the pieces, which show who is to blame.
 pub(super) fn poison(
     blob: &Blob,
     files: &BlobFiles,
-    decide: impl FnOnce(&mut BlobState) -> bool,
+    mark_poisoned: impl FnOnce(&mut BlobState) -> bool,
 ) -> bool {
     let statements = blob.statements_in(files);
-    // A caller that sees the new status may recreate the blob, but must wait until the file names
-    // are free.
-    let _disk = lock(&blob.context.disk_lock);
+    // A thread that sees the new status may recreate the blob. The lock makes it wait until the old
+    // files are removed.
+    let _disk_guard = lock(&blob.context.disk_lock);
     let is_poisoned = blob.update_state(|state| {
-        let is_poisoned = decide(state);
+        let is_poisoned = mark_poisoned(state);
         if is_poisoned {
             state.poisoned_statements = statements;
             // The metric is updated before a reader can see the new status.
@@ -152,16 +157,17 @@ pub(super) fn poison(
 ///
 /// A piece is *forged* if it matches the midstates that a member has vouched for (see
 /// `guarantees`), but not the digest in its proof. If the blob is incomplete, such a piece poisons
-/// it instead, because a repair would let clients finish with the forged bytes that they have
-/// already received.
+/// the blob, because a repair would let clients finish with the forged bytes that they have already
+/// received.
 pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
     // The lock blocks rewrites of the piece until this function returns, so that a crash cannot
-    // leave the new piece in a published blob. It guards the map of the dropped pieces, which has
-    // their former digests where those are known.
-    let mut dropped = lock(&blob.write_lock);
+    // leave the new piece in a published blob. It guards a map from each dropped piece to its
+    // former digest, if that is known.
+    let mut former_digests = lock(&blob.write_lock);
     let is_unconfirmed = blob.is_digest_unconfirmed(piece);
-    let vouched = blob.vouched_midstates(files, piece);
-    let is_forged = vouched.is_some_and(|midstates| verify::is_forged(files, piece, &midstates));
+    let vouched_midstates = blob.vouched_midstates(files, piece);
+    let is_forged =
+        vouched_midstates.is_some_and(|midstates| verify::is_forged(files, piece, &midstates));
     if is_forged && poison(blob, files, BlobState::poison_for_forgery) {
         return;
     }
@@ -173,7 +179,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
     // It was never compared with its proof's digest, so that digest may not describe the bytes that
     // readers have seen.
     let former_digest = proof.map(|proof| proof.digest).filter(|_| !is_unconfirmed);
-    dropped.insert(piece, former_digest);
+    former_digests.insert(piece, former_digest);
     blob.context.piece_cache.remove(blob.id, piece);
     tracing::warn!(
         task = %blob.task(),
@@ -185,7 +191,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
         // be detected again.
         tracing::warn!(task = %blob.task(), %error, "the journal of a blob cannot be written");
     }
-    if let Err(error) = demote(blob) {
+    if let Err(error) = unpublish(blob) {
         tracing::warn!(
             task = %blob.task(),
             %error,
@@ -195,9 +201,9 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
     }
 }
 
-/// Moves a published blob back to `partial/`. Fails for an external blob, whose bytes are outside
-/// the cache and so cannot be repaired.
-fn demote(blob: &Blob) -> std::io::Result<()> {
+/// Moves a published blob back to `partial/`. Fails for a runtime blob or a held file, whose bytes
+/// are outside the cache and so cannot be repaired.
+fn unpublish(blob: &Blob) -> std::io::Result<()> {
     if blob.is_in_runtime_or_held_file() {
         return Err(std::io::Error::other("its bytes are outside the cache"));
     }

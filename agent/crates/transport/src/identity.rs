@@ -13,8 +13,9 @@ use x509_parser::der_parser::oid::Oid;
 use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The extension's OID. darter has no enterprise number, so it borrows the one that RFC 5612
-/// reserves for documentation. Only agents that speak darter's ALPN protocol ever see it.
+/// The extension's OID. darter has no Private Enterprise Number from IANA, so it borrows the one
+/// that RFC 5612 reserves for documentation. Only agents that speak darter's ALPN protocol ever see
+/// it.
 const MEMBERSHIP_OID: [u64; 9] = [1, 3, 6, 1, 4, 1, 32473, 68, 1];
 
 /// The DER tag of an octet string, the type of the extension's content.
@@ -25,13 +26,13 @@ const MEMBERSHIP_BYTES: usize = 8 + 16;
 /// The certificate and key with which an agent authenticates.
 #[derive(Debug)]
 pub(super) struct TlsCredentials {
-    /// The certificate. Like the key, it is valid until the agent stops.
+    /// The certificate. Like the key, it is used until the agent stops.
     pub(super) certificate: CertificateDer<'static>,
     pub(super) key: PrivateKeyDer<'static>,
 }
 
-/// This node's key could not be put into a certificate. This is a bug in the agent's libraries.
-/// Nothing was started.
+/// This node's key could not be put into a certificate. That would be a bug in one of the agent's
+/// libraries. The transport does not start then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node's key cannot be made into a certificate")]
 pub struct CertifyError;
@@ -63,21 +64,21 @@ pub enum CertificateRefusal {
 }
 
 /// Creates this agent's certificate and TLS key.
-pub(super) fn certify(node: &NodeKey) -> Result<TlsCredentials, CertifyError> {
-    let pkcs8 = PrivatePkcs8KeyDer::from(node.pkcs8().map_err(|_| CertifyError)?);
-    let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
+pub(super) fn certify(node_key: &NodeKey) -> Result<TlsCredentials, CertifyError> {
+    let pkcs8 = PrivatePkcs8KeyDer::from(node_key.pkcs8().map_err(|_| CertifyError)?);
+    let key_pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
         .map_err(|_| CertifyError)?;
-    let certificate = build_certificate(&node.signer(), &pair)?;
+    let certificate = build_certificate(&node_key.signer(), &key_pair)?;
     Ok(TlsCredentials {
         certificate,
         key: PrivateKeyDer::Pkcs8(pkcs8),
     })
 }
 
-/// Creates a certificate for `pair` that claims the epoch and tag of `signer`.
+/// Creates a certificate for `key_pair` that claims the epoch and membership tag of `signer`.
 fn build_certificate(
     signer: &Signer,
-    pair: &rcgen::KeyPair,
+    key_pair: &rcgen::KeyPair,
 ) -> Result<CertificateDer<'static>, CertifyError> {
     let mut content = vec![OCTET_STRING, MEMBERSHIP_BYTES as u8];
     content.extend_from_slice(&signer.epoch.to_le_bytes());
@@ -88,11 +89,12 @@ fn build_certificate(
         &MEMBERSHIP_OID,
         content,
     )];
-    Ok(params.self_signed(pair).map_err(|_| CertifyError)?.into())
+    Ok(params.self_signed(key_pair).map_err(|_| CertifyError)?.into())
 }
 
-/// Returns the member that a certificate names, if its tag was made with one of the cluster's
-/// secrets. Any `intermediates` in the chain cause a rejection, because nothing would check them.
+/// Returns the member that a certificate names, if its membership tag was made with one of the
+/// cluster's secrets. Any `intermediates` in the chain cause a rejection, because nothing would
+/// check them.
 ///
 /// This does not authenticate the sender. The caller must verify the handshake's signature against
 /// the returned key.
@@ -121,11 +123,11 @@ pub(super) fn parse_unverified_identity(
     if !rest.is_empty() {
         return Err(CertificateRefusal::Unreadable);
     }
-    let subject = parsed.public_key();
-    if subject.algorithm.algorithm != OID_SIG_ED25519 || subject.algorithm.parameters.is_some() {
+    let key_info = parsed.public_key();
+    if key_info.algorithm.algorithm != OID_SIG_ED25519 || key_info.algorithm.parameters.is_some() {
         return Err(CertificateRefusal::KeyType);
     }
-    let public_key = subject
+    let public_key = key_info
         .subject_public_key
         .data
         .as_ref()
@@ -170,9 +172,9 @@ pub(super) mod forge {
         let PrivateKeyDer::Pkcs8(pkcs8) = &honest.key else {
             unreachable!("keys are PKCS#8")
         };
-        let pair =
+        let key_pair =
             rcgen::KeyPair::from_pkcs8_der_and_sign_algo(pkcs8, &rcgen::PKCS_ED25519).unwrap();
-        let certificate = build_certificate(claimed, &pair).unwrap();
+        let certificate = build_certificate(claimed, &key_pair).unwrap();
         TlsCredentials {
             certificate,
             key: honest.key,
@@ -193,13 +195,15 @@ pub(super) mod forge {
 mod tests {
     use super::*;
 
-    fn cluster_keys(byte: u8) -> ClusterKeys {
-        ClusterKeys::new("lab", &[[byte; 32]]).unwrap()
+    const EPOCH: u64 = 77;
+
+    fn cluster_keys(secret_byte: u8) -> ClusterKeys {
+        ClusterKeys::new("lab", &[[secret_byte; 32]]).unwrap()
     }
 
     #[test]
     fn certificate_identifies_its_node() {
-        let node = NodeKey::new(&cluster_keys(1), &[9; 32], 77).unwrap();
+        let node = NodeKey::new(&cluster_keys(1), &[9; 32], EPOCH).unwrap();
         let credentials = certify(&node).unwrap();
         assert_eq!(
             verify_member(&cluster_keys(1), &credentials.certificate, &[]),
@@ -214,8 +218,8 @@ mod tests {
     #[test]
     fn tag_is_bound_to_key_and_epoch() {
         let cluster_keys = cluster_keys(1);
-        let node = NodeKey::new(&cluster_keys, &[9; 32], 77).unwrap();
-        let other = NodeKey::new(&cluster_keys, &[8; 32], 77).unwrap();
+        let node = NodeKey::new(&cluster_keys, &[9; 32], EPOCH).unwrap();
+        let other = NodeKey::new(&cluster_keys, &[8; 32], EPOCH).unwrap();
         let forged = forge::with_tag_of(&other, &node.signer());
         assert_eq!(
             verify_member(&cluster_keys, &forged.certificate, &[]),
@@ -224,7 +228,7 @@ mod tests {
         let wrong_epoch = forge::with_tag_of(
             &node,
             &Signer {
-                epoch: 78,
+                epoch: EPOCH + 1,
                 ..node.signer()
             },
         );
@@ -237,26 +241,26 @@ mod tests {
     #[test]
     fn rejects_malformed_certificates_and_those_without_the_extension() {
         let cluster_keys = cluster_keys(1);
-        let node = NodeKey::new(&cluster_keys, &[9; 32], 77).unwrap();
+        let node = NodeKey::new(&cluster_keys, &[9; 32], EPOCH).unwrap();
         let good = certify(&node).unwrap().certificate;
         let chain = [good.clone()];
         assert_eq!(
             verify_member(&cluster_keys, &good, &chain),
             Err(CertificateRefusal::Unreadable)
         );
-        let mut longer = good.to_vec();
-        longer.push(0);
-        for bytes in [vec![], vec![0x30], good[..good.len() - 1].to_vec(), longer] {
+        let mut extended = good.to_vec();
+        extended.push(0);
+        for bytes in [vec![], vec![0x30], good[..good.len() - 1].to_vec(), extended] {
             assert_eq!(
                 verify_member(&cluster_keys, &CertificateDer::from(bytes), &[]),
                 Err(CertificateRefusal::Unreadable)
             );
         }
-        let without_extension = |alg| {
-            let pair = rcgen::KeyPair::generate_for(alg).unwrap();
+        let without_extension = |algorithm| {
+            let key_pair = rcgen::KeyPair::generate_for(algorithm).unwrap();
             CertificateDer::from(
                 rcgen::CertificateParams::default()
-                    .self_signed(&pair)
+                    .self_signed(&key_pair)
                     .unwrap(),
             )
         };

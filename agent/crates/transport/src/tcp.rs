@@ -1,19 +1,21 @@
-//! TLS 1.3 over TCP, for bulk transfers. It uses the same certificates and frames as QUIC, at a
-//! third of the CPU time on ordinary Ethernet.
+//! TLS 1.3 over TCP, for bulk transfers. It uses the same certificates and message frames as the
+//! QUIC transport, and takes a third of the CPU time on ordinary Ethernet.
 //!
-//! A connection carries one stream at a time, opened by the dialling side. It is reused once the
-//! stream has ended on both sides. Aborting a stream halfway usually closes its connection.
+//! A connection carries one stream at a time, opened by the dialling side. The connection is reused
+//! once the stream has ended on both sides. Aborting a stream halfway usually closes its
+//! connection.
 //!
 //! Read the modules in this order:
 //!
-//! - `socket` listens and connects, and `wire` buffers the reads beneath TLS.
+//! - `socket` listens and connects, and `wire` buffers what TLS reads from the socket.
 //! - `conn` is one connection. It wraps the data in chunks, whose headers mark the ends of streams.
 //! - `half` has the two directions of a stream.
-//! - `tasks` runs the handshakes, and supervises a connection during and between streams.
+//! - `tasks` has the tokio tasks that run the handshakes, and that supervise a connection during
+//!   and between streams.
 //! - `pool` owns all connections, and `closed` finds the peers whose TCP port is closed.
-//! - `tunnel` carries datagrams instead of streams.
+//! - `tunnel` carries the datagrams of gossip and QUIC over plain TCP, for networks that drop UDP.
 //!
-//! `selection` decides whether a stream uses TCP at all.
+//! `crate::selection` decides whether a stream uses TCP at all.
 
 mod closed;
 mod conn;

@@ -13,11 +13,10 @@ static CRC64NVME: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&crc::CRC_64_
 
 pub(super) struct Checksum {
     expected: Vec<u8>,
-    /// The state after the bytes so far.
-    state: State,
+    hasher: RunningHasher,
 }
 
-enum State {
+enum RunningHasher {
     Crc32(crc32fast::Hasher),
     Crc32c(Digest<'static, u32, Table<16>>),
     Crc64(Digest<'static, u64, Table<16>>),
@@ -25,38 +24,39 @@ enum State {
 }
 
 impl Checksum {
-    /// Returns the checksum that a response names. The checksum of a multipart upload's parts is
-    /// ignored: it ends in `-N`, so it does not decode.
-    pub(super) fn from_response(response: &HeaderMap) -> Option<Self> {
-        response.iter().find_map(|(name, value)| {
-            let state = match name.as_str().strip_prefix("x-amz-checksum-")? {
-                "crc32" => State::Crc32(crc32fast::Hasher::new()),
-                "crc32c" => State::Crc32c(CRC32C.digest()),
-                "crc64nvme" => State::Crc64(CRC64NVME.digest()),
-                "sha1" => State::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY).into()),
-                "sha256" => State::Sha(Context::new(&SHA256).into()),
+    /// Returns the checksum in a response's headers. An object from a multipart upload may have a
+    /// checksum of its parts' checksums, which is ignored: it ends in `-` and the number of parts,
+    /// so it is not valid Base64.
+    pub(super) fn from_response(headers: &HeaderMap) -> Option<Self> {
+        headers.iter().find_map(|(name, value)| {
+            let hasher = match name.as_str().strip_prefix("x-amz-checksum-")? {
+                "crc32" => RunningHasher::Crc32(crc32fast::Hasher::new()),
+                "crc32c" => RunningHasher::Crc32c(CRC32C.digest()),
+                "crc64nvme" => RunningHasher::Crc64(CRC64NVME.digest()),
+                "sha1" => RunningHasher::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY).into()),
+                "sha256" => RunningHasher::Sha(Context::new(&SHA256).into()),
                 _ => return None,
             };
             let expected = STANDARD.decode(value).ok()?;
-            Some(Self { expected, state })
+            Some(Self { expected, hasher })
         })
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
-        match &mut self.state {
-            State::Crc32(hasher) => hasher.update(bytes),
-            State::Crc32c(hasher) => hasher.update(bytes),
-            State::Crc64(hasher) => hasher.update(bytes),
-            State::Sha(hasher) => hasher.update(bytes),
+        match &mut self.hasher {
+            RunningHasher::Crc32(hasher) => hasher.update(bytes),
+            RunningHasher::Crc32c(hasher) => hasher.update(bytes),
+            RunningHasher::Crc64(hasher) => hasher.update(bytes),
+            RunningHasher::Sha(hasher) => hasher.update(bytes),
         }
     }
 
     pub(super) fn matches(self) -> bool {
-        match self.state {
-            State::Crc32(hasher) => self.expected == hasher.finalize().to_be_bytes(),
-            State::Crc32c(hasher) => self.expected == hasher.finalize().to_be_bytes(),
-            State::Crc64(hasher) => self.expected == hasher.finalize().to_be_bytes(),
-            State::Sha(hasher) => self.expected == hasher.finish().as_ref(),
+        match self.hasher {
+            RunningHasher::Crc32(hasher) => self.expected == hasher.finalize().to_be_bytes(),
+            RunningHasher::Crc32c(hasher) => self.expected == hasher.finalize().to_be_bytes(),
+            RunningHasher::Crc64(hasher) => self.expected == hasher.finalize().to_be_bytes(),
+            RunningHasher::Sha(hasher) => self.expected == hasher.finish().as_ref(),
         }
     }
 }
@@ -71,6 +71,7 @@ mod tests {
         Checksum::from_response(&HeaderMap::from_iter([(name, value.parse().unwrap())]))
     }
 
+    /// An algorithm's *check value* is its checksum of the text `123456789`.
     #[test]
     fn each_algorithm_has_its_published_check_value() {
         for (name, value) in [

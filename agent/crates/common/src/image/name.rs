@@ -1,7 +1,8 @@
 //! Image names: `[REGISTRY/]PATH[:TAG][@DIGEST]`.
 //!
-//! A name is split and completed as in Docker's reference grammar. Paths and tags may have capitals
-//! and any run of separators, which Docker refuses but registries of models serve.
+//! A name is split and completed as in Docker's reference grammar. Paths and tags may have capital
+//! letters and any sequence of `.`, `_` and `-`. Docker refuses some such names, but registries of
+//! models serve them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::host::{DOCKER_HUB_HOSTS, HostPort};
 use crate::registry::{RegistryPath, Resource};
 
-/// Maximum length of a name. It leaves room for a repository of 255 bytes (per the distribution
-/// specification), a host and a SHA-512.
+/// Maximum total length of a name's registry, path, and digest or else tag. It leaves room for a
+/// repository of 255 bytes (per the distribution specification), a host and a SHA-512.
 const NAME_BYTES_MAX: usize = 700;
 
 /// The namespace of Docker Hub's official images.
@@ -40,7 +41,8 @@ pub struct ImageReference {
 }
 
 impl ImageReference {
-    /// Parses a name that always starts with its registry, even if that is a single word.
+    /// Parses a name that always starts with its registry, even if the registry has no dot or port,
+    /// as in `registry/app`.
     ///
     /// # Errors
     /// Fails if the name is malformed or has no registry.
@@ -94,7 +96,7 @@ impl FromStr for ImageReference {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        // Docker takes 64 hexadecimal digits for the ID of a local image, and never for a name.
+        // Docker reads 64 hexadecimal digits as the ID of a local image, and never as a name.
         let is_image_id = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match text.split_once('/') {
             Some((first, rest)) if is_registry(first) => Self::parse(Some(first), rest),
@@ -111,9 +113,9 @@ fn is_registry(segment: &str) -> bool {
 
 /// Returns whether a text is valid as a tag or as a segment of a path. Dots alone are not, because
 /// they would change the path of a URL.
-fn is_valid_component(word: &str) -> bool {
-    !word.trim_matches('.').is_empty()
-        && word
+fn is_valid_component(text: &str) -> bool {
+    !text.trim_matches('.').is_empty()
+        && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
@@ -131,23 +133,27 @@ fn parse_part<T: FromStr>(text: &str) -> Result<T, NameError> {
 }
 
 /// A full name as containerd writes it: `docker.io/library/alpine:3`, or the same with `@` and a
-/// digest. Its parser fills in no defaults, so that a member parses exactly the name that another
-/// has sent.
+/// digest. Its parser adds neither `library/` nor `latest`, so that a member parses exactly the
+/// name that another member has sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageName {
+    /// The registry and the path in it, such as `docker.io/library/alpine`.
     repository: String,
     /// A tag or a digest.
     reference: String,
 }
 
 impl ImageName {
-    /// Returns the name of a tag or a digest in a registry's repository.
+    /// Returns the name of a tag or a digest in a registry's repository, or `None` if an argument
+    /// is malformed.
     #[must_use]
     pub fn new(registry: &str, path: &str, reference: &str) -> Option<Self> {
-        let mark = if reference.contains(':') { '@' } else { ':' };
-        let name: Self = format!("{registry}/{path}{mark}{reference}").parse().ok()?;
-        // A separator inside one argument could make a part of it pass for another argument.
+        let separator = if reference.contains(':') { '@' } else { ':' };
+        let text = format!("{registry}/{path}{separator}{reference}");
+        let name: Self = text.parse().ok()?;
+        // With a `/`, `:` or `@` inside an argument, the text could parse into other parts than the
+        // arguments.
         (name.repository_path() == path && name.reference == reference).then_some(name)
     }
 
@@ -234,8 +240,8 @@ impl FromStr for ImageName {
 
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = if self.digest().is_some() { '@' } else { ':' };
-        write!(f, "{}{mark}{}", self.repository, self.reference)
+        let separator = if self.digest().is_some() { '@' } else { ':' };
+        write!(f, "{}{separator}{}", self.repository, self.reference)
     }
 }
 
@@ -260,7 +266,7 @@ mod tests {
 
     const DIGEST: Digest = Digest::Sha256([7; 32]);
 
-    fn completed(text: &str) -> Result<ImageName, NameError> {
+    fn parse_and_complete(text: &str) -> Result<ImageName, NameError> {
         text.parse()
             .map(|reference: ImageReference| reference.full_name())
     }
@@ -288,8 +294,8 @@ mod tests {
         ] {
             let [text, name] =
                 [text, name].map(|template| template.replace("{}", &DIGEST.to_string()));
-            assert_eq!(completed(&text).unwrap().to_string(), name);
-            assert_eq!(completed(&text), name.parse(), "{text}");
+            assert_eq!(parse_and_complete(&text).unwrap().to_string(), name);
+            assert_eq!(parse_and_complete(&text), name.parse(), "{text}");
         }
         for wrong in [
             "",
@@ -308,7 +314,7 @@ mod tests {
             &DIGEST.hex(),
             &"a".repeat(NAME_BYTES_MAX + 1),
         ] {
-            assert_eq!(completed(wrong), Err(NameError), "{wrong}");
+            assert_eq!(parse_and_complete(wrong), Err(NameError), "{wrong}");
         }
     }
 
@@ -319,7 +325,7 @@ mod tests {
             ("r.example:5000/a/b:1", "r.example:5000/v2/a/b/manifests/1"),
             ("[fd00::1]/a:1", "[fd00::1]/v2/a/manifests/1"),
         ] {
-            let name = completed(text).unwrap();
+            let name = parse_and_complete(text).unwrap();
             assert_eq!(name.manifest_url(), format!("https://{url}"));
             assert_eq!(name.tag(), url.rsplit('/').next());
             assert_eq!(name.with_digest(DIGEST).tag(), None);
@@ -337,6 +343,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<ImageName>().unwrap().to_string(), name);
         }
+        // The separators do not count towards the limit.
         let of_length = |bytes: usize| format!("r/{}:1", "a".repeat(bytes - "r1".len()));
         assert!(of_length(NAME_BYTES_MAX).parse::<ImageName>().is_ok());
         for wrong in [

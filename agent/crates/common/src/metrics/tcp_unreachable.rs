@@ -1,4 +1,5 @@
-//! Members that are unreachable over TCP. Their pieces use QUIC, at three times the CPU time.
+//! Members that are unreachable over TCP. Pieces to and from them travel over QUIC, which takes
+//! three times as much CPU time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,8 +15,8 @@ const ADDRESSES_MAX: usize = 1024;
 pub struct TcpUnreachable(Mutex<BTreeSet<SocketAddr>>);
 
 impl TcpUnreachable {
-    /// Records whether a probe has connected to a peer. The transport also passes `true` when it
-    /// stops probing the peer, to take it off the list.
+    /// Records whether a probe has connected to a peer. The transport also sets `has_connected`
+    /// when it stops probing a peer, so that the peer is no longer reported.
     pub fn record_attempt(&self, peer: SocketAddr, has_connected: bool) {
         let mut unreachable = lock(&self.0);
         if has_connected {

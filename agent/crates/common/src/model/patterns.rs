@@ -1,4 +1,5 @@
-//! The patterns `include` and `exclude`, which select files of a model as those of `hf download` do.
+//! The patterns `include` and `exclude`, which select files of a model. They work like the options
+//! of the same names in `hf download`.
 //!
 //! huggingface_hub 2.9.0 matches a file's whole path with Python's `fnmatchcase`, so `*` also
 //! matches a slash:
@@ -7,11 +8,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest pattern.
+/// The maximum length of a pattern.
 const PATTERN_BYTES_MAX: usize = 1024;
 
-/// The most patterns in `include` and `exclude` together. Each is tried on every file of a
-/// repository.
+/// The maximum number of patterns in `include` and `exclude` together. Each is tried on every file
+/// of a repository.
 const PATTERNS_MAX: usize = 256;
 
 /// A pattern with the wildcards `*`, `?`, `[abc]` and `[!abc]`. One that ends in a slash matches
@@ -128,8 +129,9 @@ mod tests {
 
     #[test]
     fn exclude_overrules_include() {
-        let both = patterns(&["*.json", "*.bin"], &["onnx/"]).unwrap();
-        let selected = ["a.json", "a.bin", "onnx/a.json", "a.md"].map(|path| both.selects(path));
+        let selection = patterns(&["*.json", "*.bin"], &["onnx/"]).unwrap();
+        let selected =
+            ["a.json", "a.bin", "onnx/a.json", "a.md"].map(|path| selection.selects(path));
         assert_eq!(selected, [true, true, false, false]);
         assert!(FilePatterns::default().selects("a.md"));
     }

@@ -1,4 +1,4 @@
-//! Sends a piece, or a *batch* of consecutive pieces, to a peer that holds a turn.
+//! Sends a piece, or a *batch* of consecutive pieces, to a peer that has a turn.
 //!
 //! Two kinds of [`VerificationShortcuts`] may go along, which make a piece cheaper to verify.
 //! *Midstates* are internal states of SHA-256 within a piece, so that its sections can be hashed in
@@ -27,7 +27,7 @@ use crate::vouchers::BatchVouchers;
 
 impl Uploader {
     /// Serves a peer's request for `pieces`, on the turn that `ticket` names, and reports the
-    /// outcome to the node.
+    /// outcome to the node's loop.
     ///
     /// `with_midstates` says whether the peer wants midstates. It is `None` if the peer's release
     /// accepts no [`VerificationShortcuts`] at all, so neither midstates nor vouchers.
@@ -46,8 +46,8 @@ impl Uploader {
             pieces.count = 1;
         }
         let use_turn = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
-        // A refusal of `None` means that this node is busy. The peer is told the same if the node's
-        // loop has ended. Any other refusal means that this node lacks the first piece.
+        // `Err(None)` means that this node is busy. The peer is told the same if the node's loop
+        // has ended. `Err(Some(_))` means that this node lacks the first piece.
         let permit = match self.node_queue.ask(use_turn).await.unwrap_or(Err(None)) {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,
@@ -55,11 +55,11 @@ impl Uploader {
                 return with_member_timeout(stream.send_last(&PieceReply::NotHeld)).await;
             }
         };
-        // A shutdown waits for this upload while the token exists.
-        let _active = self.active_uploads.token();
-        let started = permit.may_start;
+        // A shutdown waits for this upload until this guard is dropped.
+        let _upload_guard = self.active_uploads.token();
+        let may_start = permit.may_start;
         let sent = tokio::select! {
-            sent = self.send_pieces(peer, task, started, with_midstates, &mut stream) => sent,
+            sent = self.send_pieces(peer, task, may_start, with_midstates, &mut stream) => sent,
             // Dropping the stream notifies the peer.
             _ = permit.must_stop => return Ok(()),
         };
@@ -71,19 +71,19 @@ impl Uploader {
         sent.map(drop)
     }
 
-    /// Waits until the limit on parallel uploads has a free *slot*, and `started` yields the
-    /// pieces. Then sends them. Returns how long their delivery took, or `None` if the node
+    /// Waits for `may_start`, which yields the pieces once the limit on parallel uploads has a free
+    /// *slot*. Then sends them. Returns how long their delivery took, or `None` if the node's loop
     /// cancelled the upload or a piece could not be read.
     async fn send_pieces(
         &self,
         peer: NodeId,
         task: TaskId,
-        mut started: oneshot::Receiver<PieceRange>,
+        mut may_start: oneshot::Receiver<PieceRange>,
         with_midstates: Option<bool>,
         stream: &mut PeerStream,
     ) -> Result<Option<Duration>, NetError> {
         let pieces = loop {
-            match timeout(times::SIGN_OF_LIFE, &mut started).await {
+            match timeout(times::SIGN_OF_LIFE, &mut may_start).await {
                 Ok(Ok(pieces)) => break pieces,
                 Ok(Err(_)) => return Ok(None),
                 // This keepalive stops the peer from counting this node as silent.
@@ -94,16 +94,16 @@ impl Uploader {
         let Some(blob) = context.store.find(&task) else {
             return stream.send_last(&PieceReply::NotHeld).await.map(|()| None);
         };
-        let _open = blob.keep_files_open().await;
+        let _open_files = blob.keep_files_open().await;
 
-        let mut began = None;
+        let mut first_send_at = None;
         let mut sent_bytes = 0;
-        let mut vouchers =
-            BatchVouchers::new(&self.pulls.vouchers, &blob, with_midstates.is_some());
+        let peer_accepts_shortcuts = with_midstates.is_some();
+        let mut vouchers = BatchVouchers::new(&self.pulls.vouchers, &blob, peer_accepts_shortcuts);
         for piece in pieces.iter() {
             let read = self.read(&blob, piece, with_midstates == Some(true), &mut vouchers);
             let (proof, mut shortcuts, bytes) = match read.await {
-                Ok(held) => held,
+                Ok(read_piece) => read_piece,
                 Err(error) => {
                     tracing::debug!(%task, %error, "a piece could not be served");
                     // A temporary read error must not make the home drop this node as a holder.
@@ -118,12 +118,13 @@ impl Uploader {
             if is_last {
                 shortcuts.vouchers.extend(vouchers.sign());
             }
-            began.get_or_insert_with(Instant::now);
+            first_send_at.get_or_insert_with(Instant::now);
             let length = bytes.len() as u32;
             let reply = PieceReply::Piece {
                 proof,
                 length,
-                // `Added(None)` is encoded as no bytes, so an earlier release can read it.
+                // `Added` wraps a field that earlier releases lack. `Added(None)` is encoded as no
+                // bytes, so those releases can read the reply.
                 shortcuts: Added(with_midstates.and(Some(shortcuts))),
             };
             if is_last {
@@ -136,9 +137,12 @@ impl Uploader {
         // The upload slot is held until the bytes are delivered, so that the next upload does not
         // compete with them for the link.
         stream.finish_and_wait().await?;
-        let duration = began.map_or(Duration::ZERO, |began| began.elapsed());
+        let duration = first_send_at.map_or(Duration::ZERO, |at| at.elapsed());
         context.limits.upload.record_bytes(sent_bytes);
-        let span = || FinishedSpan::for_pieces("give a piece", pieces, None, duration);
+        let span = || {
+            let downloaded_from = None;
+            FinishedSpan::for_pieces("give a piece", pieces, downloaded_from, duration)
+        };
         context.traces.record_child_span(&task, peer, span);
         context
             .metrics
@@ -150,7 +154,9 @@ impl Uploader {
         Ok(Some(duration))
     }
 
-    /// Reads a piece with its proof, and with the voucher and the midstates to send along.
+    /// Reads a piece with its proof, and with the voucher and the midstates to send along. Also
+    /// adds the piece to `vouchers`, so that this node vouches for it at the end of the batch
+    /// unless a cached voucher covers it.
     async fn read(
         &self,
         blob: &Arc<Blob>,
@@ -160,7 +166,8 @@ impl Uploader {
     ) -> Result<(PieceProof, VerificationShortcuts, Bytes), StoreError> {
         let (proof, bytes) = blob.read_piece(piece).await?;
         let keys = &self.pulls.context.keys;
-        // After a rotation of the cluster's secret, a stored proof may need a new signature.
+        // The cluster has several secrets while it rotates them, and the *sending secret* is the
+        // one that this node signs with. A proof from another secret needs a new signature.
         let proof = keys.proof_under_sending_secret(blob.task(), blob.geometry(), piece, proof);
         let midstates = OptionFuture::from(with_midstates.then(|| blob.midstates(piece)));
         let midstates = midstates.await.flatten();

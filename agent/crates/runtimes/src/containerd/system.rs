@@ -1,4 +1,5 @@
-//! Finds the registry directories of the host's own containerd from its version and configuration.
+//! Finds the directories in which the host's own containerd looks for each registry's `hosts.toml`.
+//! They depend on its version and its configuration.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,15 +13,16 @@ use crate::root::FsRoot;
 use crate::running::{self, ContainerdVersion};
 use crate::setup::RuntimeSetup;
 
-/// The default `config_path` from [`DEFAULT_PATH_SINCE`] on.
+/// The default of containerd's setting `config_path`, which lists those directories, in versions
+/// since [`DEFAULT_PATH_SINCE`].
 const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
 /// The first version that reads [`DEFAULT_CONFIG_PATH`]:
 /// <https://github.com/containerd/containerd/blob/v2.2.0/internal/cri/config/config_unix.go#L36>
 const DEFAULT_PATH_SINCE: ContainerdVersion = (2, 2, 0);
 
-/// The first version that also uses that default if a file of format version 3 sets an empty
-/// `config_path`, as the files of containerd 2.0 and 2.1 do:
+/// The first version that also uses `DEFAULT_CONFIG_PATH` if a configuration file with `version =
+/// 3` sets an empty `config_path`, as the files of containerd 2.0 and 2.1 do:
 /// <https://github.com/containerd/containerd/blob/v2.2.2/plugins/cri/images/plugin.go>
 const DEFAULT_PATH_IF_EMPTY_SINCE: ContainerdVersion = (2, 2, 2);
 
@@ -32,14 +34,14 @@ const LIST_AS_PATH_SINCE: ContainerdVersion = (2, 1, 0);
 /// The first version that merges a plugin's settings from several files.
 const MERGES_SINCE: ContainerdVersion = (2, 0, 0);
 
-/// Returns the directories that containerd reads, with any steps that the operator must take first,
-/// and its settings.
+/// Returns containerd's settings, and the directories that it reads. The `HostsLookup` also has any
+/// steps that the operator must take before containerd reads them.
 pub(super) fn hosts_lookup_and_settings(
     setup: &RuntimeSetup<'_>,
 ) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     let root = &setup.root;
-    let installed = || parse_version(&run_containerd(root, &["--version"])?);
-    let version = setup.containerd_version.or_else(installed);
+    let installed_version = || parse_version(&run_containerd(root, &["--version"])?);
+    let version = setup.containerd_version.or_else(installed_version);
     let mut settings = ContainerdSettings::read(root, &[MAIN_CONFIG_FILE.into()])?;
     if version.is_some_and(|version| version < MERGES_SINCE) {
         settings = settings.with_containerd_1_merging();
@@ -58,21 +60,22 @@ pub(super) fn hosts_lookup_and_settings(
 }
 
 /// Returns the directories that containerd `version` reads with these settings. An unknown version
-/// is treated as both an old and a new one, so that the files work with either.
+/// is treated as both an old and a new one, so that the `hosts.toml` files that darter writes work
+/// with either.
 fn lookup_for_version(
     version: Option<ContainerdVersion>,
     settings: &ContainerdSettings,
 ) -> anyhow::Result<HostsLookup> {
-    let list_as_path = |paths: &str| {
-        let several =
+    let path_if_unsplit = |paths: &str| {
+        let is_list_read_as_path =
             paths.contains(':') && version.is_none_or(|version| version >= LIST_AS_PATH_SINCE);
-        several.then(|| PathBuf::from(paths))
+        is_list_read_as_path.then(|| PathBuf::from(paths))
     };
     if let Some((file, paths)) = settings.config_path() {
         let folders = split_config_path(file, paths)?;
         return Ok(HostsLookup {
             folders,
-            unsplit_config_path: list_as_path(paths),
+            unsplit_config_path: path_if_unsplit(paths),
             ..HostsLookup::default()
         });
     }
@@ -97,7 +100,7 @@ fn lookup_for_version(
     let config_path_to_be_set = version.is_none_or(|version| version < default_since);
     settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
     if version.is_none_or(|version| version >= default_since) {
-        lookup.unsplit_config_path = list_as_path(DEFAULT_CONFIG_PATH);
+        lookup.unsplit_config_path = path_if_unsplit(DEFAULT_CONFIG_PATH);
     }
     if config_path_to_be_set {
         let release = match default_since {
@@ -120,7 +123,8 @@ fn lookup_for_version(
         };
         let remedy = format!("once: {edit}{then} {RESTART_COMMAND} (containers keep running)");
         lookup.next_steps = Some(format!("{reason}. To have it read them, {remedy}"));
-        // A containerd of unknown version may read the files already, so it gets no problem.
+        // A containerd of unknown version may read the `hosts.toml` files already, so no problem is
+        // reported for it.
         lookup.problem = version.map(|(major, minor, patch)| {
             let cause = format!(
                 "containerd {major}.{minor}.{patch} reads no {HOSTS_FILE} for Kubernetes or \
@@ -132,7 +136,8 @@ fn lookup_for_version(
     Ok(lookup)
 }
 
-/// Runs this host's containerd program. Returns `None` if that fails or `--root` is set.
+/// Runs this host's containerd program. Returns `None` if that fails or if darter's option `--root`
+/// names another file system than the host's.
 fn run_containerd(root: &FsRoot, args: &[&str]) -> Option<String> {
     if !root.is_host() {
         return None;
@@ -142,7 +147,8 @@ fn run_containerd(root: &FsRoot, args: &[&str]) -> Option<String> {
     output.status.success().then_some(text)
 }
 
-/// Parses `containerd PACKAGE VERSION REVISION`. The version may start with a v.
+/// Parses the output of `containerd --version`, which is `containerd PACKAGE VERSION REVISION`. The
+/// version may start with a `v`.
 fn parse_version(output: &str) -> Option<ContainerdVersion> {
     running::parse_version(output.split_whitespace().nth(2)?)
 }

@@ -1,4 +1,4 @@
-//! Connects to a registry, directly or through the proxy from the environment.
+//! Connects to an upstream, directly or through the proxy that `HTTP_PROXY` or `HTTPS_PROXY` names.
 //!
 //! Connections to cluster members never use this module.
 
@@ -13,7 +13,7 @@ use super::tunnel::{self, TunnelError};
 use super::{DialError, Dialer, authority, split_url};
 use crate::certificate::ClientCertificates;
 
-/// The dialler, proxies and TLS settings for registry connections. An agent has one instance.
+/// The dialler, proxies and TLS settings for connections to upstreams. An agent has one instance.
 pub struct Egress {
     pub(crate) dialer: Dialer,
     pub(crate) proxies: Proxies,
@@ -24,32 +24,36 @@ pub struct Egress {
 impl Egress {
     /// Returns the `Proxy-Authorization` for plain HTTP requests to `server`.
     pub fn proxy_authorization(&self, server: &Server) -> Option<HeaderValue> {
-        let proxy = self.proxies.select(false, server.host(), server.port())?;
+        let is_https = false;
+        let proxy = self.proxies.select(is_https, server.host(), server.port())?;
         proxy.basic_auth().cloned()
     }
 
-    /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate, and trusts
-    /// `extra_ca` if the host has no private CA of its own. `extra_ca` is the CA of the registry
-    /// that has led to this host. With `shows_certificate`, it presents the client certificate that
-    /// is configured for the host.
+    /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate, and also
+    /// trusts `extra_ca` if no private CA is configured for the host. `extra_ca` is the CA of the
+    /// registry that has named this host, for example in a redirect. With `presents_certificate`,
+    /// it presents the client certificate that is configured for the host.
     pub async fn connect(
         &self,
         url: &Uri,
         extra_ca: Option<PrivateCa>,
-        shows_certificate: bool,
+        presents_certificate: bool,
     ) -> Result<UpstreamStream, DialError> {
-        let (https, host, port) = split_url(url);
-        if !https {
-            return self.connect_without_server_tls(&host, port, false).await;
+        let (is_https, host, port) = split_url(url);
+        let is_raw = is_https;
+        if !is_https {
+            return self.connect_without_server_tls(&host, port, is_raw).await;
         }
         let name = server_name(&host)?;
-        let link = self.connect_without_server_tls(&host, port, true).await?;
-        let server = Server::from_url(url).ok().filter(|_| shows_certificate);
+        let link = self.connect_without_server_tls(&host, port, is_raw).await?;
+        let server = Server::from_url(url).ok().filter(|_| presents_certificate);
         // The certificate is looked up by the server, and not by the request's certificate ID. A
         // request that began before a reload still has the ID of the previous certificate.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
-        let key = certificate.map(|certificate| certificate.key.clone());
-        self.tls.start_tls(link, name, port, extra_ca, key).await
+        let certified_key = certificate.map(|certificate| certificate.key.clone());
+        self.tls
+            .start_tls(link, name, port, extra_ca, certified_key)
+            .await
     }
 
     /// Opens a connection for plain HTTP or, with `is_raw`, for any bytes. If `HTTPS_PROXY` applies
@@ -66,34 +70,40 @@ impl Egress {
         };
         self.dialer.check_host_without_resolving(host, port)?;
         let (proxy_has_tls, proxy_host, proxy_port) = split_url(proxy.uri());
-        let failed = |reason| DialError::Proxy {
+        let proxy_error = |reason| DialError::Proxy {
             host: host.to_owned(),
             proxy: authority(&proxy_host, proxy_port),
             reason,
         };
         let connecting = async {
             // The operator has chosen the proxy, so it may be on this machine.
-            let stream = self.dialer.dial_checked(&proxy_host, proxy_port, true);
+            let may_be_local = true;
+            let stream = self
+                .dialer
+                .dial_checked(&proxy_host, proxy_port, may_be_local);
             let link = UpstreamStream::Plain(stream.await?);
             if !proxy_has_tls {
                 return Ok(link);
             }
             let name = server_name(&proxy_host)?;
-            self.tls.start_tls(link, name, proxy_port, None, None).await
+            let (extra_ca, client_certificate) = (None, None);
+            self.tls
+                .start_tls(link, name, proxy_port, extra_ca, client_certificate)
+                .await
         };
         let mut link = connecting.await.map_err(|error| match error {
             DialError::AddressForbidden {
                 reason: RefusedAddress::ThisAgent,
                 ..
-            } => failed(TunnelError::ThisAgent),
-            error => failed(TunnelError::Unreachable(Box::new(error))),
+            } => proxy_error(TunnelError::ThisAgent),
+            error => proxy_error(TunnelError::Unreachable(Box::new(error))),
         })?;
         if !is_raw {
             return Ok(UpstreamStream::Proxy(Box::new(link)));
         }
         tunnel::request_tunnel(&mut link, &authority(host, port), proxy.basic_auth())
             .await
-            .map_err(failed)?;
+            .map_err(proxy_error)?;
         Ok(link)
     }
 }

@@ -1,7 +1,7 @@
-//! The form in which a request passes from an old agent to the new one that replaces it in a hot
-//! restart.
+//! The JSON format in which a request passes from an old agent to the new one that replaces it in a
+//! hot restart.
 //!
-//! The other agent may be of release 0.4.0, in an upgrade or a rollback, so the form must not
+//! The other agent may be of release 0.4.0, in an upgrade or a rollback, so the format must not
 //! change. `tests/registry/stored.rs` fails if it does.
 
 use http::{HeaderMap, Uri};
@@ -12,12 +12,14 @@ use crate::auth::{Auth, Credentials};
 use crate::version::FileVersion;
 use crate::{serialized, stored_form};
 
+/// An `UpstreamRequest`, which explains the fields that have no comment here.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RequestJson {
     #[serde(with = "serialized::url")]
     url: Uri,
-    /// The client's headers. `stored_form` adds the ID of the client certificate to them, and the
-    /// *delegation*: the credentials with which the agent signs in on somebody's behalf.
+    /// The client's headers, plus those in which the module `stored_form` encodes the ID of the
+    /// client certificate and the delegation. A *delegation* is the credentials with which the
+    /// agent signs in on somebody's behalf.
     #[serde(with = "serialized::headers")]
     headers: HeaderMap,
     version: Option<FileVersion>,
@@ -25,12 +27,13 @@ pub(super) struct RequestJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
     part: Option<FilePart>,
-    /// `None` if the agent may use neither the `credentials_file` nor an anonymous token in place
-    /// of withheld credentials. A delegation applies regardless.
+    /// `None` if the agent may sign in neither with the operator's `credentials_file` nor
+    /// anonymously. This field does not restrict signing in with a delegation.
     may_log_in: Option<MayLogIn>,
     /// The headers that must reach the upstream unchanged, because a signature covers them.
     verbatim: Option<VerbatimHeaders>,
-    /// The delegation for a token refresh in its `stored_form`, or no header.
+    /// The delegation with which the agent signs in once the client's token has expired, as a
+    /// header that `stored_form` encodes. The map is empty if there is no such delegation.
     #[serde(rename = "renewal", with = "serialized::headers")]
     token_refresh: HeaderMap,
     /// The registry behind a pull-through cache, as the `ns` parameter names it.
@@ -39,8 +42,8 @@ pub(super) struct RequestJson {
     redirects_to_storage: bool,
 }
 
-/// Whether the agent may sign in with the `credentials_file` (`AsAgent`), with an anonymous token,
-/// or with both. Other releases read these names.
+/// Whether the agent may sign in with the `credentials_file` (`AsAgent`), anonymously, or in either
+/// way. Other releases read the names of the variants.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum MayLogIn {
     AsAgent,
@@ -92,8 +95,8 @@ impl From<RequestJson> for UpstreamRequest {
         } else if is_anonymous {
             Credentials::Anonymous
         } else {
-            // `Credentials::Withheld` comes back as `Forwarded` too. A download treats both kinds
-            // alike.
+            // `Credentials::Withheld`, which says that the agent has removed the client's
+            // credentials, is decoded as `Forwarded` too. A download treats the two alike.
             Credentials::Forwarded
         };
         let auth = Auth {

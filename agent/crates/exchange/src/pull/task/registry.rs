@@ -1,8 +1,8 @@
 //! A pull's requests to the upstream: the choice among its clients' requests, and the handling of
 //! failures.
 //!
-//! A client's *key* is a hash of its URL and its user. When an upstream asks for a pause, the home
-//! applies it to the clients with the same key on all members.
+//! A client's *key*, its `pause_key`, is a hash of its URL and its user. When an upstream asks for
+//! a pause, the home applies it to the clients with the same key on all members.
 
 use std::time::{Duration, Instant};
 
@@ -29,19 +29,21 @@ use crate::pull::integrity::wrong_bytes::{self, Evidence, WrongCopy};
 use crate::pull::piece_ranges::bytes_of;
 use crate::pull::run::{Run, log_failure};
 
-/// How long a request may get no response before it is repeated, once, for the neighbours that wait
-/// for its pieces. Without the agent, each of them would have sent its own request.
+/// If a request gets no response for this long while the pull has neighbours, it is repeated once.
+/// The neighbours depend on it, and without the agent each of their clients would have sent its own
+/// request.
 const REPEAT_REQUEST_AFTER: Duration = Duration::from_secs(15);
 
 impl PullIo {
     /// Carries out an action that concerns the upstream.
     pub(crate) fn execute_upstream_action(&mut self, action: Action, step: NodeStep<'_>) {
         match action {
-            Action::StartRun { run, pieces } => self.fetch(run, pieces, step),
+            Action::StartRun { run, pieces } => self.start_run(run, pieces, step),
             Action::ReadBatch { run, count } => {
                 if let Some(open) = self.runs.get(&run) {
                     // A *credit* lets the run's job read one batch of `count` pieces. The
-                    // downloader never has more credits outstanding than this channel holds.
+                    // downloader, which is the state machine that decides for this pull, never has
+                    // more credits outstanding than this channel holds.
                     let _ = open.credits.try_send(count);
                 }
             }
@@ -54,7 +56,7 @@ impl PullIo {
                 }
             }
             Action::CountFallback(why) => {
-                let (counted, reported) = match why {
+                let (metric_reason, account_reason) = match why {
                     UpstreamFallbackReason::HomeSilent => {
                         (FallbackReason::HomeSilent, UpstreamReason::HomeSilent)
                     }
@@ -65,8 +67,9 @@ impl PullIo {
                         (FallbackReason::Isolated, UpstreamReason::Isolated)
                     }
                 };
-                self.context().metrics.record_fallback(counted);
-                self.byte_account().record_upstream_reason(reported);
+                self.context().metrics.record_fallback(metric_reason);
+                // The account tells the operator where the pull's bytes came from, and why.
+                self.byte_account().record_upstream_reason(account_reason);
             }
             // The node turns all other actions into messages.
             _ => {}
@@ -75,7 +78,7 @@ impl PullIo {
 
     /// Starts the job that fetches a run, with the URL and headers of the client that is first in
     /// the pull's queue of clients.
-    fn fetch(&mut self, run: RunId, pieces: PieceRange, step: NodeStep<'_>) {
+    fn start_run(&mut self, run: RunId, pieces: PieceRange, step: NodeStep<'_>) {
         let NodeStep { node, now, .. } = step;
         let Some(client) = self.clients.next_client().cloned() else {
             // No client has supplied credentials, or all were rejected.
@@ -84,10 +87,10 @@ impl PullIo {
             });
         };
         let pull = node.pull_of(&self.id().task);
-        let scattered = pull.and_then(|pull| pull.downloader.ranges_of_scattered_run(run));
+        let scattered_ranges = pull.and_then(|pull| pull.downloader.ranges_of_scattered_run(run));
         let upstream_request = client.request.clone();
-        let is_awaited = self.pull_handle().is_awaited(pieces);
-        let (credits, granted) = mpsc::channel(READ_AHEAD_BATCHES_MAX as usize);
+        let has_waiting_reader = self.pull_handle().is_awaited(pieces);
+        let (credits, credit_receiver) = mpsc::channel(READ_AHEAD_BATCHES_MAX as usize);
         let job = self.spawn(|pulls, handle| async move {
             let run = Run {
                 pulls,
@@ -95,10 +98,10 @@ impl PullIo {
                 upstream_request,
                 id: run,
             };
-            if let Some(runs) = scattered {
-                return run.failure_event(run.fetch_scattered(&runs).await);
+            if let Some(ranges) = scattered_ranges {
+                return run.failure_event(run.fetch_scattered(&ranges).await);
             }
-            let event = run.fetch(pieces, is_awaited, granted).await;
+            let event = run.fetch(pieces, has_waiting_reader, credit_receiver).await;
             // The bytes do not match the checksum that the upstream has sent in its response's
             // headers. No digest protects such a file, so clients and peers may already have wrong
             // bytes at any offset.
@@ -106,10 +109,10 @@ impl PullIo {
                 && matches!(**error, UpstreamError::WrongChecksum)
             {
                 let blob = run.handle.blob.clone();
-                let copy = tokio::task::spawn_blocking(move || WrongCopy::of_blob(&blob));
+                let wrong_copy = tokio::task::spawn_blocking(move || WrongCopy::of_blob(&blob));
                 let evidence = Evidence {
                     resume_offset_max: Some(u64::MAX),
-                    copies: Vec::from_iter(copy.await),
+                    copies: Vec::from_iter(wrong_copy.await),
                     is_discarded_by_pull: true,
                 };
                 wrong_bytes::report_wrong_bytes(&run.pulls, *run.handle.blob.task(), evidence)
@@ -157,8 +160,9 @@ impl PullIo {
     }
 
     /// While a run gets no response, *probes* the upstream: requests one byte with the URL and
-    /// headers of each other client. If neighbours wait for the run, also requests its range once
-    /// more. The run stays open, because its upstream may only be slow.
+    /// headers of each other client. After `REPEAT_REQUEST_AFTER`, if the pull has neighbours, also
+    /// requests the run's range once more. The run stays open, because its upstream may only be
+    /// slow.
     pub(super) fn probe_upstream_per_client(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull_of(&self.id().task);
         let has_neighbours = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
@@ -171,16 +175,17 @@ impl PullIo {
         if open.client.request.verbatim == Some(VerbatimHeaders::WithRange) {
             return;
         }
-        let silent = open.client.clone();
+        let waiting_client = open.client.clone();
         let pieces = open.pieces;
         if has_neighbours && !open.is_retried && now >= open.started_at + REPEAT_REQUEST_AFTER {
             open.is_retried = true;
             // `start_probes` includes the run's own client only if that client has repeated its
-            // request, so this records a repetition.
-            self.clients.record_request(&silent, now);
+            // request to this agent, so this pretends that it has.
+            self.clients.record_request(&waiting_client, now);
         }
-        for client in self.clients.start_probes(&silent, open.started_at, now) {
-            let is_retry = client.has_same_url_and_credentials(&silent);
+        let sent_at = open.started_at;
+        for client in self.clients.start_probes(&waiting_client, sent_at, now) {
+            let is_retry = client.has_same_url_and_credentials(&waiting_client);
             self.spawn(move |pulls, handle| async move {
                 let upstream = &pulls.context.upstream;
                 let geometry = handle.blob.geometry();
@@ -204,8 +209,8 @@ impl PullIo {
         }
     }
 
-    /// Handles the result of a probe. If the client has got a response, the runs that have received
-    /// nothing are aborted, so that the pull repeats them with that client's request.
+    /// Handles the result of a probe. If the upstream has responded to `client`, the runs that have
+    /// received nothing are aborted, so that the pull repeats them with that client's request.
     pub(super) fn handle_probe_result(
         &mut self,
         client: &PullClient,
@@ -217,8 +222,8 @@ impl PullIo {
             None | Some(ErrorClass::IgnoresRanges) => self.clients.record_probe_response(client),
             Some(ErrorClass::Refused) => return self.clients.record_refusal(client),
             Some(error_class) => {
-                // The client is not probed again during its pause, and in any case not for a few
-                // seconds.
+                // The client is not probed again during its pause, and in any case not before
+                // `times::GONE` has passed.
                 let until = now + error_class.pause().unwrap_or_default().max(times::GONE);
                 return self.clients.record_failure(client, until);
             }
@@ -260,9 +265,9 @@ impl PullIo {
             .pull_of(&task)
             .is_some_and(|pull| pull.downloader.is_optional_run(run));
         let cause = error_chain(&error);
-        let is_news = !is_optional_run && cause != self.status.last_error;
+        let should_warn = !is_optional_run && cause != self.status.last_error;
         self.span
-            .in_scope(|| log_failure(task, &client.request, &error, is_news));
+            .in_scope(|| log_failure(task, &client.request, &error, should_warn));
         self.status.last_error = cause;
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
         // blob, and so serves it only whole. The client is not to blame, and the downloader can
@@ -308,16 +313,16 @@ impl PullIo {
         }
     }
 
-    /// Adds what the node does not know to a call to the home: the key ([`PullClient::pause_key`])
-    /// of the client whose request is used, and whether the next request to the upstream may be the
-    /// last that succeeds, for example because a token expires
+    /// Completes a call to the home with what `Node` does not know: the key
+    /// ([`PullClient::pause_key`]) of the client whose request is used, and whether the next
+    /// request to the upstream may be the last that succeeds, for example because a token expires
     /// (`PullClients::next_request_may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         // The fields named `registry` hold a client's key, not just its upstream's. `Added` wraps
         // an optional field that the first version of a message lacks.
         match call {
             Call::PullPiece(request) => {
-                request.registry = Added(self.clients.next_client().map(|best| best.pause_key));
+                request.registry = Added(self.clients.next_client().map(|next| next.pause_key));
                 if request.can_fetch
                     && self
                         .clients
@@ -330,9 +335,9 @@ impl PullIo {
             }
             Call::ReportPiece(request) => {
                 if let Added(Some(pause)) = &mut request.pause {
-                    // A report that keeps its lease announces a pause because a run still awaits
-                    // its response. One that releases the lease passes on a pause that the upstream
-                    // has asked for.
+                    // If the report does not release this node's lease, its pause is for a run that
+                    // still awaits its response. If it does, its pause is one that the upstream has
+                    // asked for.
                     let waiting = self.runs.values().find(|open| open.received_at.is_none());
                     pause.registry = match waiting {
                         Some(open) if !request.release => open.client.pause_key,
@@ -356,6 +361,7 @@ impl PullIo {
                 self.byte_account()
                     .record_upstream_reason(UpstreamReason::OtherPieceSize);
             }
+            // This node is to fetch a piece that a neighbour already has.
             Reply::PullPiece(PullPieceResponse::Lease(lease))
                 if pull.downloader.is_offered(lease.pieces.first) =>
             {
@@ -368,21 +374,22 @@ impl PullIo {
                 ..
             }) => {
                 let Added(Some(pause)) = *paused else { return };
-                let left = pause.left.min(times::BACKOFF_MAX);
+                let remaining = pause.left.min(times::BACKOFF_MAX);
                 let now = clock::now();
                 // `pause.registry` is the key of the clients that the pause applies to.
-                self.clients.pause(pause.registry, now + left);
-                let best = self.clients.next_client();
-                if best.is_some_and(|best| best.pause_key != pause.registry) {
+                self.clients.pause(pause.registry, now + remaining);
+                let next_client = self.clients.next_client();
+                if next_client.is_some_and(|next| next.pause_key != pause.registry) {
                     // Ask the home again as soon as possible. That call has the key of the other
                     // client, which this pause does not cover.
                     *paused = Added::default();
                     *retry_after = Duration::ZERO;
-                } else if best.is_some() && left > times::GONE {
-                    // Only a long pause counts as the upstream's own. The home also announces short
-                    // pauses while an upstream is preparing its response to another member.
+                } else if next_client.is_some() && remaining > times::GONE {
+                    // Only a long pause is taken for one that the upstream has asked for. The home
+                    // also announces short pauses while an upstream is preparing its response to
+                    // another member.
                     node.with_downloader(&self.id().task, now, |downloader| {
-                        downloader.handle_upstream_paused(left, now)
+                        downloader.handle_upstream_paused(remaining, now)
                     });
                 }
             }
