@@ -1,20 +1,20 @@
 //! Measures whether an upstream is faster with more connections.
 //!
-//! Object stores and CDNs limit the rate of each connection, while a link has the same rate for any
-//! number of them. A download begins with few *runs*, which are range requests for consecutive
-//! pieces, and then adds some. Their rates show which limit applies, usually within two responses.
-//! A node uses these rates to set the number of its own runs (`concurrency`). A home uses them to
-//! set the number of runs of its task.
+//! Object stores and CDNs limit the rate of each connection, while a network link has the same
+//! total rate for any number of connections. A download begins with few runs, and then adds more.
+//! The rates of the runs show which limit applies, usually within two responses. A node uses these
+//! rates to set the number of its own runs (`concurrency`). A home uses them to set the number of
+//! runs of its task.
 
 use std::time::Duration;
 
 /// From this *speedup* on, the upstream counts as limiting each connection. The speedup is the rate
-/// of all runs together, divided by that of fewer runs.
+/// of all runs together, divided by the *base rate*, which is that of fewer runs.
 ///
-/// If the link is the limit, the speedup stays below this. The fewer runs are measured while the
-/// others still wait for their responses. They then have the link to themselves, so more runs
-/// cannot double the rate.
-const SIGNIFICANT: f64 = 2.0;
+/// If the link is the limit, the speedup stays below this value. The base rate is measured while
+/// the added runs still wait for their responses. The measured runs then have the link to
+/// themselves, so more runs cannot double the rate.
+const SIGNIFICANT_SPEEDUP_MIN: f64 = 2.0;
 
 /// The shortest time over which a rate is computed, which keeps the rate finite.
 const ELAPSED_MIN: Duration = Duration::from_millis(1);
@@ -22,8 +22,8 @@ const ELAPSED_MIN: Duration = Duration::from_millis(1);
 /// Returns the rate, in pieces per second, of a run that has delivered `pieces` within `elapsed`
 /// since its request.
 ///
-/// The rate covers the whole run, since that of single pieces would be too high after every delay,
-/// because the bytes that have collected in the socket then arrive at once.
+/// The rate covers the whole run. A single piece's rate would be too high after every delay in
+/// reading, because the bytes that have collected in the socket then arrive at once.
 pub(crate) fn pieces_per_second(pieces: u32, elapsed: Duration) -> f64 {
     f64::from(pieces) / elapsed.max(ELAPSED_MIN).as_secs_f64()
 }
@@ -32,17 +32,17 @@ pub(crate) fn pieces_per_second(pieces: u32, elapsed: Duration) -> f64 {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Speedup {
     /// The best rate of a single run, or the rate before runs were added if that is higher.
-    base: f64,
+    base_rate: f64,
     /// The best rate of all runs together.
-    total: f64,
+    best_total_rate: f64,
 }
 
 impl Speedup {
     /// Starts to compare with `rate`, the rate before runs are added.
     pub(crate) fn with_base_rate(rate: f64) -> Self {
         Self {
-            base: rate,
-            total: 0.0,
+            base_rate: rate,
+            best_total_rate: 0.0,
         }
     }
 
@@ -50,17 +50,17 @@ impl Speedup {
     pub(crate) fn record(&mut self, rates: impl IntoIterator<Item = f64>) {
         let mut total = 0.0;
         for rate in rates {
-            self.base = self.base.max(rate);
+            self.base_rate = self.base_rate.max(rate);
             total += rate;
         }
-        self.total = self.total.max(total);
+        self.best_total_rate = self.best_total_rate.max(total);
     }
 
-    /// Returns how many times as fast all runs together have been as `base`, if that shows that the
-    /// upstream limits each connection.
+    /// Returns how many times as fast all runs together have been as `base_rate`, if that factor is
+    /// large enough to show that the upstream limits each connection.
     pub(crate) fn significant_factor(&self) -> Option<f64> {
-        let factor = (self.base > 0.0).then(|| self.total / self.base)?;
-        (factor >= SIGNIFICANT).then_some(factor)
+        let factor = (self.base_rate > 0.0).then(|| self.best_total_rate / self.base_rate)?;
+        (factor >= SIGNIFICANT_SPEEDUP_MIN).then_some(factor)
     }
 }
 
@@ -68,25 +68,25 @@ impl Speedup {
 mod tests {
     use super::*;
 
-    fn after(moments: &[&[f64]]) -> Option<f64> {
+    fn factor_after(rates_by_moment: &[&[f64]]) -> Option<f64> {
         let mut speedup = Speedup::default();
-        for rates in moments {
+        for rates in rates_by_moment {
             speedup.record(rates.iter().copied());
         }
         speedup.significant_factor()
     }
 
     #[test]
-    fn runs_that_keep_their_rate_are_a_speedup_and_runs_that_share_one_are_not() {
-        assert_eq!(after(&[]), None);
-        assert_eq!(after(&[&[0.0, 0.0]]), None);
-        assert_eq!(after(&[&[6.0], &[6.0, 6.0, 6.0]]), Some(3.0));
-        assert_eq!(after(&[&[6.0], &[2.0, 2.0, 2.0]]), None);
+    fn added_runs_are_a_speedup_only_if_each_run_keeps_its_rate() {
+        assert_eq!(factor_after(&[]), None);
+        assert_eq!(factor_after(&[&[0.0, 0.0]]), None);
+        assert_eq!(factor_after(&[&[6.0], &[6.0, 6.0, 6.0]]), Some(3.0));
+        assert_eq!(factor_after(&[&[6.0], &[2.0, 2.0, 2.0]]), None);
     }
 
     #[test]
     fn the_end_of_a_download_keeps_the_result_unless_its_last_run_is_much_faster() {
-        assert_eq!(after(&[&[2.0, 2.0, 2.0], &[2.0]]), Some(3.0));
-        assert_eq!(after(&[&[2.0, 2.0, 2.0], &[6.0]]), None);
+        assert_eq!(factor_after(&[&[2.0, 2.0, 2.0], &[2.0]]), Some(3.0));
+        assert_eq!(factor_after(&[&[2.0, 2.0, 2.0], &[6.0]]), None);
     }
 }

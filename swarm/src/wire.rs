@@ -2,17 +2,12 @@
 //! determines the rest.
 //!
 //! A request for content can name only a digest and pieces, a tag's hash, or an image. It never
-//! carries a URL, path or address (S2 and S11 in docs/dev/requirements.md). A request to probe an
-//! upstream, which follows [`OpeningFrame::Images`], does carry a URL.
+//! carries a URL, path or address (the security rules S2 and S11 in docs/dev/requirements.md). A
+//! request to probe an upstream, which follows [`OpeningFrame::Images`], does carry a URL.
 //!
 //! Messages are encoded with postcard, and new variants are only ever appended. An `Added` field is
 //! an optional last field that earlier releases lack. It takes no bytes if it is `None`.
 //! docs/dev/wire.md describes the framing.
-//!
-//! In a *session*, two neighbours tell each other which pieces they have. A *turn* is a sender's
-//! offer to upload pieces now. The `hold` list is the configured list of images and models that a
-//! node must always have. The *homes* of a task or tag are the members that rank highest for it:
-//! its home, and those that take over if that one fails.
 
 use std::time::Duration;
 
@@ -33,8 +28,8 @@ pub enum OpeningFrame {
     Call(Call),
     /// A session for a task. Both sides send [`SessionFrame`]s until one ends it.
     Session(Offer),
-    /// Requests one piece on an offered turn. The response is a [`PieceReply`], possibly after some
-    /// `Queued` frames. The bytes follow if it is `Piece`.
+    /// Requests one piece, on a turn that the receiver has given. The response is a [`PieceReply`],
+    /// possibly after some `Queued` frames. The bytes follow if the reply is `PieceReply::Piece`.
     Piece {
         /// The task.
         task: TaskId,
@@ -51,7 +46,8 @@ pub enum OpeningFrame {
     RequestTurn {
         /// The task.
         task: TaskId,
-        /// The number of pieces that the requester holds. The peer with the fewest is served first.
+        /// The number of pieces that the requester has stored. The peer with the fewest is served
+        /// first.
         stored_piece_count: u32,
     },
     /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
@@ -59,16 +55,16 @@ pub enum OpeningFrame {
     Command(Command),
     /// Requests the receiver's human-readable name and zone. The response is a [`MemberName`].
     RequestMemberName,
-    /// A request about images by name follows. The agent's `images` crate defines it.
+    /// The next frame is a request about images by name, which the agent's `images` crate defines.
     Images,
     /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
     /// the notice (`WrongBytesServed`), refuses the request (`IsResumeRefused`), or has discarded a
     /// copy (`WrongPieces`).
     WrongBytesNotice(DamageNotice),
     /// Requests consecutive pieces on a turn that
-    /// [allows it](crate::upload::TurnTicket::allows_batch). The response is that to `Piece`,
-    /// followed by a `Piece` reply and the bytes for each further piece. It may end, or refuse the
-    /// rest, after any piece.
+    /// [allows it](crate::upload::TurnTicket::allows_batch). The response begins like that to
+    /// `OpeningFrame::Piece`. For each further piece, a `PieceReply::Piece` and the bytes follow.
+    /// After any piece, the sender may end the response or refuse the rest.
     Batch {
         /// The task.
         task: TaskId,
@@ -81,7 +77,8 @@ pub enum OpeningFrame {
         /// it](crate::upload::TurnTicket::allows_verification_shortcuts).
         midstates: Added<bool>,
     },
-    /// Asks whether the receiver holds a task. The response is [`SearchFrame`]s, ending in `Done`.
+    /// Asks whether the receiver has pieces of a task. The response is [`SearchFrame`]s, ending in
+    /// `Done`.
     Search {
         /// The task.
         task: TaskId,
@@ -90,17 +87,19 @@ pub enum OpeningFrame {
     },
     /// Requests the receiver's health and traffic. The response is a [`NodeReport`].
     RequestNodeReport,
-    /// Reads the note (a short text) that the receiver keeps under this id, because it is the id's
-    /// home. With a text, replaces the note first. The response is a [`Note`].
+    /// Reads the note (a short text) that the receiver, as the home of this id, stores under the
+    /// id. If the second field has a text, that text first replaces the note. The response is a
+    /// [`Note`].
     Note(TaskId, Option<Vec<u8>>),
     /// Asks for the receiver's progress with these entries of the `hold` list. The response is a
     /// [`HoldReport`].
     Hold(Vec<HoldQuery>),
-    /// Asks what the receiver has recorded about an image, a file or a model, for `darter why`. The
-    /// response is a `String` of JSON, so that a later release can add fields.
+    /// Asks what the receiver has recorded about the image, file or model with this name, for
+    /// `darter why`. The response is a `String` of JSON, so that a later release can add fields.
     Why(String),
     /// Asks how many bytes the receiver has had from peers in other zones. The response is a `u64`.
-    /// It is no field of [`NodeReport`], because earlier releases would reject such a report.
+    /// The count is not a field of [`NodeReport`], because earlier releases would reject such a
+    /// report.
     CrossZoneBytes,
 }
 
@@ -110,8 +109,8 @@ pub type Note = (Vec<u8>, std::time::Duration);
 /// An entry of the requester's `hold` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldQuery {
-    /// A hash of the entry's name and content. All zeros match no entry, so such a query only asks
-    /// whether `node_selector` selects the receiver.
+    /// A hash of the entry's name and content. An id of all zeros matches no entry, so such a query
+    /// only asks whether `node_selector` selects the receiver.
     pub entry_id: [u8; 32],
     /// The entry's selector, which says which nodes must have the entry.
     pub node_selector: String,
@@ -132,7 +131,7 @@ pub struct HoldReport {
 /// One member's progress with one entry of the `hold` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldState {
-    /// The entry does not select the member.
+    /// The entry's node selector does not match the member.
     Unselected,
     /// The member's configuration lacks the entry, or has a different entry under the same name.
     EntryNotConfigured,
@@ -140,13 +139,13 @@ pub enum HoldState {
     Working {
         /// The bytes that have arrived.
         done: u64,
-        /// The bytes that are known to be needed.
+        /// The total bytes of the entry, as far as they are known.
         bytes: u64,
     },
     /// The member has all of the entry.
     Ready {
         /// The revision that the member has: a model's commit, or the hex digits of an image's
-        /// digest. `None` for a single file, and if the upstream reports neither.
+        /// digest. It is `None` for a single file, and also if the upstream reports neither.
         commit: Option<String>,
         /// Why the last check of the entry's upstream has failed, if it has.
         problem: Option<String>,
@@ -188,7 +187,7 @@ pub struct FailedCheck {
 /// A frame of the response to [`OpeningFrame::Search`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SearchFrame {
-    /// A member holds pieces of the task.
+    /// A member has pieces of the task.
     Holder(Holder),
     /// A member's container runtime has the blob, and the member is verifying it. Sent once a
     /// second.
@@ -216,7 +215,8 @@ pub enum DamageNotice {
     WrongBytesServed {
         /// The task.
         task: TaskId,
-        /// No such client has received the bytes from this offset on.
+        /// How far those clients may have read. None of them has received a byte at or after this
+        /// offset.
         reach: u64,
     },
     /// To the homes of a task: must a client's request for the rest of it be refused, because the
@@ -225,13 +225,13 @@ pub enum DamageNotice {
     IsResumeRefused {
         /// The task.
         task: TaskId,
-        /// The start of an open-ended range, or `None` for a range that names its end. Such a range
-        /// may belong to a new download that goes range by range, so it is refused only shortly
-        /// after the damage, whatever its start.
+        /// The start of an open-ended range, or `None` for a closed range, which names its end. A
+        /// closed range may belong to a new download that goes range by range, so it is refused
+        /// only shortly after the damage, whatever its start.
         offset: Option<u64>,
     },
-    /// To all members: these pieces differ from their upstream. A member that holds one discards
-    /// its copy of the task, unless that copy has matched a digest.
+    /// To all members: these pieces differ from the upstream's bytes. A member that has one of them
+    /// discards its copy of the task, unless that copy has matched a digest.
     WrongPieces {
         /// The task.
         task: TaskId,
@@ -274,9 +274,9 @@ pub enum CommandReply {
     Working,
     /// The command succeeded.
     Done,
-    /// `Remove`: the task is being pulled or read, so it was kept.
+    /// `Remove`: the task is being pulled or read, so it was not removed.
     InUse,
-    /// `Remove`: the member holds nothing of the task.
+    /// `Remove`: the member has nothing of the task.
     NotHeld,
     /// `Fetch`: no other member served the task.
     Failed,
@@ -307,7 +307,8 @@ pub enum Call {
         /// A result must be younger than this.
         fresh: Duration,
     },
-    /// Reports a result for a tag.
+    /// Tells one of a tag's homes what the tag resolves to, that its lookup has failed, or that the
+    /// home must forget it.
     TellTag {
         /// The tag.
         tag: TagId,
@@ -342,13 +343,14 @@ pub struct HomeUpdate {
     pub task: TaskId,
     /// The sender's piece layout.
     pub geometry: Geometry,
-    /// The pieces held by any of its members, which are those that use the sender as their home.
+    /// The pieces that any of the sender's members has. *Its members* are those that use the sender
+    /// as their home.
     pub stored_pieces: Bitmap,
     /// The pieces that its members are fetching from the registry.
     pub leased_pieces: Vec<PieceRange>,
     /// A rotating sample of its members.
     pub members: Vec<NodeId>,
-    /// Other homes that have contacted the sender, with the pieces that their members hold or
+    /// Other homes that have contacted the sender, with the pieces that their members have or
     /// fetch. The receiver may not know them.
     pub other_homes: Vec<(NodeId, Bitmap)>,
 }
@@ -360,7 +362,7 @@ pub enum TurnFrame {
     /// Requests another turn, which is answered like the first. The previous turn counts as used:
     /// the requester has chosen its piece or is about to.
     RequestNextTurn {
-        /// The number of pieces that the requester now holds.
+        /// The number of pieces that the requester has stored by now.
         stored_piece_count: u32,
     },
     /// Passes up the turn.
@@ -374,7 +376,7 @@ pub struct Offer {
     pub task: TaskId,
     /// The sender's piece layout, or `None` if it does not know the task.
     pub geometry: Option<Geometry>,
-    /// The pieces that the sender holds, if any.
+    /// The pieces that the sender has, if any.
     pub have: Option<Bitmap>,
     /// Ignored. Earlier releases send their home here.
     pub home: Option<NodeId>,
@@ -385,7 +387,7 @@ pub struct Offer {
 pub enum SessionFrame {
     /// The responder's offer, which is its first frame.
     Offer(Offer),
-    /// The sender now also holds these pieces.
+    /// The sender now also has these pieces.
     Have(Vec<PieceRange>),
     /// The sender needs no more updates but still serves the pieces it offered.
     Finished,
@@ -399,12 +401,12 @@ pub enum TurnReply {
     /// The requester may take one piece, or a batch if the ticket allows that. It must choose
     /// immediately.
     Turn {
-        /// Identifies the turn in [`OpeningFrame::Piece`] or [`OpeningFrame::Batch`]. Its magnitude
-        /// also says which features the sender supports
+        /// Identifies the turn in [`OpeningFrame::Piece`] or [`OpeningFrame::Batch`]. The numeric
+        /// range that it lies in also says which features the sender supports
         /// ([`TurnTicket`](crate::upload::TurnTicket)).
         ticket: u64,
-        /// The piece that the sender prefers over equally rare ones. The sender suggests in
-        /// rotation the pieces that it has yet to pass on, so that peers take different ones.
+        /// The piece that the sender prefers over equally rare ones. The sender cycles through the
+        /// pieces that it has yet to pass on, so that peers take different ones.
         preferred: Added<PieceIndex>,
     },
     /// The queue is full.
@@ -442,9 +444,9 @@ pub enum PieceReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerificationShortcuts {
     /// The piece's midstates, if they were requested and are known: SHA-256's state before each
-    /// eighth of the piece, rounded down to blocks, in the byte order of a digest. They let the
-    /// receiver hash the eighths in parallel. If the task is one part of a large file, they are
-    /// states of the whole file's hash.
+    /// eighth of the piece. Each eighth's offset is rounded down to a whole SHA-256 block, and each
+    /// state has the byte order of a digest. They let the receiver hash the eighths in parallel. If
+    /// the task is one part of a large file, they are states of the whole file's hash.
     pub midstates: Option<Box<[[u8; 32]; 8]>>,
     /// Vouchers for any pieces of the batch, each of which replaces the checks of several
     /// signatures. A batch has no more vouchers than pieces.
@@ -461,12 +463,12 @@ mod tests {
     fn new_variants_and_fields_are_appended() {
         let tag = TagId::new("https://r:443", "a", "b");
         let accepts = AcceptHash::new(["c/d"]);
-        let bytes = |call: Call| {
+        let encode = |call: Call| {
             let bytes = postcard::to_stdvec(&call).unwrap();
             assert_eq!(postcard::from_bytes::<Call>(&bytes), Ok(call));
             bytes
         };
-        let ask = bytes(Call::AskTag {
+        let ask = encode(Call::AskTag {
             tag,
             accepts,
             fresh: Duration::new(5, 7),
@@ -475,7 +477,7 @@ mod tests {
             ask,
             [&[6], &tag.as_bytes()[..], accepts.as_bytes(), &[5, 7]].concat()
         );
-        let forget = bytes(Call::TellTag {
+        let forget = encode(Call::TellTag {
             tag,
             update: TagUpdate::Forget,
         });
@@ -484,14 +486,14 @@ mod tests {
             postcard::to_stdvec(&Reply::Tag(TagAnswer::AskRegistry)),
             Ok(vec![6, 1])
         );
-        let turn = |piece| {
+        let encode_turn = |piece| {
             postcard::to_stdvec(&TurnReply::Turn {
                 ticket: 200,
                 preferred: Added(piece),
             })
         };
         assert_eq!(
-            (turn(None), turn(Some(PieceIndex(3)))),
+            (encode_turn(None), encode_turn(Some(PieceIndex(3)))),
             (Ok(vec![0, 200, 1]), Ok(vec![0, 200, 1, 3]))
         );
         assert!(postcard::from_bytes::<Call>(&[&[8], &ask[1..]].concat()).is_err());

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// A member of the cluster: the first 16 bytes of the BLAKE3 hash of its public key.
 ///
-/// An agent generates a new id at each start. A restarted node is therefore a new member, with no
-/// obligations from before the restart.
+/// An agent generates a new key, and so a new id, at each start. A restarted node is therefore a
+/// new member, and nothing that was assigned to its old id, such as a lease, applies to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; Self::BYTES]);
 
@@ -38,7 +38,7 @@ impl NodeId {
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Eight digits are enough to distinguish members in a log.
+        // Eight hex digits are enough to distinguish members in a log.
         for byte in &self.0[..4] {
             write!(f, "{byte:02x}")?;
         }

@@ -9,8 +9,11 @@ use darter_exchange::pull::PullError;
 use darter_tools::revision::{RateLimited, RevisionError, WrongFile};
 use http::{StatusCode, Uri};
 
-/// The reason that a fetch failed. The fetch may be started again. Each `path` names the content,
-/// usually by its URL without secrets.
+/// Limit on the characters that are shown of an upstream's error text.
+const SUMMARY_CHARS_MAX: usize = 200;
+
+/// The reason that a fetch failed. In every variant, `path` names the content, usually by its URL
+/// without secrets.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     /// The response has an error status.
@@ -20,7 +23,7 @@ pub(crate) enum FetchError {
         status: StatusCode,
         /// The start of the upstream's error text. It is unrelated to the excerpt of a blob.
         excerpt: String,
-        /// The time until a rate limit ends.
+        /// The time until the upstream's rate limit ends, if it has reported one.
         reset: Option<Duration>,
     },
     /// The response ended early.
@@ -33,7 +36,8 @@ pub(crate) enum FetchError {
     /// sign-in page.
     #[error("{path} returned {status}, but not the file")]
     NotTheRequestedFile { path: String, status: StatusCode },
-    /// The target of a redirect has failed, or is not followed.
+    /// The request to `next`, the target of a redirect, has failed, or the agent does not follow
+    /// that redirect.
     #[error("{path} redirects to {}, where the agent cannot read it", redact(next))]
     UnusableRedirect { path: String, next: Uri },
     /// The redirects do not end.
@@ -42,10 +46,10 @@ pub(crate) enum FetchError {
     /// The manifest cannot be parsed.
     #[error("{path} is not a supported manifest")]
     UnsupportedManifest { path: String },
-    /// The hub's listing cannot be used.
+    /// The model hub's listing of a model's files cannot be used.
     #[error(transparent)]
     Revision(#[from] RevisionError),
-    /// A download differs from the hub's listing.
+    /// A downloaded file differs from the hub's listing.
     #[error(transparent)]
     WrongFile(#[from] WrongFile),
     /// The cache cannot store a small file or a listing.
@@ -60,16 +64,19 @@ pub(crate) enum FetchError {
     /// The proxy has forwarded the request to the upstream as a bypass, so nothing is cached.
     #[error("{path} is not cached: {reason}")]
     Bypassed { path: String, reason: String },
-    /// The cache has evicted some of the content to make room for the rest.
+    /// The cache has evicted some of the content to make room for the rest. Of `all` bytes,
+    /// `cached` are left.
     #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
     Evicted { cached: u64, all: u64 },
-    /// The content is larger than the part of the cache that may be pinned for it.
+    /// The content has `bytes`, which is more than `room`, the bytes of the cache that it may use.
     #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
     TooLargeForCache { bytes: u64, room: u64 },
     /// The content is cached here, but not on all target nodes.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
     NotOnAllNodes {
+        /// The number of nodes that have the content, including this one.
         done: usize,
+        /// The number of nodes that should have it.
         wanted: usize,
         /// A text that names the nodes without the content, with advice.
         missing: String,
@@ -78,9 +85,10 @@ pub(crate) enum FetchError {
     #[error(transparent)]
     Keep(#[from] darter_images::KeepError),
     /// The image is cached, but some nodes have failed to unpack it into containerd's snapshots.
+    /// The text names those nodes.
     #[error("it is cached, but not unpacked on {0}")]
     Unpack(String),
-    /// The index has no image for the platform.
+    /// The image index has no image for the platform.
     #[error("{path} has no image for {platform}")]
     NoImageForPlatform { path: String, platform: String },
 }
@@ -107,15 +115,15 @@ impl RateLimited for FetchError {
 /// Returns the start of an error's text, without the JSON that a registry or a hub puts around it.
 pub(super) fn error_summary(body: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-    let field = |name: &str| document["errors"][0][name].as_str();
-    let text = match (field("code"), field("message"), document["error"].as_str()) {
+    let registry_field = |name: &str| document["errors"][0][name].as_str();
+    let text = match (registry_field("code"), registry_field("message"), document["error"].as_str()) {
         (Some(code), Some(message), _) => format!("{code}: {message}").into(),
         (.., Some(message)) => message.into(),
         _ if body == b"{}" => "".into(),
         _ => String::from_utf8_lossy(body),
     };
-    let start: String = text.chars().take(200).collect();
-    // An error page may repeat the URL.
+    let start: String = text.chars().take(SUMMARY_CHARS_MAX).collect();
+    // An error page may repeat the request's URL, which can contain secrets.
     redact_urls_in(start.trim()).escape_debug().to_string()
 }
 

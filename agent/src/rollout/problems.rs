@@ -8,15 +8,16 @@ use darter_discovery::kubernetes::{Crash, Pod, PodState};
 
 use super::{age, is_on_lost_node};
 
-/// How long a crash is reported for a pod that runs again. The kubelet restarts a crashing
-/// container within five minutes, so a crash loop is reported without gaps.
+/// How long after a crash it is still reported, even if the container is running again. The kubelet
+/// restarts a crashing container within five minutes, so a crash loop is reported without gaps.
 const CRASH_WINDOW: Duration = Duration::from_secs(6 * 60);
 
-/// containerd's reason for a container that was running when its node restarted. Such an exit is
-/// not reported as a crash.
-const NODE_RESTARTED: &str = "Unknown";
+/// The exit reason that containerd reports for a container that was running when its node
+/// restarted. Such an exit is not reported as a crash.
+const NODE_RESTART_REASON: &str = "Unknown";
 
-/// The most of a termination message to show. The container's log has all of it.
+/// Limit on the characters that are shown of a container's termination message. The container's log
+/// has the whole message.
 const MESSAGE_CHARS_MAX: usize = 500;
 
 /// What is wrong with the agent's pod on one node.
@@ -30,11 +31,11 @@ pub(crate) struct PodProblem {
 
 /// Returns each node's problem, by the node's name.
 pub(crate) fn by_node(pods: &[Pod], now: SystemTime) -> BTreeMap<String, PodProblem> {
-    let mut nodes = BTreeMap::<&str, Vec<&Pod>>::new();
+    let mut pods_by_node = BTreeMap::<&str, Vec<&Pod>>::new();
     for pod in pods {
-        nodes.entry(&pod.node).or_default().push(pod);
+        pods_by_node.entry(&pod.node).or_default().push(pod);
     }
-    let problems = nodes.into_iter().filter_map(|(node, pods)| {
+    let problems = pods_by_node.into_iter().filter_map(|(node, pods)| {
         let problem = PodProblem {
             host_ip: pods.iter().find_map(|pod| pod.host_ip),
             text: node_problem(&pods, now)?,
@@ -53,22 +54,22 @@ fn node_problem(pods: &[&Pod], now: SystemTime) -> Option<String> {
             pod.name
         ));
     }
-    let mut current = pods.iter().filter(|pod| !pod.is_terminating);
-    current.find_map(|pod| {
-        let old = pods.iter().find(|other| other.name != pod.name);
-        pod_problem(pod, old.copied(), now)
+    let mut non_terminating = pods.iter().filter(|pod| !pod.is_terminating);
+    non_terminating.find_map(|pod| {
+        let other_pod = pods.iter().find(|other| other.name != pod.name);
+        pod_problem(pod, other_pod.copied(), now)
     })
 }
 
-/// Describes the problem of one pod. `old` is any other agent pod on the same node. If `pod` has no
-/// room there, that is the pod which it is to replace.
-fn pod_problem(pod: &Pod, old: Option<&Pod>, now: SystemTime) -> Option<String> {
+/// Describes the problem of one pod. `other_pod` is any other agent pod on the same node. If the
+/// node has no room for `pod`, `other_pod` is the old pod that `pod` is to replace.
+fn pod_problem(pod: &Pod, other_pod: Option<&Pod>, now: SystemTime) -> Option<String> {
     let name = &pod.name;
     let crash = pod.last_crash.as_ref();
-    let crash =
-        crash.filter(|crash| crash.reason != NODE_RESTARTED && age(crash.at, now) < CRASH_WINDOW);
-    match (&pod.state, crash) {
-        (PodState::Unschedulable, _) => describe_lack_of_room(pod, old),
+    let recent_crash =
+        crash.filter(|crash| crash.reason != NODE_RESTART_REASON && age(crash.at, now) < CRASH_WINDOW);
+    match (&pod.state, recent_crash) {
+        (PodState::Unschedulable, _) => describe_lack_of_room(pod, other_pod),
         (PodState::Failed(reason), _) => Some(format!("{name} was ended by the kubelet: {reason}")),
         (_, Some(crash)) => Some(describe_crash(pod, crash)),
         (PodState::Waiting(reason), None) => Some(format!(
@@ -124,7 +125,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    fn problem(pods: &[Pod]) -> String {
+    fn problem_of_node_a(pods: &[Pod]) -> String {
         let mut problems = by_node(pods, SystemTime::UNIX_EPOCH + HOUR);
         problems
             .remove("a")
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn each_failing_successor_is_named() {
+    fn each_kind_of_failure_of_a_new_pod_is_described() {
         let old = test_pod("a", "old", PodState::Ready);
         let new = |state| test_pod("a", "new", state);
         for (pod, words) in [
@@ -166,15 +167,15 @@ mod tests {
             // The test's pods were created an hour ago, and no kubelet has reported on this one.
             (new(PodState::Assigned), "kubelet does not respond"),
         ] {
-            let problem = problem(&[old.clone(), pod]);
+            let problem = problem_of_node_a(&[old.clone(), pod]);
             assert!(problem.contains(words), "{words}: {problem}");
         }
     }
 
     #[test]
-    fn a_full_node_without_an_agent_is_named() {
+    fn a_full_node_without_an_agent_is_reported() {
         let pending = test_pod("a", "new", PodState::Unschedulable);
-        assert!(problem(&[pending]).contains("the node has no agent"));
+        assert!(problem_of_node_a(&[pending]).contains("the node has no agent"));
     }
 
     #[test]
@@ -187,9 +188,9 @@ mod tests {
             test_pod("a", "new", PodState::NotReady),
             test_pod("a", "new", PodState::Unschedulable),
             crashed_pod("Error", CRASH_WINDOW),
-            crashed_pod(NODE_RESTARTED, Duration::ZERO),
+            crashed_pod(NODE_RESTART_REASON, Duration::ZERO),
         ] {
-            assert_eq!(problem(&[leaving.clone(), pod]), "");
+            assert_eq!(problem_of_node_a(&[leaving.clone(), pod]), "");
         }
     }
 }

@@ -1,18 +1,15 @@
 //! The state of the runs that this node fetches from the upstream, and the reports that the home
-//! gets about them. `run` is one of them, `runs` starts and ends them, `events` handles their
-//! responses, `hedge` replaces slow ones, and `tail` speeds up a long one. A *hedge* is a second
-//! request for the rest of a slow run, and a *tail run* is a further request for the last pieces of
-//! a long one.
+//! gets about them. `run` has the state of one run, `runs` starts and ends runs, `events` handles
+//! their responses, `hedge` replaces slow ones, and `tail` speeds up a long one.
 //!
-//! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows. A
-//! piece is *in flight* from that permission until it is stored. The task can thus stop reading a
-//! response for a while, and bounds the pieces that wait in memory for the disk. A run is *open*
-//! until only its last few pieces remain and are in flight.
+//! A run is read on *credit*: the code that does the IO reads only the pieces that
+//! [`Action::ReadBatch`] allows. A piece is *in flight* from that permission until it is stored.
+//! The task can thus stop reading a response for a while, and bounds the pieces that wait in memory
+//! for the disk. A run is *open* until its last few pieces are in flight.
 //!
 //! A *report* is a `ReportPiece` call, which renews or releases a run's lease. The *registry* is
-//! the upstream, of whatever kind. It is *preparing* a response if it is unusually slow to begin
-//! it. A *pause* is a time in which the registry gets no request, usually because it has asked for
-//! that.
+//! the upstream, of whatever kind. In a lease `(NodeId, LeaseId)`, the node is the home that has
+//! granted it.
 
 mod events;
 mod hedge;
@@ -35,19 +32,19 @@ use crate::home::lease::{READ_AHEAD_PIECES, SOLE_DOWNLOADER_RUNS_MAX};
 use crate::retry::{ErrorClass, RetryPolicy};
 use crate::times;
 
-/// Time to first byte for a registry that has already served part of the blob. It allows for a cold
-/// object store behind two redirects. After a longer silence the run fails, and loses its lease.
-/// Until the registry has responded quickly, [`times::LONGEST_WAIT`] applies.
+/// Limit on the time to first byte, for a registry that has quickly served part of the blob. It
+/// allows for a cold object store behind two redirects. After a longer silence the run fails, and
+/// loses its lease. For other registries, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit on the batches of a run that the caller may read but has not yet passed to
-/// `handle_upstream_pieces`. Each has at least one piece.
+/// `handle_upstream_pieces`. Each batch has at least one piece.
 pub const READ_AHEAD_BATCHES_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. It is
 /// one less than a `Register` call to the home can list, because one more run may overlap with
 /// them.
-const READS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
+const PARTIAL_READ_RUNS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
 const _: () = assert!(
     SOLE_DOWNLOADER_RUNS_MAX <= RegisterRequest::RUNS_MAX,
@@ -61,15 +58,14 @@ pub(super) struct UpstreamRuns {
     last_run_id: u64,
     /// The number of runs that this node's other tasks have at the same upstream.
     pub(super) other_pulls_run_count: usize,
-    /// The limit on the runs of all these tasks together.
+    /// The limit on the runs of all of this node's tasks at that upstream.
     pub(super) upstream_runs_max: usize,
     /// What the node has learnt about this upstream from all of its pulls.
     pub(super) advice: UpstreamAdvice,
-    /// The measurements that the node has not collected yet.
+    /// Measurements of the upstream that the node has yet to collect for its `advice`.
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
     pub(super) may_replace_slow_sources: bool,
-    /// Whether a long run may get tail runs, which are further requests for its last pieces.
     may_fetch_tails: bool,
     /// Whether a tail run has failed in a way that the next one would too.
     refuses_tails: bool,
@@ -86,18 +82,18 @@ pub(super) struct UpstreamRuns {
     /// have come from the upstream or from another zone, or were stored before the pull began.
     unshared: BTreeSet<PieceIndex>,
     pub(super) policy: RetryPolicy,
-    /// When the latest failure was counted, if the upstream asked for a pause with it.
+    /// The time of the last failure that `policy` has counted, if that came with a pause.
     paused_at: Option<Instant>,
-    /// Whether the registry serves the blob only whole.
+    /// Whether the registry responds to a range request with the whole blob.
     ignores_ranges: bool,
     /// Whether a lease for the whole blob is being requested, or is about to be.
     pub(super) wants_whole_lease: bool,
     /// Whether the registry has begun its latest response quickly: within half of
     /// `FIRST_BYTE_TIMEOUT`, or without the run counting as preparing.
-    is_prompt: bool,
+    has_responded_quickly: bool,
     /// When the home last reported that the registry is working on another member's request.
     preparing_elsewhere_at: Option<Instant>,
-    /// Leases that ended early and must be released, with any backoff that the registry asked for.
+    /// Leases that ended early and must be released, with any pause that the registry asked for.
     releases: VecDeque<PendingRelease>,
 }
 
@@ -111,7 +107,6 @@ struct PendingRelease {
 }
 
 impl UpstreamRuns {
-    /// Starts a run.
     pub(super) fn start(
         &mut self,
         lease: Option<(NodeId, LeaseId)>,
@@ -180,14 +175,14 @@ impl UpstreamRuns {
         Some(PieceRange::gather(pieces.iter().copied()))
     }
 
-    /// Starts a single response for the whole blob, which has `pieces` pieces. If there is a home,
-    /// [`Self::move_to_new_leases`] adds the lease.
-    pub(super) fn start_whole(&mut self, pieces: u32, now: Instant) -> Vec<Action> {
+    /// Starts a single run for the whole blob. If there is a home, [`Self::move_to_new_leases`]
+    /// adds the lease.
+    pub(super) fn start_whole(&mut self, piece_count: u32, now: Instant) -> Vec<Action> {
         let actions = self.start(
             None,
             PieceRange {
                 first: PieceIndex(0),
-                count: pieces,
+                count: piece_count,
             },
             now,
         );
@@ -211,7 +206,7 @@ impl UpstreamRuns {
     /// times out after `FIRST_BYTE_TIMEOUT`.
     pub(super) fn record_preparing(&mut self, run: RunId, now: Instant) {
         if let Some(state) = self.runs.get_mut(&run)
-            && !self.is_prompt
+            && !self.has_responded_quickly
         {
             state.response = ResponseState::Preparing;
             state.last_active = now;
@@ -221,10 +216,10 @@ impl UpstreamRuns {
     /// Whether a registry is still preparing a response, for this node or another. The home's
     /// report about another node counts for `times::TIMEOUT`.
     pub(super) fn is_preparing_for_any_member(&self, now: Instant) -> bool {
-        let elsewhere = self
+        let is_preparing_elsewhere = self
             .preparing_elsewhere_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::TIMEOUT);
-        elsewhere || self.runs.values().any(Run::is_preparing)
+        is_preparing_elsewhere || self.runs.values().any(Run::is_preparing)
     }
 
     /// Whether bytes of a response are arriving.
@@ -250,29 +245,29 @@ impl UpstreamRuns {
         self.queue_release(lease, None);
     }
 
-    /// Ends runs with no wanted pieces left, once their pieces in flight have arrived.
+    /// Ends runs with no wanted pieces left, once their pieces in flight have arrived. `unwanted`
+    /// is `None` if the pull wants the whole blob.
     fn end_unwanted(&mut self, unwanted: Option<&Bitmap>) -> Vec<Action> {
-        let is_over = |run: &Run| {
+        let is_unwanted = |run: &Run| {
             run.credited_piece_count == 0
                 && run.next_piece < run.pieces.end()
                 && !run.is_wanted(unwanted)
         };
-        let over: Vec<RunId> = self
+        let unwanted_runs: Vec<RunId> = self
             .runs
             .iter()
-            .filter(|(_, run)| is_over(run))
+            .filter(|(_, run)| is_unwanted(run))
             .map(|(id, _)| *id)
             .collect();
-        for run in &over {
+        for run in &unwanted_runs {
             self.abandon(*run);
         }
-        over.into_iter()
+        unwanted_runs.into_iter()
             .map(|run| Action::StopRun { run })
             .collect()
     }
 
-    /// Creates the state for a task that already holds `held`.
-    pub(super) fn new(held: &Bitmap, now: Instant) -> Self {
+    pub(super) fn new(stored_pieces: &Bitmap, now: Instant) -> Self {
         Self {
             runs: BTreeMap::new(),
             last_run_id: 0,
@@ -286,12 +281,12 @@ impl UpstreamRuns {
             usual_pieces_per_timeout: None,
             partial_read_reader_count: 0,
             awaiting_upload: BTreeMap::new(),
-            unshared: held.iter().collect(),
-            policy: RetryPolicy::new(held.count(), now),
+            unshared: stored_pieces.iter().collect(),
+            policy: RetryPolicy::new(stored_pieces.count(), now),
             paused_at: None,
             ignores_ranges: false,
             wants_whole_lease: false,
-            is_prompt: false,
+            has_responded_quickly: false,
             preparing_elsewhere_at: None,
             releases: VecDeque::new(),
         }
@@ -332,7 +327,7 @@ impl UpstreamRuns {
         if let Some(state) = self.runs.get_mut(&run) {
             if state.response != ResponseState::Streaming {
                 let delay = now.saturating_duration_since(state.started_at);
-                self.is_prompt = !state.is_preparing() || delay < FIRST_BYTE_TIMEOUT / 2;
+                self.has_responded_quickly = !state.is_preparing() || delay < FIRST_BYTE_TIMEOUT / 2;
                 state.measured_since = now;
             }
             state.response = ResponseState::Streaming;
@@ -340,12 +335,13 @@ impl UpstreamRuns {
         }
     }
 
-    /// Ends a failed run. `is_replaced` means that the next run uses another client's credentials.
+    /// Ends a failed run. With `has_other_credentials`, the next run uses another client's
+    /// credentials.
     pub(super) fn record_failure(
         &mut self,
         run: RunId,
         error_class: ErrorClass,
-        is_replaced: bool,
+        has_other_credentials: bool,
         now: Instant,
     ) {
         let Some(state) = self.runs.remove(&run) else {
@@ -360,7 +356,7 @@ impl UpstreamRuns {
             self.sample.record_failure(error_class);
             return;
         }
-        if error_class == ErrorClass::IgnoresRanges && !is_replaced {
+        if error_class == ErrorClass::IgnoresRanges && !has_other_credentials {
             // The run's lease is not released here. It ends when this node asks the home for a
             // lease for the whole blob.
             self.ignores_ranges = true;
@@ -369,7 +365,7 @@ impl UpstreamRuns {
         self.sample.record_failure(error_class);
         // A pause applies to the credentials that received it, so it does not delay another
         // client's.
-        let pause = if is_replaced {
+        let pause = if has_other_credentials {
             None
         } else {
             error_class.pause()
@@ -380,29 +376,29 @@ impl UpstreamRuns {
         );
         match pause {
             // Many runs may be told to pause at once, which counts as one failure. This run began
-            // before that failure was counted.
+            // before that one failure was counted.
             Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
-                // `mark_failing_if_long_pause` marks the upstream as failing if the pause would use
-                // up the time in which a client can still be given the upstream's own status.
+                // A long pause would use up the time in which a client can still be given the
+                // upstream's own status.
                 self.policy.mark_failing_if_long_pause(pause, now);
                 self.policy.defer_requests_until(now + pause);
             }
             _ => {
                 self.paused_at = pause.map(|_| now);
-                self.policy.record_failure(error_class, is_replaced, now);
+                self.policy.record_failure(error_class, has_other_credentials, now);
             }
         }
     }
 
-    /// Applies a registry backoff reported by the home, capped at [`times::STALE`]. The home is
-    /// asked again within that time, and can then repeat a longer one.
+    /// Applies a pause that the home has reported, capped at [`times::STALE`]. The home is asked
+    /// again within that time, and can then report the rest of a longer pause.
     pub(super) fn apply_pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
             self.policy
                 .defer_requests_until(now + pause.left.min(times::STALE));
             // A member whose registry is preparing a response reports a short pause to the home
             // again and again (see `take_due_report`). Any pause of up to `GONE` is taken for such
-            // a report. The wait must not count as a stall of this pull.
+            // a report. Waiting for that response must not count as a stall of this pull.
             if pause.left <= times::GONE {
                 self.preparing_elsewhere_at = Some(now);
             }
@@ -432,15 +428,15 @@ impl UpstreamRuns {
         let mut stopped = Vec::new();
         self.runs.retain(|id, run| {
             // A finished run needs no `StopRun`.
-            let finished = run.next_piece >= run.pieces.end();
+            let is_finished = run.next_piece >= run.pieces.end();
             let is_within_run = |lease: &&Lease| {
                 run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
             };
             let is_usable = |lease: &&Lease| {
-                !run.is_hedge_or_tail() && (finished || run.next_piece < lease.pieces.end())
+                !run.is_hedge_or_tail() && (is_finished || run.next_piece < lease.pieces.end())
             };
             let Some(lease) = leases.iter().find(is_within_run).filter(is_usable) else {
-                if !finished {
+                if !is_finished {
                     tracing::debug!(%home, run = ?id, "run not leased by the new home");
                     stopped.push(Action::StopRun { run: *id });
                 }
@@ -487,29 +483,29 @@ impl UpstreamRuns {
     }
 
     /// Whether another run may start. The next one may start while the last pieces of the previous
-    /// one are in flight, which avoids a gap, unless the upstream's rate limits have reduced this
-    /// node to one run at a time.
+    /// one are in flight, which avoids a gap, unless the upstream's rate limits have restricted
+    /// this node to one run at a time.
     pub(super) fn can_start_regular_run(&self, now: Instant) -> bool {
-        let runs = if self.advice.is_limited_to_one_run {
+        let run_count = if self.advice.is_limited_to_one_run {
             self.outstanding_ranges().len()
         } else {
             self.open_count()
         };
-        self.may_start_any_run(now) && runs < self.concurrent_runs_max()
+        self.may_start_any_run(now) && run_count < self.concurrent_runs_max()
     }
 
     /// The number of runs that may be read concurrently. `SOLE_DOWNLOADER_RUNS_MAX` is the most
-    /// that a home allows, which it does for a task's only downloader.
+    /// that a home allows, and only to a task's sole downloader.
     pub(super) fn concurrent_runs_max(&self) -> usize {
         let runs = self.upstream_runs_max.min(SOLE_DOWNLOADER_RUNS_MAX);
-        runs.max(self.partial_read_reader_count.min(READS_MAX))
+        runs.max(self.partial_read_reader_count.min(PARTIAL_READ_RUNS_MAX))
     }
 
-    /// Whether no fetched piece has waited for `within` or longer for a neighbour to take it.
-    pub(super) fn are_pieces_taken_within(&self, within: Duration, now: Instant) -> bool {
+    /// Whether each fetched piece that no neighbour has taken has waited less than `wait_max`.
+    pub(super) fn are_pieces_taken_within(&self, wait_max: Duration, now: Instant) -> bool {
         self.awaiting_upload
             .values()
-            .all(|since| now.saturating_duration_since(*since) < within)
+            .all(|since| now.saturating_duration_since(*since) < wait_max)
     }
 
     /// The number of open runs (see `Run::counts_towards_limit`). Scattered runs do not count.
@@ -541,9 +537,9 @@ impl UpstreamRuns {
         !self.awaiting_upload.is_empty()
     }
 
-    /// Whether any current run started after `then`.
-    pub(super) fn has_run_started_since(&self, then: Instant) -> bool {
-        self.runs.values().any(|run| run.started_at > then)
+    /// Whether any current run started after `since`.
+    pub(super) fn has_run_started_since(&self, since: Instant) -> bool {
+        self.runs.values().any(|run| run.started_at > since)
     }
 
     /// Whether the task has no run. A finished run counts until it has been reported.
@@ -573,15 +569,15 @@ impl UpstreamRuns {
         self.policy.may_request(now) && self.runs.len() < runs_max
     }
 
-    /// Applies the state of a lease that a home has returned. A run may have a new lease by now,
+    /// Applies the state that a home has reported for a lease. A run may have a new lease by now,
     /// from a home that this node left and returned to. The state of the old lease does not affect
     /// that run.
     pub(super) fn apply_lease_state(
         &mut self,
         lease: (NodeId, LeaseId),
-        state: LeaseState,
+        lease_state: LeaseState,
     ) -> Option<Action> {
-        if state != LeaseState::Over {
+        if lease_state != LeaseState::Over {
             return None;
         }
         let mut runs = self.runs.iter();
@@ -592,11 +588,11 @@ impl UpstreamRuns {
             return None;
         }
         // A run whose last piece has arrived needs no `StopRun`.
-        let unfinished = self
+        let is_unfinished = self
             .runs
             .remove(&run)
             .is_some_and(|run| run.next_piece < run.pieces.end());
-        if !unfinished {
+        if !is_unfinished {
             return None;
         }
         let (home, _) = lease;
@@ -608,7 +604,7 @@ impl UpstreamRuns {
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
             // The release reports the run's latest pieces. Any other lease ends by itself, once the
-            // home learns that all its pieces are held.
+            // home learns that all its pieces are stored.
             self.queue_release(state.lease.filter(|_| state.has_unreported_pieces), None);
             if state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
                 actions.push_back(Action::StopRun { run });
@@ -629,7 +625,7 @@ impl UpstreamRuns {
     /// Returns the next report for `home`: new pieces, a renewal or a release.
     pub(super) fn take_due_report(&mut self, home: NodeId, now: Instant) -> Option<RunReport> {
         // A former home's leases need not be released.
-        self.releases.retain(|owed| owed.home == home);
+        self.releases.retain(|release| release.home == home);
         if let Some(PendingRelease {
             lease,
             paused_until,
@@ -653,18 +649,18 @@ impl UpstreamRuns {
         }
         let is_due = |run: &&mut Run| {
             let needs_renewal = now >= run.reported_at + times::SIGN_OF_LIFE;
-            run.lease.is_some_and(|(to, _)| to == home)
+            run.lease.is_some_and(|(lease_home, _)| lease_home == home)
                 && (run.has_unreported_pieces || needs_renewal)
         };
         // A report renews one lease, and takes a round trip. The run that was reported longest ago
         // goes first, so that no lease expires.
         let due = self.runs.values_mut().filter(is_due);
         let run = due.min_by_key(|run| run.reported_at)?;
-        let is_alive = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
+        let is_active = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
             || run.response != ResponseState::Streaming;
         // If the response has stalled, the report does not renew the lease, which then expires. The
         // report is still sent, to show the home that this node is alive.
-        let renewed = run.lease.filter(|_| run.has_unreported_pieces || is_alive);
+        let renewed = run.lease.filter(|_| run.has_unreported_pieces || is_active);
         run.has_unreported_pieces = false;
         run.reported_at = now;
         // While the registry prepares this response, each report asks other members to send it no
@@ -681,12 +677,12 @@ impl UpstreamRuns {
     }
 
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> {
-        // Both deadlines are fixed instants. One relative to `now` would never expire while events
-        // keep arriving.
+        // A run's renewal and its timeout are fixed instants. A deadline relative to `now` would
+        // never expire while events keep arriving.
         let runs = self.runs.values().flat_map(|run| {
-            let renew = run.lease.map(|_| run.reported_at + times::SIGN_OF_LIFE);
+            let renewal_at = run.lease.map(|_| run.reported_at + times::SIGN_OF_LIFE);
             [
-                renew,
+                renewal_at,
                 (run.credited_piece_count > 0).then(|| run.last_active + run.silence_timeout()),
             ]
         });
@@ -709,7 +705,7 @@ pub(super) struct RunReport {
     /// Whether the report gives the lease back.
     pub(super) release: bool,
     /// How long other members should send the registry no request. The registry has asked for a
-    /// backoff, or is still preparing this run's response.
+    /// pause, or is still preparing this run's response.
     pub(super) pause: Option<Pause>,
 }
 
@@ -744,9 +740,10 @@ mod tests {
             upstream.start(None, crate::batch::single(PieceIndex(piece)), now);
         }
         let later = now + times::PULSE;
+        let has_other_credentials = false;
         for run in 5..=16 {
             let refusal = ErrorClass::Overloaded(times::BACKOFF);
-            upstream.record_failure(RunId(run), refusal, false, later);
+            upstream.record_failure(RunId(run), refusal, has_other_credentials, later);
         }
         assert_eq!(upstream.policy.retry_at(), Some(later + times::BACKOFF));
         assert!(!upstream.policy.is_failing());
@@ -764,8 +761,8 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_that_was_slow_may_be_slow_again() {
-        for (delay, preparing) in [(times::BACKOFF, 0), (FIRST_BYTE_TIMEOUT * 2, 1)] {
+    fn a_second_run_counts_as_preparing_only_if_the_first_response_was_slow() {
+        for (delay, preparing_count) in [(times::BACKOFF, 0), (FIRST_BYTE_TIMEOUT * 2, 1)] {
             let now = Instant::now();
             let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
             for run in [RunId(1), RunId(2)] {
@@ -773,21 +770,21 @@ mod tests {
                 upstream.record_preparing(run, now);
                 upstream.record_progress(RunId(1), now + delay);
             }
-            assert_eq!(upstream.preparing_count(), preparing, "{delay:?}");
+            assert_eq!(upstream.preparing_count(), preparing_count, "{delay:?}");
         }
     }
 
     #[test]
-    fn nothing_new_is_fetched_while_a_piece_waits_for_a_neighbour() {
+    fn a_fetched_piece_is_overdue_until_a_neighbour_takes_it() {
         let now = Instant::now();
         let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
         upstream.record_piece(RunId(1), PieceIndex(1), now);
-        let within = Duration::from_millis(100);
+        let wait_max = Duration::from_millis(100);
         assert!(
-            upstream.are_pieces_taken_within(within, now)
-                && !upstream.are_pieces_taken_within(within, now + within)
+            upstream.are_pieces_taken_within(wait_max, now)
+                && !upstream.are_pieces_taken_within(wait_max, now + wait_max)
         );
         upstream.record_upload(PieceIndex(1));
-        assert!(upstream.are_pieces_taken_within(within, now + within));
+        assert!(upstream.are_pieces_taken_within(wait_max, now + wait_max));
     }
 }

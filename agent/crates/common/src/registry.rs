@@ -3,7 +3,7 @@
 //! A path counts as a blob or a manifest only if it has the exact form of the OCI distribution
 //! specification. The agent and the registry could disagree about escapes, empty segments and dot
 //! segments. So the agent forwards a path that has any of these unchanged, and the registry
-//! interprets it (S28).
+//! interprets it (security rule S28).
 
 use darter_tracker::{Digest, TaskId};
 use http::Uri;
@@ -13,7 +13,7 @@ use crate::url::redact;
 /// The root of the API.
 pub const API_ROOT_PATH: &str = "/v2";
 const API_FOLDER: &str = "/v2/";
-const UPLOADS: &str = "uploads";
+const UPLOADS_SEGMENT: &str = "uploads";
 
 /// Longest repository name, as the specification advises clients to assume.
 const NAME_BYTES_MAX: usize = 255;
@@ -24,7 +24,8 @@ const TAG_BYTES_MAX: usize = 128;
 /// A path in a registry's API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegistryPath {
-    /// The path before `/v2/`. Repository managers serve several registries on one host.
+    /// The path before `/v2/`, which is usually empty. Repository managers, such as Artifactory,
+    /// use it to serve several registries on one host.
     pub prefix: String,
     /// The repository's name. It is empty if `resource` is `Root`, `Listing` or `Other`.
     pub name: String,
@@ -56,23 +57,23 @@ pub enum Resource {
 impl RegistryPath {
     /// Parses a path, or returns `None` if it is not in a registry's API.
     ///
-    /// Other servers also have `/v2/` inside their paths. So after a prefix, only `/v2/` alone, a
-    /// blob or a manifest counts as evidence of a registry.
+    /// Other servers also have `/v2/` inside their paths. So a path with a prefix counts as a
+    /// registry's only if it ends at `/v2/`, or names a blob or a manifest.
     #[must_use]
     pub fn parse(path: &str) -> Option<Self> {
         // If the path has no `/v2/`, `rest` is the placeholder `?`, which matches no kind of
         // resource. An empty `rest` would mean the root.
         let (prefix, rest) = path.split_once(API_FOLDER).unwrap_or((path, "?"));
-        // `blobs` may also be a component of a repository's name, so only the last but one segment
-        // marks a blob.
+        // `blobs` may also be a component of a repository's name, so it marks a blob only as the
+        // second-to-last segment.
         let blob = rest.rsplit_once("/blobs/");
         let blob = blob.filter(|(_, digest)| !digest.contains('/'));
         let (name, resource) = match (blob, rest.rsplit_once("/manifests/")) {
             _ if rest.is_empty() => ("", Resource::Root),
-            (Some((name, digest)), _) if is_name(name) && !digest.starts_with(UPLOADS) => {
+            (Some((name, digest)), _) if is_repository_name(name) && !digest.starts_with(UPLOADS_SEGMENT) => {
                 (name, parse_blob(digest))
             }
-            (_, Some((name, reference))) if is_name(name) => (name, parse_manifest(reference)),
+            (_, Some((name, reference))) if is_repository_name(name) => (name, parse_manifest(reference)),
             _ if is_listing(rest) => parse_referrers(rest).unwrap_or(("", Resource::Listing)),
             _ => ("", Resource::Other),
         };
@@ -84,9 +85,9 @@ impl RegistryPath {
                 | Resource::MalformedDigest
         );
         let prefix = if path == API_ROOT_PATH { "" } else { prefix };
-        let is_at_root = prefix.is_empty() && !path.is_empty();
-        let is_below_prefix = proves_registry && is_path_prefix(prefix);
-        if !is_at_root && !is_below_prefix {
+        let has_no_prefix = prefix.is_empty() && !path.is_empty();
+        let is_registry_below_prefix = proves_registry && is_valid_prefix(prefix);
+        if !has_no_prefix && !is_registry_below_prefix {
             return None;
         }
         let name = if resource == Resource::Other {
@@ -111,13 +112,13 @@ impl RegistryPath {
         }
     }
 
-    /// Returns the repository's name with its `host`, for display. A token in the prefix is
-    /// redacted. The form is `<host>/` and then [`Self::prefixed_repository`], so a prefix, which
-    /// begins with a slash itself, follows two slashes.
+    /// Returns the repository's name with its `host`, for display. A secret in the prefix, such as
+    /// an access token, is redacted. The form is `<host>/` and then [`Self::prefixed_repository`],
+    /// so a prefix, which begins with a slash itself, follows two slashes.
     #[must_use]
     pub fn display_repository(&self, host: &str) -> String {
-        let root = redact(format_args!("{host}{}", self.prefix));
-        match root.split_once('/') {
+        let host_and_prefix = redact(format_args!("{host}{}", self.prefix));
+        match host_and_prefix.split_once('/') {
             Some((_, prefix)) => format!("{host}//{prefix}{API_FOLDER}{}", self.name),
             None => format!("{host}/{}", self.name),
         }
@@ -138,8 +139,7 @@ impl RegistryPath {
         self.is_manifest() || matches!(self.resource, Resource::Blob(_))
     }
 
-    /// Returns the path as text, or `None` for the kinds of resource whose path this type does not
-    /// store.
+    /// Returns the path as text, or `None` if `resource` does not say enough to rebuild the path.
     #[must_use]
     pub fn to_text(&self) -> Option<String> {
         let root = format!("{}{API_FOLDER}", self.prefix);
@@ -165,7 +165,7 @@ pub fn sibling_url(url: &Uri, resource: Resource) -> Option<Uri> {
 }
 
 /// Returns whether `prefix` is an absolute path without escapes, empty segments or dot segments.
-fn is_path_prefix(prefix: &str) -> bool {
+fn is_valid_prefix(prefix: &str) -> bool {
     let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
     let is_segment =
@@ -184,14 +184,14 @@ fn is_listing(rest: &str) -> bool {
         [Some("_catalog"), None, _]
             | [Some("list"), Some("tags"), _]
             | [_, Some("referrers"), _]
-            | [Some(UPLOADS), Some("blobs"), _]
-            | [_, Some(UPLOADS), Some("blobs")]
+            | [Some(UPLOADS_SEGMENT), Some("blobs"), _]
+            | [_, Some(UPLOADS_SEGMENT), Some("blobs")]
     )
 }
 
 fn parse_referrers(rest: &str) -> Option<(&str, Resource)> {
     let (name, digest) = rest.rsplit_once("/referrers/")?;
-    is_name(name).then_some((name, Resource::Referrers(digest.parse().ok()?)))
+    is_repository_name(name).then_some((name, Resource::Referrers(digest.parse().ok()?)))
 }
 
 /// Classifies the text after `/blobs/`.
@@ -217,8 +217,9 @@ fn parse_manifest(reference: &str) -> Resource {
     }
 }
 
-/// Returns whether a digest names content. The IDs of other tasks, such as those of files, have the
-/// same form as digests. Clients must not be able to request those tasks as blobs.
+/// Returns whether a digest is a hash of content. The IDs of some tasks, such as those of files,
+/// are not, but have the same form as digests. Clients must not be able to request those tasks as
+/// blobs.
 #[must_use]
 pub fn is_content_digest(digest: &Digest) -> bool {
     TaskId::blob(*digest).content() == Some(*digest)
@@ -230,31 +231,31 @@ fn is_unsupported_digest(text: &str) -> bool {
     let Some((algorithm, encoded)) = text.split_once(':') else {
         return false;
     };
-    let component = |part: &str| {
+    let is_algorithm_component = |part: &str| {
         !part.is_empty()
             && part
                 .bytes()
                 .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
     };
-    let known = algorithm == "sha256" || algorithm == "sha512";
+    let is_supported = algorithm == "sha256" || algorithm == "sha512";
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'=' | b'_' | b'-');
-    !known
-        && algorithm.split(['+', '.', '_', '-']).all(component)
+    !is_supported
+        && algorithm.split(['+', '.', '_', '-']).all(is_algorithm_component)
         && !encoded.is_empty()
         && encoded.bytes().all(is_allowed)
 }
 
 /// Returns whether a repository's name follows the specification's grammar. Its components are
-/// separated by single slashes. Each has lower-case letters and digits, joined by `.`, `_`, `__` or
-/// any number of `-`.
-fn is_name(name: &str) -> bool {
-    name.len() <= NAME_BYTES_MAX && name.split('/').all(is_component)
+/// separated by single slashes. Each component has lower-case letters and digits, joined by `.`,
+/// `_`, `__` or any number of `-`.
+fn is_repository_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX && name.split('/').all(is_name_component)
 }
 
-fn is_component(component: &str) -> bool {
-    let alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let has_valid_ends = component.bytes().next().is_some_and(alphanumeric)
-        && component.bytes().last().is_some_and(alphanumeric);
+fn is_name_component(component: &str) -> bool {
+    let is_lowercase_or_digit = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let has_valid_ends = component.bytes().next().is_some_and(is_lowercase_or_digit)
+        && component.bytes().last().is_some_and(is_lowercase_or_digit);
     let separators = component.split(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
     has_valid_ends
         && separators
@@ -264,12 +265,12 @@ fn is_component(component: &str) -> bool {
 
 /// Returns whether a reference follows the specification's grammar for tags.
 fn is_tag(reference: &str) -> bool {
-    let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    let is_word_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     reference.len() <= TAG_BYTES_MAX
-        && reference.bytes().next().is_some_and(word)
+        && reference.bytes().next().is_some_and(is_word_byte)
         && reference
             .bytes()
-            .all(|byte| word(byte) || matches!(byte, b'.' | b'-'))
+            .all(|byte| is_word_byte(byte) || matches!(byte, b'.' | b'-'))
 }
 
 #[cfg(test)]
@@ -281,8 +282,8 @@ mod tests {
         RegistryPath::parse(path).map_or(Resource::Other, |parsed| parsed.resource)
     }
 
-    /// Returns the repository of a blob.
-    fn repository(path: &str) -> Option<String> {
+    /// Returns the repository in `path`, if the path names a blob.
+    fn blob_repository(path: &str) -> Option<String> {
         let path = RegistryPath::parse(path)?;
         matches!(path.resource, Resource::Blob(_)).then(|| path.prefixed_repository())
     }
@@ -322,10 +323,10 @@ mod tests {
             "blobs/blobs",
         ] {
             let path = format!("/v2/{name}/blobs/{good}");
-            assert!(repository(&path).as_deref() == Some(name), "{path}");
+            assert!(blob_repository(&path).as_deref() == Some(name), "{path}");
             let path = format!("/api/docker/hub{path}");
-            let below = format!("/api/docker/hub/v2/{name}");
-            assert!(repository(&path) == Some(below), "{path}");
+            let prefixed_name = format!("/api/docker/hub/v2/{name}");
+            assert!(blob_repository(&path) == Some(prefixed_name), "{path}");
         }
         for path in [
             format!("/v2//blobs/{good}"),
@@ -357,7 +358,7 @@ mod tests {
         ] {
             assert_eq!(resource(&path), Resource::Other, "{path}");
         }
-        let file = TaskId::file([7; 32]).digest().to_string();
+        let file_task_id = TaskId::file([7; 32]).digest().to_string();
         for text in [
             "",
             "x",
@@ -366,7 +367,7 @@ mod tests {
             &format!("SHA256:{hex}"),
             "sha256:..",
             "a:b:c",
-            &file,
+            &file_task_id,
         ] {
             assert_eq!(
                 resource(&format!("/v2/a/blobs/{text}")),
@@ -396,10 +397,11 @@ mod tests {
     }
 
     proptest! {
-        /// A path is odd if it has an escape, an empty segment or a dot segment.
         #[test]
-        fn nothing_odd_is_ever_a_blob(path in "/v2/[a-z/.%_-]{0,12}/blobs/sha256:[a-f0-9]{64}") {
-            if let Some(name) = repository(&path) {
+        fn no_blob_has_an_escape_or_an_empty_or_dot_segment(
+            path in "/v2/[a-z/.%_-]{0,12}/blobs/sha256:[a-f0-9]{64}"
+        ) {
+            if let Some(name) = blob_repository(&path) {
                 prop_assert!(!name.contains("//") && !name.contains("..") && !name.contains('%'));
                 prop_assert!(!name.starts_with('/') && !name.ends_with('/'));
             }

@@ -1,7 +1,9 @@
 //! A client for containerd's gRPC API. This file has the read-only calls that list its images.
-//! `client` has the calls that unpack layers.
+//! `client` has the calls that unpack layers, and `version` the one that asks for containerd's
+//! version. `cri` has the calls of Kubernetes' container runtime interface. `grpc` sends the calls,
+//! and `types` has the messages that several services share.
 //!
-//! The messages have the fields of `containerd.services.namespaces.v1` and
+//! The messages in this file have only those fields of `containerd.services.namespaces.v1` and
 //! `containerd.services.images.v1` that are needed here.
 
 mod client;
@@ -23,7 +25,7 @@ pub use self::version::containerd_version;
 use crate::image::{ImageContent, ImageName};
 use crate::manifest;
 
-/// containerd's record of an image name.
+/// containerd's record of one image name in one of its namespaces.
 #[derive(Debug)]
 pub(crate) struct RuntimeImage {
     pub(crate) namespace: String,
@@ -34,27 +36,29 @@ pub(crate) struct RuntimeImage {
     pub(crate) updated_at: SystemTime,
 }
 
-/// Lists the images of all namespaces. Kubernetes uses `k8s.io`, and Docker uses `moby`.
+/// Lists the images of all of containerd's namespaces. Kubernetes uses `k8s.io`, and Docker uses
+/// `moby`.
 pub(crate) async fn images(socket: &Path) -> io::Result<Vec<RuntimeImage>> {
-    let mut channel = Channel::connect(socket, "default").await?;
+    let initial_namespace = "default";
+    let mut channel = Channel::connect(socket, initial_namespace).await?;
     let method = "containerd.services.namespaces.v1.Namespaces/List";
     let namespaces: NamespaceList = channel.call(method, ()).await?;
-    let mut records = Vec::new();
+    let mut runtime_images = Vec::new();
     for namespace in namespaces.namespaces {
         channel.namespace.clone_from(&namespace.name);
         let method = "containerd.services.images.v1.Images/List";
         let listed: ImageList = channel.call(method, ()).await?;
         let images = listed.images.into_iter();
-        records.extend(images.filter_map(|image| record(&namespace.name, image)));
+        runtime_images.extend(images.filter_map(|image| to_runtime_image(&namespace.name, image)));
     }
-    Ok(records)
+    Ok(runtime_images)
 }
 
-/// Converts a message, skipping names that no client can pull, such as the bare image ID that
-/// Kubernetes adds, and manifests of unsupported types.
-fn record(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
+/// Converts a message. Returns `None` for a manifest of an unsupported type, and for a name that no
+/// client can pull, such as the bare image ID that Kubernetes adds as a name.
+fn to_runtime_image(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
     let target = image.target?;
-    let manifest = Some(manifest::type_from_media_type(&target.media_type)?);
+    let manifest_type = Some(manifest::type_from_media_type(&target.media_type)?);
     Some(RuntimeImage {
         namespace: namespace.to_owned(),
         name: image.name.parse().ok()?,
@@ -63,7 +67,7 @@ fn record(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
         root: ImageContent {
             digest: target.digest.parse().ok()?,
             length: target.size,
-            manifest_type: manifest,
+            manifest_type,
         },
     })
 }

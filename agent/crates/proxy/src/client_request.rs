@@ -28,7 +28,8 @@ use crate::outcome::Refusal;
 use crate::range::{self, RangeRequest, RangeSpec};
 use crate::realm::RealmTarget;
 
-/// Headers that make a request conditional. Only the upstream knows all its validators.
+/// Headers that make a request conditional. Only the upstream knows all the validators that they
+/// may refer to.
 pub(crate) const CONDITIONAL_HEADERS: [HeaderName; 5] = [
     IF_MATCH,
     IF_NONE_MATCH,
@@ -48,15 +49,15 @@ pub(crate) struct ClientRequest {
     /// The body, if the request has one. The inner value is `None` once the body has been taken.
     pub(crate) body: Option<Arc<Mutex<Option<UpstreamRequestBody>>>>,
     pub(crate) item: Item,
-    /// The URL as the client wrote it.
+    /// The URL as the client wrote it. `url()` is the one that goes to the upstream.
     pub(crate) requested_url: Uri,
     /// The server that the client has named.
     pub(crate) named_server: Server,
     /// The server that the agent contacts. It differs from `named_server` if a pull-through cache
     /// (`via`) or one of the operator's rules applies.
     pub(crate) contacted_server: Server,
-    /// Whether the contacted server is in the configuration. Only then does its claim to have a
-    /// digest give access to the cluster's copy of that blob.
+    /// Whether the contacted server is in the configuration. Only then is the server's claim to
+    /// have a blob enough for its clients to get the cluster's copy of that blob.
     pub(crate) is_upstream_trusted: bool,
     /// Whether the request's path lies below an endpoint's prefix.
     pub(crate) is_at_endpoint: bool,
@@ -72,12 +73,12 @@ pub(crate) struct ClientRequest {
     /// disk than have the blob streamed without being stored.
     pub(crate) waits_for_slow_disk: bool,
     pub(crate) notes: Arc<RequestNotes>,
-    /// The setting that keeps the item out of the swarm, if any.
+    /// The reason, if the configuration makes the item bypass the swarm.
     pub(crate) configured_bypass: Option<MissReason>,
     pub(crate) hints: FileHints,
     /// Maps the upstream's URLs to the agent's. `None` if the client uses the upstream's own URLs.
     pub(crate) link_map: Option<LinkMap>,
-    /// The value of `when_registry_down` for the upstream.
+    /// The value of the setting `when_registry_down` for the upstream.
     pub(crate) outage_policy: WhenRegistryDown,
     /// The scheme and host at which the client can reach the agent's own token service (`realm`),
     /// if it can.
@@ -87,7 +88,8 @@ pub(crate) struct ClientRequest {
     pub(crate) node_identity: Option<NodeIdentity>,
 }
 
-/// What the steps of one request tell each other.
+/// What the steps of one request tell each other. An *attempt* is one try at the upstream, of which
+/// a request that fails over has several.
 #[derive(Default)]
 pub(crate) struct RequestNotes {
     /// Whether `when_registry_down` has denied the client a stale response.
@@ -106,10 +108,11 @@ pub(crate) struct RequestNotes {
     /// Whether the cluster has been asked for the manifest after such an error, and no node had it.
     /// The request then does not wait for the manifest again.
     pub(crate) cluster_lacks_manifest: AtomicBool,
-    /// The body of a request for a token, which each attempt sends.
+    /// The form in the body of a client's request for a token. It is saved here so that each
+    /// attempt can send it.
     pub(crate) token_form: OnceLock<Bytes>,
-    /// The request with a new password, if the registry has refused an old one of the node
-    /// identity.
+    /// The same request with the node identity's new password, if the registry has refused the
+    /// previous password.
     pub(crate) request_with_new_password: OnceLock<UpstreamRequest>,
 }
 
@@ -172,8 +175,8 @@ impl ClientRequest {
         !self.has_any_header(&[RANGE]) && !self.has_any_header(&CONDITIONAL_HEADERS)
     }
 
-    /// Returns whether the client accepts only a response that its upstream has just confirmed.
-    /// It asks for that with `no-cache`, `no-store` or `max-age=0`.
+    /// Returns whether the client accepts only a response that the upstream has just confirmed. A
+    /// client asks for that with `no-cache`, `no-store` or `max-age=0`.
     pub(crate) fn needs_revalidation(&self) -> bool {
         self.cache_control.needs_revalidation
     }
@@ -186,7 +189,7 @@ impl ClientRequest {
     /// Returns the properties of the request that affect how the swarm serves it.
     pub(crate) fn intent(&self) -> Intent {
         let range = range::requested(self.headers());
-        // Some clients send `no-cache` with every download. From them, it is ignored unless the
+        // Some clients send `no-cache` with every download. Their `no-cache` is ignored unless the
         // request has a range.
         let ignores_no_cache =
             self.quirks.has(Quirk::AlwaysSendsNoCache) && range == RangeRequest::Whole;
@@ -195,7 +198,8 @@ impl ClientRequest {
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::NeverMixesFileVersions),
             resumes_with_closed_range: self.quirks.has(Quirk::ResumesWithClosedRange),
-            // If set, the client gets the upstream's bytes, unless a digest verifies the cluster's.
+            // With `no-cache`, the client gets the upstream's bytes, unless a digest verifies the
+            // cluster's copy.
             has_sent_no_cache: self.cache_control.no_cache && !ignores_no_cache,
             waits_for_slow_disk: self.waits_for_slow_disk,
         }
@@ -203,8 +207,9 @@ impl ClientRequest {
 
     /// Returns whether the client uses the agent as a mirror of a registry.
     pub(crate) fn is_mirrored(&self) -> bool {
-        // The request that the agent sends to a pull-through cache for a client of the HTTP proxy
-        // has `link_map` too, but is anonymized.
+        // A `link_map` shows that the client uses the agent's URLs, as a mirror's client does. The
+        // exception is a request to a pull-through cache for a client of the HTTP proxy, which has
+        // a `link_map` too, but is anonymized.
         self.registry_resource().is_some() && self.link_map.is_some() && !self.is_anonymized()
     }
 
@@ -225,14 +230,15 @@ impl ClientRequest {
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
     pub(crate) fn is_anonymized(&self) -> bool {
-        // `Anonymous` is like `Withheld`, but lets the agent get an anonymous token.
+        // `Credentials::Anonymous` also sends none of the client's credentials, but lets the agent
+        // get an anonymous token.
         matches!(
             self.upstream_request.auth.credentials,
             Credentials::Withheld | Credentials::Anonymous
         )
     }
 
-    /// Returns the body. Every later call returns an empty one.
+    /// Takes the body out of the request. Every later call returns an empty one.
     pub(crate) fn take_body(&self) -> UpstreamRequestBody {
         let body = self.body.as_ref().and_then(|body| lock(body).take());
         body.unwrap_or_else(UpstreamRequestBody::empty)
@@ -258,12 +264,12 @@ impl ClientRequest {
         let host = self.contacted_server.authority();
         let (name, is_registry_request) = match &self.item {
             Item::Registry(path) => {
-                // The client does not know of the pull-through cache, so the name is that of the
-                // registry that it has named.
-                let named = self
+                // The client does not know of the pull-through cache, so the name has the registry
+                // that the client has named.
+                let named_repository = self
                     .named_repository()
                     .filter(|_| self.is_at_pull_through_cache());
-                let repository = named.unwrap_or_else(|| path.display_repository(&host));
+                let repository = named_repository.unwrap_or_else(|| path.display_repository(&host));
                 let name = match &path.resource {
                     Resource::Blob(digest) | Resource::ManifestByDigest(digest) => {
                         names.image_of(digest).unwrap_or(repository)
@@ -286,20 +292,21 @@ impl ClientRequest {
     }
 }
 
-/// The description of a file beyond its URL. `darter get` sends it form-encoded in a header. The
-/// filter may instead come from the operator's rule, and the digest from a package index's link.
+/// The description of a file beyond its URL. `darter get` sends it form-encoded in a header, as the
+/// parameters `filter`, `identifier` and `digest`. The filter may instead come from one of the
+/// operator's `rules`, and the digest from a package index's link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
     /// Whether the client has sent the header of `darter get`.
     pub(crate) is_from_darter_get: bool,
-    /// `filter`: query parameters, separated by `&`, that do not identify the file.
+    /// The names of the URL's query parameters that do not identify the file, such as a signature.
     pub(crate) filter: Vec<String>,
     /// Whether the filter is that of the operator's rule (`identify::rules`), and not only the
     /// client's. If no rule has a filter for the URL, the empty filter counts as the rule's.
     pub(crate) is_operator_filter: bool,
-    /// `identifier`: distinguishes files that have the same URL.
+    /// A text that distinguishes files that have the same URL.
     pub(crate) identifier: String,
-    /// `digest`: the expected hash of the content.
+    /// The expected hash of the content.
     pub(crate) digest: Option<Digest>,
 }
 
@@ -327,16 +334,16 @@ impl FileHints {
     }
 
     /// Applies the filter of the matching rule, unless the client has described the file itself.
-    pub(crate) fn apply_operator_filter(&mut self, filter: Option<&str>) {
-        let filter = split_filter(filter.unwrap_or_default());
-        self.is_operator_filter = !self.is_from_darter_get || self.filter == filter;
+    pub(crate) fn apply_operator_filter(&mut self, operator_filter: Option<&str>) {
+        let operator_filter = split_filter(operator_filter.unwrap_or_default());
+        self.is_operator_filter = !self.is_from_darter_get || self.filter == operator_filter;
         if !self.is_from_darter_get {
-            self.filter = filter;
+            self.filter = operator_filter;
         }
     }
 }
 
-/// Splits a filter into parameter names.
+/// Splits a filter into its parameter names, which `&` separates.
 fn split_filter(filter: &str) -> Vec<String> {
     filter
         .split('&')
@@ -375,6 +382,7 @@ mod tests {
             }
         );
         assert!(headers.is_empty() && !FileHints::take(&mut headers).unwrap().is_from_darter_get);
+        // The ID of a file's task has the form of a digest, but is no digest of content.
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
             headers.insert(FILE_REQUEST_HEADER, wrong.parse().unwrap());

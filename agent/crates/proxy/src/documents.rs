@@ -25,14 +25,15 @@ use crate::body::{self, ResponseBody};
 use crate::buffers::{BufferBudget, BufferReservation, UNRESERVED_BYTES_MAX};
 use crate::provider::BlobProvider;
 
-/// The longest document: the listing of a repository with about 100,000 files.
+/// Limit on a document's length. It allows for the listing of a repository with about 100,000
+/// files.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 8 << 20;
 
-/// The copy of a body reserves its memory from the budget in steps of this size.
-const STEP_BYTES: usize = 4 * UNRESERVED_BYTES_MAX;
+/// A `BodyCopy` reserves its memory from the proxy's `BufferBudget` in steps of this size.
+const RESERVATION_STEP_BYTES: usize = 4 * UNRESERVED_BYTES_MAX;
 
-/// The domain separator for the task names of documents.
-const CONTEXT: &str = "darter: a document of a repository";
+/// The domain separator of the hash that gives a document its task ID.
+const TASK_DOMAIN: &str = "darter: a document of a repository";
 
 /// The headers that are saved. They describe the content, and are the same for all clients.
 const SAVED_HEADERS: [&str; 14] = [
@@ -52,7 +53,7 @@ const SAVED_HEADERS: [&str; 14] = [
     "x-repo-commit",
 ];
 
-/// Returns the stored form of a response whose body has this length and, if it is known, this
+/// Returns the `SavedResponse` for a response whose body has this length and, if it is known, this
 /// digest.
 pub(crate) fn to_saved_response(
     status: StatusCode,
@@ -86,8 +87,8 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
 }
 
 /// Returns the same response, and saves its body once that has streamed completely. `record` then
-/// gets the stored form and the body. If the body is too long, does not fit into the budget of
-/// buffers, or cannot be decoded, `record` gets the body's first bytes as the error.
+/// gets the `SavedResponse` and the decoded body. If the body is too long, does not fit into the
+/// `BufferBudget`, or cannot be decoded, `record` gets the body's first bytes as the error.
 pub(crate) fn save_while_streaming(
     services: &Services,
     repository: &Repository,
@@ -97,18 +98,19 @@ pub(crate) fn save_while_streaming(
     let blobs = services.blobs.clone();
     let repository = repository.clone();
     let headers = response.headers().clone();
-    let finish = move |bytes, is_whole| match decoded(bytes, &headers) {
+    let finish = move |bytes, is_whole| match decode(bytes, &headers) {
         Ok(bytes) if is_whole => {
             let saved = store(&blobs, &repository, &headers, bytes.clone());
             record(Ok((saved, &bytes)));
         }
-        Ok(start) | Err(start) => record(Err(&start)),
+        Ok(first_bytes) | Err(first_bytes) => record(Err(&first_bytes)),
     };
     copy_while_streaming(services, response, finish)
 }
 
 /// Returns the same response, and copies its body while that streams. At the end, `finish` gets the
-/// copy, and whether that is whole. It is not called if the body fails or is dropped early.
+/// copy, and whether the copy has the whole body or only its start. `finish` is not called if the
+/// body fails or is dropped early.
 pub(crate) fn copy_while_streaming(
     services: &Services,
     response: Response<ResponseBody>,
@@ -119,7 +121,7 @@ pub(crate) fn copy_while_streaming(
     let copy = BodyCopy {
         bytes: BytesMut::new(),
         is_whole: true,
-        remaining: length,
+        remaining_bytes: length,
         budget: services.forwarder.buffers.clone(),
         reservations: Vec::new(),
         finish: Some(finish),
@@ -136,7 +138,7 @@ pub(crate) fn copy_while_streaming(
     Response::from_parts(head, body::streamed(chunks, length))
 }
 
-/// Stores the body of a 200 in the cache, and returns the stored form of the response.
+/// Stores the body of a 200 in the cache, and returns the `SavedResponse` that refers to it.
 pub(crate) fn store(
     blobs: &Arc<dyn BlobProvider>,
     repository: &Repository,
@@ -151,14 +153,16 @@ pub(crate) fn store(
     saved
 }
 
-/// Returns the task of a document. An empty one needs none, and one that is too long has none.
-pub(crate) fn task(repository: &Repository, sha256: Digest, length: u64) -> Option<TaskId> {
+/// Returns the task of a document, or `None` if the document is empty and needs no task, or is too
+/// long.
+pub(crate) fn task(repository: &Repository, digest: Digest, length: u64) -> Option<TaskId> {
     let has_task = (1..=DOCUMENT_BYTES_MAX as u64).contains(&length);
-    repository.task(CONTEXT, sha256).filter(|_| has_task)
+    repository.task(TASK_DOMAIN, digest).filter(|_| has_task)
 }
 
-/// Opens the body of a saved response in the cluster. It waits for the first bytes, so that the
-/// caller learns whether any member has the body before it starts a response.
+/// Opens the body of a saved response, from this node's cache or from peers. This waits for the
+/// first bytes, so that the caller learns whether any member has the body before it starts a
+/// response.
 pub(crate) async fn open(
     blobs: &Arc<dyn BlobProvider>,
     repository: &Repository,
@@ -189,15 +193,16 @@ pub(crate) async fn read(
 /// A copy of a body that is streaming to a client.
 struct BodyCopy<F> {
     bytes: BytesMut,
-    /// Whether there was room for all bytes so far. If not, only the first [`UNRESERVED_BYTES_MAX`]
-    /// are kept.
+    /// Whether all bytes so far were within the budget and the limit for a document. If not, only
+    /// the first [`UNRESERVED_BYTES_MAX`] remain in `bytes`.
     is_whole: bool,
     /// The number of bytes still to come, if the length is known. hyper stops polling a body after
-    /// the last of them, so the end of the stream is never seen.
-    remaining: Option<u64>,
+    /// the last of them, so the end of the stream is then never seen.
+    remaining_bytes: Option<u64>,
     budget: BufferBudget,
     reservations: Vec<BufferReservation>,
-    /// `None` once it has been called, or the body has failed.
+    /// The callback for the end of the body. It is `None` once it has been called, or the body has
+    /// failed.
     finish: Option<F>,
 }
 
@@ -211,10 +216,10 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
                 self.reservations.clear();
             }
         }
-        self.remaining = self
-            .remaining
+        self.remaining_bytes = self
+            .remaining_bytes
             .map(|bytes| bytes.saturating_sub(chunk.len() as u64));
-        if self.remaining == Some(0) {
+        if self.remaining_bytes == Some(0) {
             self.end();
         }
     }
@@ -222,8 +227,8 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
     /// Reserves memory for the bytes copied so far. Returns `false` if they exceed the budget or
     /// the limit for a document.
     fn reserve(&mut self) -> bool {
-        while self.bytes.len() > UNRESERVED_BYTES_MAX + self.reservations.len() * STEP_BYTES {
-            let Some(reservation) = self.budget.reserve(STEP_BYTES) else {
+        while self.bytes.len() > UNRESERVED_BYTES_MAX + self.reservations.len() * RESERVATION_STEP_BYTES {
+            let Some(reservation) = self.budget.reserve(RESERVATION_STEP_BYTES) else {
                 return false;
             };
             self.reservations.push(reservation);
@@ -233,18 +238,19 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
 
     /// Calls `finish`, unless the body is shorter than its announced length.
     fn end(&mut self) {
-        let is_complete = self.remaining.unwrap_or(0) == 0;
-        if is_complete && let Some(finish) = self.finish.take() {
+        let has_announced_length = self.remaining_bytes.unwrap_or(0) == 0;
+        if has_announced_length && let Some(finish) = self.finish.take() {
             finish(std::mem::take(&mut self.bytes).freeze(), self.is_whole);
             self.reservations.clear();
         }
     }
 }
 
-/// Decompresses a body. The error has as much of its start as is readable.
-fn decoded(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
+/// Decompresses a body. If that fails or the result is too long, the error has as much of the
+/// body's start as could be decompressed.
+fn decode(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
     if !list_elements(headers, &CONTENT_ENCODING).eq(["gzip"]) {
-        // No other coding can be decoded here.
+        // No content encoding other than gzip can be decoded here.
         return if has_content_encoding(headers) {
             Err(Bytes::new())
         } else {
@@ -252,11 +258,11 @@ fn decoded(bytes: Bytes, headers: &HeaderMap) -> Result<Bytes, Bytes> {
         };
     }
     let mut decoder = MultiGzDecoder::new(&bytes[..]);
-    let mut plain = Vec::new();
+    let mut decompressed = Vec::new();
     // One byte more than the limit shows that the body is too long.
     let limit = DOCUMENT_BYTES_MAX as u64 + 1;
-    match decoder.by_ref().take(limit).read_to_end(&mut plain) {
-        Ok(..=DOCUMENT_BYTES_MAX) => Ok(plain.into()),
-        _ => Err(plain.into()),
+    match decoder.by_ref().take(limit).read_to_end(&mut decompressed) {
+        Ok(..=DOCUMENT_BYTES_MAX) => Ok(decompressed.into()),
+        _ => Err(decompressed.into()),
     }
 }

@@ -1,5 +1,6 @@
-//! Notes which container runtime sends requests for which registry, and answers the test with which
-//! `darter node configure` makes a runtime send one.
+//! Records which container runtime sends requests for which registry. Also answers the requests for
+//! the *test image*, which `darter node configure` makes a runtime pull to see whether it goes
+//! through the agent.
 
 use darter_common::host::HostPort;
 use darter_common::metrics::Metrics;
@@ -20,14 +21,14 @@ use crate::respond::registry_error;
 /// <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
 const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 
-/// Returns the runtime that has sent a request, if that can be this host's own. Runtimes in pods
-/// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls. The
-/// host's runtime connects from this host to the *runtime address*, which `darter node configure`
-/// gives it: loopback, or the listener's only address.
+/// Returns the runtime that has sent a request, if it may be this host's own runtime. Runtimes in
+/// pods and on other hosts send the same `User-Agent`, but their requests say nothing about this
+/// node's pulls. The host's runtime connects from this host to the *runtime address*, which
+/// `darter node configure` writes into its configuration: loopback, or the listener's only address.
 pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     // `darter node configure` gives only CRI-O and podman a port that mirrors one further registry,
-    // which `inbound.port_registry` then names.
+    // which `inbound.mirror_port_registry` then names.
     let is_configured_port = match runtime {
         Runtime::Containerd | Runtime::Docker => inbound.mirror_port_registry.is_none(),
         Runtime::Crio | Runtime::Podman => true,
@@ -39,23 +40,24 @@ pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<
 /// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
 /// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
 pub(crate) fn record_crio_mirror_sign_in(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
-    let Some(mirror) = inbound
+    let Some(mirror_address) = inbound
         .agent_address
         .filter(|_| inbound.is_addressed_to_agent(head))
     else {
         return;
     };
     let authorization = head.headers.get(AUTHORIZATION);
-    let basic = authorization.filter(|value| value.as_bytes().starts_with(b"Basic "));
-    let has_credentials = match basic {
-        Some(basic) => basic.as_bytes() != EMPTY_CREDENTIALS,
-        // A POST carries a refresh token.
+    let basic_authorization = authorization.filter(|value| value.as_bytes().starts_with(b"Basic "));
+    let has_credentials = match basic_authorization {
+        Some(basic_authorization) => basic_authorization.as_bytes() != EMPTY_CREDENTIALS,
+        // A POST to the agent's token service carries a refresh token, and a GET without Basic
+        // credentials is anonymous.
         None if head.uri.path().starts_with(REALM_PATH) => head.method == Method::POST,
         None => return,
     };
     metrics
         .runtime_requests
-        .record_sign_in(mirror, has_credentials);
+        .record_sign_in(mirror_address, has_credentials);
 }
 
 /// Records a runtime's request, if it is for a registry.
@@ -78,8 +80,9 @@ pub(crate) fn reply_for_test_image(
     if !client_request.is_read() || !is_connection_test_path(client_request.requested_url.path()) {
         return None;
     }
-    // docker and CRI-O begin the test with `/v2/`. The registry's challenge to that request, which
-    // names no image, is forgotten here, or it would count as the refusal of a private image.
+    // docker and CRI-O begin the test with `/v2/`. That request names no image, and the registry
+    // responds with a challenge. The challenge is forgotten here, since it would otherwise count as
+    // the refusal of a private image.
     let host = client_request.contacted_server.authority();
     metrics.misses.mirror_challenges.forget_challenge(&host);
     metrics
@@ -137,17 +140,17 @@ mod tests {
             agent_address: "127.0.0.1:65002".parse().ok(),
             ..Inbound::default()
         };
-        let realm = format!("{REALM_PATH}a/b");
-        let login = [("authorization", "Basic Y2k6cHc=")];
+        let realm_path = format!("{REALM_PATH}a/b");
+        let credentials = [("authorization", "Basic Y2k6cHc=")];
         // The rows share `metrics`, so a request that is no sign-in keeps the result of the row
         // before.
-        for (method, uri, headers, expected) in [
-            (Method::GET, "http://r.example/v2/", &login[..], false),
-            (Method::GET, &realm, &login, true),
+        for (method, uri, headers, has_credentials) in [
+            (Method::GET, "http://r.example/v2/", &credentials[..], false),
+            (Method::GET, &realm_path, &credentials, true),
             (Method::GET, "/v2/", &[], true),
             (Method::GET, "/v2/", &[("authorization", "Bearer a")], true),
-            (Method::GET, &realm, &[], false),
-            (Method::POST, &realm, &[], true),
+            (Method::GET, &realm_path, &[], false),
+            (Method::POST, &realm_path, &[], true),
             (
                 Method::GET,
                 "/v2/",
@@ -157,7 +160,7 @@ mod tests {
         ] {
             record_crio_mirror_sign_in(&request(method, uri, headers), &inbound, &metrics);
             let mirrors = metrics.runtime_requests.mirrors_with_credentials();
-            assert_eq!(!mirrors.is_empty(), expected, "{uri} {headers:?}");
+            assert_eq!(!mirrors.is_empty(), has_credentials, "{uri} {headers:?}");
         }
     }
 }

@@ -5,7 +5,7 @@ use http::header::{DATE, ETAG, HeaderValue, LAST_MODIFIED};
 
 /// A modification date is a strong validator only if it is this much older than the response,
 /// because dates have a resolution of one second (RFC 9110, 8.8.2.2).
-const SETTLED_SECONDS: u64 = 1;
+const STRONG_DATE_AGE_MIN_SECS: u64 = 1;
 
 /// A value that identifies exactly one version of a file.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -24,21 +24,22 @@ pub enum FileVersion {
 
 impl FileVersion {
     /// Returns the response's version, or `None` if it has no strong validator.
-    pub fn from_response(response: &HeaderMap) -> Option<Self> {
-        let tag = response
+    pub fn from_response(headers: &HeaderMap) -> Option<Self> {
+        // A weak entity tag begins with `W/`, and a strong one with its quote.
+        let strong_tag = headers
             .get(ETAG)
             .filter(|tag| tag.as_bytes().starts_with(b"\""));
-        let modified = || response.get(LAST_MODIFIED).filter(|_| is_settled(response));
-        tag.cloned()
+        let modified = || headers.get(LAST_MODIFIED).filter(|_| is_last_modified_strong(headers));
+        strong_tag.cloned()
             .map(Self::ETag)
             .or_else(|| modified().cloned().map(Self::LastModified))
     }
 
     /// Returns whether a response has this version.
-    pub fn matches(&self, response: &HeaderMap) -> bool {
+    pub fn matches(&self, headers: &HeaderMap) -> bool {
         match self {
-            Self::ETag(tag) => response.get(ETAG) == Some(tag),
-            Self::LastModified(modified) => response.get(LAST_MODIFIED) == Some(modified),
+            Self::ETag(tag) => headers.get(ETAG) == Some(tag),
+            Self::LastModified(modified) => headers.get(LAST_MODIFIED) == Some(modified),
             Self::ImmutableUrl(_) => true,
         }
     }
@@ -52,12 +53,12 @@ impl FileVersion {
 }
 
 /// Returns whether `Last-Modified` is old enough to be a strong validator.
-fn is_settled(response: &HeaderMap) -> bool {
-    let time = |name| httpdate::parse_http_date(response.get(name)?.to_str().ok()?).ok();
-    let age = time(DATE)
-        .zip(time(LAST_MODIFIED))
-        .and_then(|(now, then)| now.duration_since(then).ok());
-    age.is_some_and(|age| age.as_secs() >= SETTLED_SECONDS)
+fn is_last_modified_strong(headers: &HeaderMap) -> bool {
+    let parse_date = |name| httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok();
+    let age = parse_date(DATE)
+        .zip(parse_date(LAST_MODIFIED))
+        .and_then(|(sent, modified)| sent.duration_since(modified).ok());
+    age.is_some_and(|age| age.as_secs() >= STRONG_DATE_AGE_MIN_SECS)
 }
 
 #[cfg(test)]
@@ -77,18 +78,18 @@ mod tests {
 
     #[test]
     fn only_strong_validators_identify_a_version() {
-        let strong = response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
+        let with_strong_etag = response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
         assert_eq!(
-            FileVersion::from_response(&strong),
+            FileVersion::from_response(&with_strong_etag),
             Some(FileVersion::ETag("\"a\"".parse().unwrap()))
         );
-        let dated = response(&[
+        let with_strong_date = response(&[
             ("etag", "W/\"a\""),
             ("last-modified", NOON),
             ("date", LATER),
         ]);
         assert_eq!(
-            FileVersion::from_response(&dated),
+            FileVersion::from_response(&with_strong_date),
             Some(FileVersion::LastModified(NOON.parse().unwrap()))
         );
         for vague in [
@@ -105,10 +106,10 @@ mod tests {
                 "{vague:?}"
             );
         }
-        let version = FileVersion::from_response(&strong).unwrap();
+        let version = FileVersion::from_response(&with_strong_etag).unwrap();
         assert!(
-            version.matches(&strong)
-                && !version.matches(&dated)
+            version.matches(&with_strong_etag)
+                && !version.matches(&with_strong_date)
                 && !version.matches(&HeaderMap::new())
         );
     }

@@ -15,8 +15,8 @@ use super::challenges::ChallengeLog;
 use super::mirror_challenges::MirrorChallenges;
 use crate::lock::lock;
 
-/// Maximum number of [`MissRecord`]s. It needs a bound because clients choose the hosts. Beyond it,
-/// the least recently used record is evicted.
+/// Maximum number of [`MissRecord`]s. The number needs a bound because clients choose the hosts.
+/// Beyond it, the least recently used record is evicted.
 const RECORDS_MAX: usize = 128;
 
 /// The number of recent image or file names stored per record.
@@ -79,7 +79,8 @@ impl MissReason {
         )
     }
 
-    /// Returns the text for a miss, preferring the specific error to the general reason.
+    /// Returns the text for a miss. `detail` is the specific error, if any, which is preferred to
+    /// the general reason.
     #[must_use]
     pub fn message_with_detail(self, detail: &str) -> String {
         match self {
@@ -89,8 +90,8 @@ impl MissReason {
         }
     }
 
-    /// Returns whether the operator needs to fix something. An upstream's error is the client's
-    /// concern instead, and a bypass by rule is the operator's choice.
+    /// Returns whether the operator needs to fix something. An upstream's error response (`Denied`)
+    /// is the client's concern instead, and a bypass by rule is the operator's choice.
     fn is_problem(self) -> bool {
         matches!(
             self,
@@ -139,7 +140,8 @@ pub struct RequestedItem {
     /// counts too.
     pub is_registry_request: bool,
     /// Whether the host is known to be missing from the configuration. A client may then have made
-    /// it up. It is `false` if the request has failed before the host was looked up.
+    /// the host up. This is `false` if the request has failed before the host was looked up in the
+    /// configuration.
     pub is_unconfigured_host: bool,
 }
 
@@ -160,16 +162,17 @@ pub struct MissRecord {
     pub last_at: SystemTime,
     /// Recent image or file names, oldest first.
     pub names: VecDeque<String>,
-    /// The counts for each of `names`. Requests that name no image or file have the empty name.
+    /// The misses for each of `names`, and under the empty name those of requests that name no
+    /// image or file.
     pub by_name: BTreeMap<String, NamedMisses>,
     /// Whether a later request to the host has succeeded. See [`MissLog::record_success`].
     pub is_resolved: bool,
     circumstance: Circumstance,
-    /// Whether the failures are put down to an outage of the host for all nodes, which the operator
+    /// Whether the failures are attributed to an outage that affects all nodes, which the operator
     /// of this node cannot fix.
     is_excused: bool,
     /// The bytes of the responses, which [`BypassCounter`] adds while they are streamed.
-    bytes: Arc<AtomicU64>,
+    bypassed_bytes: Arc<AtomicU64>,
 }
 
 /// A condition that may make misses harmless. Misses in different circumstances have separate
@@ -177,8 +180,8 @@ pub struct MissRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Circumstance {
     Ordinary,
-    /// A client also gets these denials while it prepares a push to this repository. An accepted
-    /// push removes the record.
+    /// The misses are denials of a kind that a client also gets while it prepares a push to this
+    /// repository. An accepted push removes the record.
     BeforePush(String),
     /// The host has sent no response, and the cluster has *withheld* the image: it has served no
     /// stale response, because the outage policy or an earlier refusal by the registry forbids
@@ -195,14 +198,14 @@ pub struct NamedMisses {
     pub requests: u64,
     /// The time of the latest request.
     pub last_at: SystemTime,
-    bytes: Arc<AtomicU64>,
+    bypassed_bytes: Arc<AtomicU64>,
 }
 
 impl NamedMisses {
     /// Returns the bytes that clients received from the upstream.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bypassed_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -220,9 +223,9 @@ impl MissRecord {
             message: self.message.clone(),
             requests: earlier.as_ref().map_or(0, |earlier| earlier.requests) + 1,
             last_at: self.last_at,
-            bytes: earlier.map(|earlier| earlier.bytes).unwrap_or_default(),
+            bypassed_bytes: earlier.map(|earlier| earlier.bypassed_bytes).unwrap_or_default(),
         };
-        let bytes = Arc::clone(&misses.bytes);
+        let bytes = Arc::clone(&misses.bypassed_bytes);
         self.by_name.insert(name.to_owned(), misses);
         bytes
     }
@@ -230,18 +233,18 @@ impl MissRecord {
     /// Returns the bytes that clients received from the upstream.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bypassed_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns whether the operator needs to fix something. The misses of files never count,
     /// because it is normal for a file to bypass the swarm unless one of the `rules` matches it.
     ///
-    /// `fits_any_blob` says that a blob of any size can pass through the cache, in parts if need
-    /// be. Otherwise a bypass stays a problem even after the swarm has served a layer, because a
-    /// larger layer may still not fit.
+    /// `cache_fits_any_blob` says whether a blob of any size can pass through the cache, in parts
+    /// if need be. If not, a bypass stays a problem even after the swarm has served a layer,
+    /// because a larger layer may still not fit.
     #[must_use]
-    pub fn is_problem(&self, fits_any_blob: bool) -> bool {
-        let is_over = self.is_resolved && (fits_any_blob || !self.reason.is_bypass());
+    pub fn is_problem(&self, cache_fits_any_blob: bool) -> bool {
+        let is_over = self.is_resolved && (cache_fits_any_blob || !self.reason.is_bypass());
         self.reason.is_problem() && self.item.is_registry_request && !is_over && !self.is_excused
     }
 }
@@ -251,23 +254,22 @@ impl MissRecord {
 pub struct MissLog {
     records: Mutex<VecDeque<MissRecord>>,
     /// The total of the bytes that bypassed the swarm, including those of evicted records.
-    bytes: Arc<AtomicU64>,
-    /// Whether any client has sent a request.
-    has_requests: AtomicBool,
+    bypassed_bytes: Arc<AtomicU64>,
+    has_seen_client: AtomicBool,
     /// The requests for which a registry has demanded credentials.
     pub challenges: ChallengeLog,
-    counts: Family<MissLabel, Counter>,
+    counts_by_reason: Family<MissLabel, Counter>,
     /// The registries at which a client has failed to sign in, with the agent as their mirror.
     pub mirror_challenges: MirrorChallenges,
 }
 
-/// Counts the bytes of one response that bypasses the swarm, in its [`MissRecord`], under its name
-/// and in the total.
+/// Adds the bytes of one response that bypasses the swarm to three counters: that of its image or
+/// file (`NamedMisses`), that of its [`MissRecord`], and the total of the `MissLog`.
 #[derive(Clone, Debug)]
 pub struct BypassCounter([Arc<AtomicU64>; 3]);
 
 impl BypassCounter {
-    /// Adds to the count.
+    /// Adds `bytes` to all three counters.
     pub fn add(&self, bytes: u64) {
         for count in &self.0 {
             count.fetch_add(bytes, Ordering::Relaxed);
@@ -276,13 +278,13 @@ impl BypassCounter {
 }
 
 impl MissLog {
-    pub(super) fn new(counts: Family<MissLabel, Counter>) -> Self {
+    pub(super) fn new(counts_by_reason: Family<MissLabel, Counter>) -> Self {
         // Create each series up front, so that its first increment shows as an increase.
         for reason in MissReason::ALL {
-            drop(counts.get_or_create(&MissLabel { reason }));
+            drop(counts_by_reason.get_or_create(&MissLabel { reason }));
         }
         Self {
-            counts,
+            counts_by_reason,
             ..Self::default()
         }
     }
@@ -298,8 +300,8 @@ impl MissLog {
         self.record(item, reason, detail, Circumstance::Ordinary)
     }
 
-    /// Records a request that its host has not answered, and for which the cluster has refused a
-    /// stale response on purpose. That refusal is right in an outage, so the miss is no problem
+    /// Records a request that its host has not answered, and for which the cluster has withheld a
+    /// stale response on purpose. Withholding it is right in an outage, so the miss is no problem
     /// unless [`Self::record_outage_extent`] says that the host fails only this node.
     pub fn record_stale_response_withheld(
         &self,
@@ -344,7 +346,8 @@ impl MissLog {
         lock(&self.records).retain(|record| record.circumstance != before_push);
     }
 
-    /// Adds a request to the record for its host and reason, and makes that the most recent one.
+    /// Adds a request to the record for its host and reason, and makes that record the most recent
+    /// one.
     fn record(
         &self,
         item: &RequestedItem,
@@ -352,7 +355,7 @@ impl MissLog {
         detail: &str,
         circumstance: Circumstance,
     ) -> BypassCounter {
-        self.counts.get_or_create(&MissLabel { reason }).inc();
+        self.counts_by_reason.get_or_create(&MissLabel { reason }).inc();
         let mut records = lock(&self.records);
         let is_same = |record: &MissRecord| {
             record.reason == reason
@@ -360,11 +363,11 @@ impl MissLog {
                 && record.item.is_registry_request == item.is_registry_request
                 && record.circumstance == circumstance
         };
-        let known = records
+        let existing = records
             .iter()
             .position(is_same)
             .and_then(|index| records.remove(index));
-        let mut record = known.unwrap_or_else(|| {
+        let mut record = existing.unwrap_or_else(|| {
             if reason.is_bypass() {
                 let what = if item.is_registry_request {
                     "blobs"
@@ -389,7 +392,7 @@ impl MissLog {
                 is_resolved: false,
                 is_excused: circumstance == Circumstance::StaleResponseWithheld,
                 circumstance,
-                bytes: Arc::default(),
+                bypassed_bytes: Arc::default(),
             }
         });
         record.message = reason.message_with_detail(detail);
@@ -397,17 +400,18 @@ impl MissLog {
         record.is_resolved = false;
         record.last_at = SystemTime::now();
         record.item = item.clone();
-        let bytes = BypassCounter([
+        let counter = BypassCounter([
             record.count_by_name(&item.name),
-            Arc::clone(&record.bytes),
-            Arc::clone(&self.bytes),
+            Arc::clone(&record.bypassed_bytes),
+            Arc::clone(&self.bypassed_bytes),
         ]);
         push_bounded(&mut records, record, RECORDS_MAX);
-        bytes
+        counter
     }
 
     /// Records a successful request for an image of `host`, and marks the host's failures as
-    /// resolved. A layer that the swarm has served also resolves the host's bypasses.
+    /// resolved. If the swarm has served a layer for the request, the host's bypasses are marked as
+    /// resolved too.
     pub fn record_success(&self, host: &str, is_layer_from_swarm: bool) {
         let mut records = lock(&self.records);
         // If the agent has refused a request that names no image or file, the record's host may be
@@ -435,28 +439,27 @@ impl MissLog {
         lock(&self.records).iter().rev().cloned().collect()
     }
 
-    /// Returns the bytes that bypassed the swarm, excluding the `CONNECT` tunnels that the agent
-    /// only relays.
+    /// Returns the bytes that bypassed the swarm, excluding those of blind tunnels.
     #[must_use]
     pub fn bypassed_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.bypassed_bytes.load(Ordering::Relaxed)
     }
 
     /// Records that a client has sent this agent a request.
     pub fn record_client_seen(&self) {
-        self.has_requests.store(true, Ordering::Relaxed);
+        self.has_seen_client.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether any client has sent a request.
     #[must_use]
     pub fn has_seen_client(&self) -> bool {
-        self.has_requests.load(Ordering::Relaxed)
+        self.has_seen_client.load(Ordering::Relaxed)
     }
 }
 
-/// Appends to a queue, dropping the oldest item at `max`.
-pub(super) fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max: usize) {
-    if queue.len() >= max {
+/// Appends to a queue, and drops the oldest item if the queue already has `len_max` items.
+pub(super) fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
+    if queue.len() >= len_max {
         queue.pop_front();
     }
     queue.push_back(item);
@@ -490,8 +493,8 @@ mod tests {
         misses
             .record_miss(&image("a", "x:2"), MissReason::Unruled, "")
             .add(7);
-        let all = misses.records();
-        let counts: Vec<_> = all
+        let records = misses.records();
+        let counts: Vec<_> = records
             .iter()
             .map(|record| {
                 (
@@ -511,45 +514,47 @@ mod tests {
         );
         assert_eq!(
             (
-                &*all[1].message,
-                &*all[0].item.name,
+                &*records[1].message,
+                &*records[0].item.name,
                 misses.bypassed_bytes()
             ),
             ("a cannot be reached", "a/x:2", 12)
         );
-        for at in 0..10 * RECORDS_MAX {
+        for index in 0..10 * RECORDS_MAX {
             misses
-                .record_miss(&image(&at.to_string(), "x"), MissReason::Direct, "")
+                .record_miss(&image(&index.to_string(), "x"), MissReason::Direct, "")
                 .add(1);
-            misses.record_miss(&image("a", &at.to_string()), MissReason::Unruled, "");
+            misses.record_miss(&image("a", &index.to_string()), MissReason::Unruled, "");
         }
-        let all = misses.records();
+        let records = misses.records();
         assert_eq!(
-            (all.len(), all[0].requests, all[0].names.len()),
+            (records.len(), records[0].requests, records[0].names.len()),
             (RECORDS_MAX, 2 + 10 * RECORDS_MAX as u64, NAMES_MAX)
         );
-        assert_eq!(all[0].by_name.len(), NAMES_MAX);
+        assert_eq!(records[0].by_name.len(), NAMES_MAX);
         assert_eq!(misses.bypassed_bytes(), 12 + 10 * RECORDS_MAX as u64);
     }
 
     #[test]
     fn a_problem_lasts_until_a_request_to_its_host_succeeds() {
         let misses = MissLog::default();
+        let cache_fits_any_blob = true;
+        let (layer_from_swarm, other_request) = (true, false);
         let problems = || -> Vec<_> {
-            let all = misses
+            let records = misses
                 .records()
                 .into_iter()
-                .filter(|record| record.is_problem(true));
-            all.map(|record| record.reason).collect()
+                .filter(|record| record.is_problem(cache_fits_any_blob));
+            records.map(|record| record.reason).collect()
         };
-        for miss in [MissReason::Failed, MissReason::Uncached] {
-            misses.record_miss(&image("a", "x:1"), miss, "");
+        for reason in [MissReason::Failed, MissReason::Uncached] {
+            misses.record_miss(&image("a", "x:1"), reason, "");
         }
-        misses.record_success("b", true);
+        misses.record_success("b", layer_from_swarm);
         assert_eq!(problems(), [MissReason::Uncached, MissReason::Failed]);
-        misses.record_success("a", false);
+        misses.record_success("a", other_request);
         assert_eq!(problems(), [MissReason::Uncached]);
-        misses.record_success("a", true);
+        misses.record_success("a", layer_from_swarm);
         misses.record_miss(&image("a", "x:1"), MissReason::Failed, "");
         assert_eq!(problems(), [MissReason::Failed]);
     }

@@ -42,16 +42,17 @@ pub(super) const PULLS_MAX: usize = 512;
 /// The limit on the pulls that a status page shows at a time.
 const SNAPSHOTS_MAX: usize = 50;
 
-/// The pulls in progress, and the background jobs that end with them when the agent stops.
+/// The pulls in progress, and the *jobs* (tokio tasks that work for pulls) that end with them when
+/// the agent stops.
 #[derive(Default)]
 pub struct RunningPulls {
     by_task: Mutex<BTreeMap<TaskId, Arc<PullHandle>>>,
     /// Held while a pull starts. A start may wait for eviction, and the task must not get a second
     /// pull meanwhile.
     start_lock: tokio::sync::Mutex<()>,
-    /// The number of pulls that have started.
+    /// The number of pulls that have started, which gives each pull its serial number.
     started_count: AtomicU64,
-    range_limits: RangeCountLimits,
+    range_count_limits: RangeCountLimits,
     /// The pulls and jobs that [`Self::stop`] waits for.
     jobs: TaskTracker,
     stopping: CancellationToken,
@@ -79,7 +80,7 @@ impl RunningPulls {
         Some(u64::from(missing_pieces) * u64::from(geometry.piece_size().bytes()))
     }
 
-    /// Returns whether a reader or a prefetch wants all of a task that is being pulled.
+    /// Returns whether a reader or a background fetch wants all of a task that is being pulled.
     pub(super) fn is_pulling_whole_blob(&self, task: &TaskId) -> bool {
         let Some(handle) = self.get(task) else {
             return false;
@@ -88,16 +89,16 @@ impl RunningPulls {
         handle.has_background_fetch() || lock(&handle.readers).values().any(wants_all)
     }
 
-    /// Returns whether the pull of a task has a reader or a prefetch.
+    /// Returns whether the pull of a task has a reader or a background fetch, such as a prefetch.
     pub(super) fn has_readers_or_prefetch(&self, task: &TaskId) -> bool {
         self.get(task).is_some_and(|handle| {
             handle.has_background_fetch() || !lock(&handle.readers).is_empty()
         })
     }
 
-    /// Returns the number of ranges that each upstream accepts in one request.
+    /// Returns the limits on the number of ranges that each upstream accepts in one request.
     pub(super) fn range_count_limits(&self) -> &RangeCountLimits {
-        &self.range_limits
+        &self.range_count_limits
     }
 
     /// Records that a piece was uploaded to `peer`, so that snapshots show it among that peer's
@@ -119,7 +120,8 @@ impl RunningPulls {
             .cloned()
             .collect();
         let snapshots = handles.iter().map(|handle| async {
-            // A status page must not add to the load of a busy loop, so it omits the pull instead.
+            // A status page must not add to the load of the node's loop. If that loop is busy, the
+            // pull is omitted.
             let (reply, snapshot) = oneshot::channel();
             handle.events.send_if_room(PullEvent::Snapshot(reply));
             // `PULSE` serves only as a short timeout here.
@@ -134,7 +136,7 @@ impl RunningPulls {
         self.jobs.spawn(stopping.run_until_cancelled_owned(job));
     }
 
-    /// Runs `job` to its end. [`Self::stop`] waits for it.
+    /// Runs `job` to its end, even if the agent stops. [`Self::stop`] waits for it.
     pub(super) fn spawn_uncancelled<T: Send + 'static>(
         &self,
         job: impl Future<Output = T> + Send + 'static,
@@ -142,8 +144,8 @@ impl RunningPulls {
         self.jobs.spawn(job)
     }
 
-    /// Announces the time at which the agent will stop. A run (a range request to the upstream)
-    /// then tries to end before that time, between two pieces, so that no piece is left half read.
+    /// Announces the time at which the agent will stop. A run then tries to end before that time,
+    /// between two pieces, so that no piece is left half read.
     pub fn announce_stop(&self, at: Instant) {
         self.stop_at.get_or_init(|| at);
     }
@@ -177,7 +179,8 @@ pub(super) struct Demand<'a> {
     pub(super) length: u64,
     /// The bytes to fetch.
     pub(super) ranges: &'a [Range<u64>],
-    /// The request with which the pull may contact the upstream. Without one, only peers are used.
+    /// The client's request, with which the pull may contact the upstream. If this is `None`, only
+    /// peers are used.
     pub(super) client: Option<PullClient>,
     /// The download of the whole file, if the task is one slice of it: a part (see `parts`) or a
     /// segment (see `segments`).
@@ -187,7 +190,7 @@ pub(super) struct Demand<'a> {
 }
 
 impl Demand<'_> {
-    fn is_whole(&self) -> bool {
+    fn wants_whole_blob(&self) -> bool {
         self.ranges.contains(&(0..self.length))
     }
 }
@@ -200,8 +203,9 @@ pub(super) async fn join_or_start(
 ) -> Result<Arc<PullHandle>, PullError> {
     let running = &pulls.running;
     let task = demand.task;
-    // A demand without a client needs the stored blob. A *transient* copy cannot provide that: it
-    // is stream-only, and frees each piece once its one reader has read it.
+    // A demand without a client cannot fall back to the upstream, so it needs the blob to be
+    // stored. A transient copy is not enough, since it frees each piece once its one reader has
+    // read it.
     if demand.client.is_none() {
         pulls.wait_while_transient(&task).await;
     }
@@ -215,7 +219,7 @@ pub(super) async fn join_or_start(
     drop(start_guard);
     PullError::check_length(&handle.blob, demand.length)?;
     // The first demand for the whole blob has to claim the cache space for all of it.
-    if handle.began_with_ranges && demand.is_whole() && !running.is_pulling_whole_blob(&task) {
+    if handle.began_with_ranges && demand.wants_whole_blob() && !running.is_pulling_whole_blob(&task) {
         let geometry = *handle.blob.geometry();
         pulls
             .open_blob_and_claim_space(task, geometry, demand.length)
@@ -236,13 +240,14 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         return Err(PullError::unsuited("too many pulls at a time"));
     }
     let geometry = pulls.known_or_new_geometry(&task, demand.length)?;
-    let bytes = bytes_to_claim(pulls, &demand, geometry);
+    let claimed_bytes = bytes_to_claim(pulls, &demand, geometry);
     let blob = pulls
-        .open_blob_and_claim_space(task, geometry, bytes)
+        .open_blob_and_claim_space(task, geometry, claimed_bytes)
         .await?;
-    // This is the last await, so a cancelled caller leaves no pull that the loop has not heard of.
+    // This is the last await, so a cancelled caller leaves no pull that the node's loop has not
+    // heard of.
     let PullQueue(queue) = &context.queue;
-    let slot = queue.reserve().await.or(Err(PullError::Stopping))?;
+    let queue_slot = queue.reserve().await.or(Err(PullError::Stopping))?;
     let serial = running.started_count.fetch_add(1, Ordering::Relaxed) + 1;
     let (error_sender, error_receiver) = watch::channel(None);
     let handle = Arc::new(PullHandle {
@@ -253,9 +258,9 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         unavailable_pieces: Mutex::default(),
         rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
-        began_with_ranges: !demand.is_whole(),
+        began_with_ranges: !demand.wants_whole_blob(),
         is_slice_of_file: demand.whole_file_download.is_some(),
-        verifies_first: context.store.verifies_before_stream(),
+        verifies_before_stream: context.store.verifies_before_stream(),
         download: demand
             .whole_file_download
             .unwrap_or_else(|| Download::new(&context.limits)),
@@ -268,7 +273,8 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
             error: error_receiver,
         },
     });
-    // After a copy of the task has failed its digest, the next pull uses only the upstream.
+    // After a download of the task has not matched its digest, the next pull uses only the
+    // upstream.
     let avoids_peers = pulls.integrity.avoids_peers(&task);
     lock(&running.by_task).insert(task, handle.clone());
     context.metrics.active_tasks.inc();
@@ -277,7 +283,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         handle: handle.clone(),
         _delays_stop: running.jobs.token(),
     };
-    slot.send(PullIo::prepare_start_input(
+    queue_slot.send(PullIo::prepare_start_input(
         entry,
         demand.ranges,
         demand.client,
@@ -291,23 +297,23 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
 fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64 {
     let store = &pulls.context.store;
     let Demand { task, length, .. } = demand;
-    if store.verifies_before_stream() || demand.is_whole() {
+    if store.verifies_before_stream() || demand.wants_whole_blob() {
         return *length;
     }
-    let stored = store.peek(task).filter(|(layout, _)| *layout == geometry);
+    let stored = store.peek(task).filter(|(stored_geometry, _)| *stored_geometry == geometry);
     let mut missing_bytes = 0;
     for range in demand.ranges {
         for piece in pieces_of(&geometry, range).iter() {
             if stored
                 .as_ref()
-                .is_none_or(|(_, have)| !have.contains(piece))
+                .is_none_or(|(_, stored_pieces)| !stored_pieces.contains(piece))
             {
                 missing_bytes += u64::from(geometry.piece_length(piece));
             }
         }
     }
-    // Claiming the whole length fails for a blob that cannot fit, which is then read in parts.
-    // Parts are better for such a blob, even if this client wants little of it.
+    // A large blob that cannot fit into the cache should be read in parts, even if this client
+    // wants little of it. So its whole length is claimed: if that fails, the blob is read in parts.
     if missing_bytes > 0 && pulls.sizes().is_longer_than_two_parts(*length) && !is_excerpt(task) {
         *length
     } else {
@@ -358,26 +364,28 @@ pub(super) struct PullHandle {
     pub(super) next_reader_id: AtomicU64,
     /// The awaited pieces that no peer offers, while the upstream keeps failing.
     pub(super) unavailable_pieces: Mutex<BTreeSet<PieceIndex>>,
-    /// Notified periodically while the pull only waits for its upstream's rate limit to end.
+    /// Notified periodically while nothing but its upstream's rate limit holds the pull up.
     pub(super) rate_limited: Notify,
     /// The pieces that are arriving from the upstream.
     pub(super) arriving: ArrivingPieces,
     /// The byte counts and the bandwidth limit, which the pulls of all slices of one file share.
     pub(super) download: Arc<Download>,
-    /// Whether the pull began for some ranges only, and so has claimed no space for the whole blob.
+    /// Whether the pull began for some ranges only, and so may not have claimed space for the whole
+    /// blob.
     began_with_ranges: bool,
     /// Whether the task is a segment or a part of a file. The file's reader then logs and records
     /// the outcome, in place of the pull.
     pub(super) is_slice_of_file: bool,
     /// Whether no byte is served before the whole blob is verified.
-    verifies_first: bool,
+    verifies_before_stream: bool,
     /// For each piece, the member that fetched it from the upstream, and the peers that this node
     /// has sent it to.
     pub(super) piece_log: PieceLog,
-    /// Whether a client has received bytes. The proxy can then no longer forward its request to the
-    /// upstream instead.
+    /// Whether a client has received bytes. The proxy can then no longer forward that client's
+    /// request to the upstream instead.
     pub(super) has_client_received_bytes: AtomicBool,
-    /// The number of prefetches and background fetches that keep the pull running without a reader.
+    /// The number of *background fetches*, which keep the pull running without a reader. Each is a
+    /// prefetch or a fetch without a client, from peers only (see `repair`).
     pub(super) background_fetch_count: AtomicUsize,
     pub(super) events: PullSender,
 }
@@ -385,10 +393,10 @@ pub(super) struct PullHandle {
 impl PullHandle {
     /// Returns whether the pull is still running, and its blob can serve a further reader.
     fn accepts_clients(&self) -> bool {
-        !self.events.is_closed() && !self.blob.is_transient()
+        !self.events.has_pull_ended() && !self.blob.is_transient()
     }
 
-    /// Returns whether a prefetch or a background fetch is keeping the pull running.
+    /// Returns whether a background fetch is keeping the pull running.
     pub(super) fn has_background_fetch(&self) -> bool {
         self.background_fetch_count.load(Ordering::Acquire) > 0
     }
@@ -400,7 +408,7 @@ impl PullHandle {
     /// Returns the pieces that a read of `ranges` needs, or `None` for the whole blob.
     pub(super) fn pieces_needed_for(&self, ranges: &[Range<u64>]) -> WantedPieces {
         let geometry = self.blob.geometry();
-        if self.verifies_first || ranges.contains(&(0..geometry.length())) {
+        if self.verifies_before_stream || ranges.contains(&(0..geometry.length())) {
             return None;
         }
         Some(
@@ -420,8 +428,8 @@ impl PullHandle {
 
     /// Waits for the pull to end. Returns its error if it has failed.
     pub(super) async fn wait_for_end(&self) -> Option<PullError> {
-        let mut error = self.events.error.clone();
-        let error = error.wait_for(Option::is_some).await.ok()?;
+        let mut error_receiver = self.events.error.clone();
+        let error = error_receiver.wait_for(Option::is_some).await.ok()?;
         error.clone()
     }
 }
@@ -435,8 +443,7 @@ pub(super) struct PullSender {
 }
 
 impl PullSender {
-    /// Returns whether the pull has ended.
-    fn is_closed(&self) -> bool {
+    fn has_pull_ended(&self) -> bool {
         self.error.has_changed().is_err() || self.error.borrow().is_some()
     }
 
@@ -474,7 +481,7 @@ impl PullSender {
         loop {
             match timeout(delay, &mut work).await {
                 Ok(result) => return result,
-                // An event that finds the queue full is repeated soon.
+                // If the queue is full, the event is dropped, and the next iteration sends another.
                 Err(_) => self.send_if_room(event()),
             }
             delay = times::PULSE;

@@ -14,8 +14,9 @@ use super::request::{BlobRequest, BlobStream};
 use super::run::UPSTREAM_READ_BYTES;
 use super::withhold::{verify_digest, withhold_last_chunk};
 
-/// Opens the request's range, within the rate limit of `download` and counted towards it. A whole
-/// blob ends only if it matches its digest.
+/// Opens the request's range. The bytes obey the bandwidth limit of `download`, and are added to
+/// its byte counts. If the range is a whole blob with a digest, the last chunk is delivered only if
+/// the blob matches that digest.
 pub(super) async fn open(
     pulls: &Pulls,
     request: &BlobRequest,
@@ -45,8 +46,8 @@ pub(super) async fn open(
     })
 }
 
-/// Opens `range` as the upstream sends it, like a request that bypasses the swarm: without a rate
-/// limit, and without counting towards a pull.
+/// Opens `range` as the upstream sends it, like a request that bypasses the swarm: without a
+/// bandwidth limit, and without counting towards a pull.
 pub(super) async fn open_without_rate_limit(
     pulls: &Pulls,
     request: &BlobRequest,

@@ -1,9 +1,10 @@
 //! Collects what all members know about many images, with one request to each member.
 //!
-//! The result is a separate store, with the facts that a new node would find. This node's own store
-//! does not change.
+//! The result is a separate store, with the facts that a new node would get from the cluster. This
+//! node's own store does not change.
 //!
-//! Facts are grouped by *scope*: a repository, or a whole server if its `repository` is empty.
+//! Facts are grouped by *scope*: a repository, or a whole server if the scope's `repository` is
+//! empty.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -28,12 +29,13 @@ impl FactStore {
         let sizes = lock(&self.exchange.table).sizes;
         // This store has no directory and no peers, so its facts are neither saved nor replicated.
         let collected = Self::open(None, self.credentials_ttl, MemberClient::new(None), sizes);
-        // Rejected passwords are recorded in the scopes of whole servers. Merging one ends only the
-        // grants that the table already has, so those scopes are set aside and merged last.
-        let passwords = Mutex::new(FactTable::default());
+        // Rejected passwords are recorded in the scopes of whole servers. Merging such a rejection
+        // revokes the password's grants, but only those that the table already has. So those scopes
+        // are set aside and merged last.
+        let server_facts = Mutex::new(FactTable::default());
         let add = |scope: Scope, facts: Facts| {
             let mut table = if scope.repository.is_empty() {
-                lock(&passwords)
+                lock(&server_facts)
             } else {
                 lock(&collected.exchange.table)
             };
@@ -53,20 +55,20 @@ impl FactStore {
             let mut stream = members.send(member, request).await?;
             // Frames may wait in the stream, so only the arrival of the first one shows the offset
             // between the member's clock and this node's.
-            let mut arrived_at = None;
+            let mut first_arrived_at = None;
             while let Some((scope, facts)) = stream
                 .receive::<Option<(Scope, SentFacts)>>()
                 .await
                 .ok()??
             {
-                let arrived_at = *arrived_at.get_or_insert_with(WallTime::now);
-                let offset = facts.sender_clock_offset(asked_at, arrived_at);
-                add(scope, facts.into_receiver_time(offset, arrived_at));
+                let first_arrived_at = *first_arrived_at.get_or_insert_with(WallTime::now);
+                let clock_offset = facts.sender_clock_offset(asked_at, first_arrived_at);
+                add(scope, facts.into_receiver_time(clock_offset, first_arrived_at));
             }
             Some(())
         };
         members.query_all(COLLECT_TIMEOUT, ask).await;
-        for (scope, facts) in lock(&passwords).scopes() {
+        for (scope, facts) in lock(&server_facts).scopes() {
             collected.exchange.merge(scope, facts.clone());
         }
         collected
@@ -90,7 +92,7 @@ impl FactStore {
     }
 
     /// Returns this node's facts that pass the filter, in groups that fit into a frame. The scopes
-    /// of whole servers are searched whatever repositories the filter names.
+    /// of whole servers are always searched, regardless of the repositories that the filter names.
     fn select(&self, filter: &FactFilter) -> Vec<(Scope, Facts)> {
         let mut selected = Vec::new();
         for (scope, facts) in lock(&self.exchange.table).scopes() {

@@ -1,8 +1,10 @@
-//! Unpacks one image, and removes the leases that have ended. Only one job runs at a time.
+//! A *job* unpacks one image, and deletes the leases that are no longer needed. Only one job runs
+//! at a time.
 //!
 //! A *lease* here is containerd's: it protects blobs and snapshots from the garbage collector. A
-//! *pull* is containerd's pull of an image. A *work lease* protects what the running job uses, and
-//! an *image's lease* protects the unpacked image until containerd pulls it (see `leases`).
+//! *pull* is containerd's pull of an image, except in the type `Pulls`. A *work lease* protects
+//! what the running job uses, and an *image lease* protects the unpacked image until containerd
+//! pulls it (see `leases`).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,15 +27,15 @@ use crate::content;
 use crate::plan::{UnpackState, UnpackStep};
 
 /// How often a job checks whether containerd is pulling, and whether the disks are full.
-const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long after its planned end a lease expires by itself. A running agent deletes it earlier, at
-/// a time when no pull runs, because containerd 1.6 may garbage-collect an existing snapshot that a
-/// running pull is about to reuse.
-const EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
+/// A lease expires by itself this long after the time for which it is needed. A running agent
+/// deletes it before that, at a time when no pull runs, because containerd 1.6 may garbage-collect
+/// an existing snapshot that a running pull is about to reuse.
+const LEASE_EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
 /// The longest wait for pulls to end. The job then goes on, because some nodes never stop pulling.
-const WAIT_MAX: Duration = Duration::from_secs(3 * 60);
+const PULL_WAIT_MAX: Duration = Duration::from_secs(3 * 60);
 
 /// The number of times that pulls may interrupt the work on one layer. After that, the job goes on
 /// during pulls.
@@ -42,7 +44,7 @@ const RESTARTS_MAX: usize = 3;
 /// The number of attempts to copy one layer from peers.
 const COPY_ATTEMPTS: usize = 3;
 
-/// The delay between those attempts.
+/// The delay between two attempts to copy a layer.
 const COPY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason that a job has ended early.
@@ -69,24 +71,25 @@ pub(super) struct UnpackJob {
     pub(super) disks: RuntimeDisks,
     /// The agent's own pulls, through which it reads the layers.
     pub(super) pulls: Arc<Pulls>,
-    /// How long an unpacked image waits for its pull (`unpack.ttl`).
+    /// How long an image lease protects an unpacked image that containerd has not pulled yet
+    /// (`unpack.ttl`).
     pub(super) ttl: Duration,
 }
 
 impl UnpackJob {
-    /// Unpacks the missing layers, unless the disk gets too full. An unfinished image gets no lease
-    /// of its own, so containerd collects its snapshots once the work leases are deleted.
+    /// Unpacks the missing layers, unless the disk gets too full. An unfinished image gets no image
+    /// lease, so containerd collects its snapshots once the work leases are deleted.
     pub(super) async fn run(
         &self,
         steps: &[UnpackStep<'_>],
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
         self.delete_ended_containerd_leases().await?;
-        let ended = tokio::select! {
-            ended = self.unpack(steps, state) => ended,
+        let result = tokio::select! {
+            result = self.unpack(steps, state) => result,
             error = self.wait_until_full() => Err(error),
         };
-        ended.and(
+        result.and(
             self.delete_ended_containerd_leases()
                 .await
                 .map_err(JobError::from),
@@ -96,10 +99,10 @@ impl UnpackJob {
     /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_to_delete`]
     /// chooses them.
     pub(super) async fn delete_ended_containerd_leases(&self) -> io::Result<()> {
-        // `pulled` has the top snapshot of each image that containerd has pulled. It is needed only
-        // if some image's lease exists, of whatever age.
-        let pulled = if self
-            .leases()
+        // An image's *top snapshot* is that of its last layer. Those of the pulled images are
+        // needed only if some image lease exists, of whatever age.
+        let pulled_top_snapshots = if self
+            .list_leases()
             .await?
             .image_lease_ids(Duration::ZERO)
             .is_empty()
@@ -112,10 +115,11 @@ impl UnpackJob {
                 .unwrap_or_default()
         };
         loop {
-            let leases = self.leases().await?;
-            // Without layers, `have_room` says whether the required free space is left now.
+            let leases = self.list_leases().await?;
+            // For an empty list of layers, `have_room` says whether the required free space is left
+            // now.
             let is_full = matches!(self.disks.have_room(&[]).await, Ok(false));
-            let Some(id) = leases.next_to_delete(self.ttl, &pulled, is_full) else {
+            let Some(id) = leases.next_to_delete(self.ttl, &pulled_top_snapshots, is_full) else {
                 return Ok(());
             };
             self.runtime.delete_lease(id).await?;
@@ -126,50 +130,51 @@ impl UnpackJob {
         }
     }
 
-    /// Unpacks while containerd is not pulling, and then creates the image's lease. An interrupted
+    /// Unpacks while containerd is not pulling, and then creates the image lease. An interrupted
     /// layer starts again from its beginning.
     async fn unpack(
         &self,
         steps: &[UnpackStep<'_>],
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
-        let Some(top) = steps.last().map(|step| step.chain_id) else {
+        let Some(top_snapshot) = steps.last().map(|step| step.chain_id) else {
             return Ok(());
         };
         self.wait_for_pulls().await?;
-        if self.runtime.pulled_top_snapshots().await?.contains(&top) {
+        if self.runtime.pulled_top_snapshots().await?.contains(&top_snapshot) {
             return Ok(());
         }
-        let work_lease = self
+        let leased_client = self
             .lease_layers(leases::new_work_lease_id(), JOB_TIMEOUT, steps)
             .await?;
-        self.check_disk(&work_lease).await?;
-        let mut missing = self.missing(steps).await?;
+        self.check_disk_is_containerds(&leased_client).await?;
+        let mut missing = self.missing_steps(steps).await?;
         let mut restarts = 0;
         if !self.disks.have_room(missing).await? {
             return Err(JobError::Space);
         }
         loop {
-            let id = leases::new_work_lease_id();
-            let pull_begins = self.wait_for_leases(LeaseView::is_runtime_pulling);
+            let attempt_lease_id = leases::new_work_lease_id();
+            let attempt = self.copy_and_extract(&attempt_lease_id, missing, steps.len(), state);
+            let pull_begins = self.wait_until_leases_satisfy(LeaseView::is_runtime_pulling);
             tokio::select! {
-                ended = self.attempt(&id, missing, steps.len(), state) => break ended?,
+                result = attempt => break result?,
                 pulling = pull_begins, if restarts < RESTARTS_MAX => pulling?,
             }
             state.send_replace(UnpackState::Waiting);
             // Deleting the attempt's lease gives the garbage collector work, which slows pulls
             // down. So the lease is deleted only after the pulls.
             self.wait_for_pulls().await?;
-            self.runtime.delete_lease(id).await?;
-            let left = self.missing(steps).await?;
-            let has_advanced = left.len() < missing.len();
+            self.runtime.delete_lease(attempt_lease_id).await?;
+            let still_missing = self.missing_steps(steps).await?;
+            let has_advanced = still_missing.len() < missing.len();
             restarts = if has_advanced { 0 } else { restarts + 1 };
-            missing = left;
+            missing = still_missing;
         }
-        let superseded = self.leases().await?.of_image(top);
-        self.lease_layers(leases::new_image_lease_id(top), self.ttl, steps)
+        let superseded_lease_ids = self.list_leases().await?.of_image(top_snapshot);
+        self.lease_layers(leases::new_image_lease_id(top_snapshot), self.ttl, steps)
             .await?;
-        for id in superseded {
+        for id in superseded_lease_ids {
             self.runtime.delete_lease(id).await?;
         }
         Ok(())
@@ -178,7 +183,7 @@ impl UnpackJob {
     /// Checks that the disk whose free space is measured is containerd's. If the directory of the
     /// snapshots cannot be measured, this has containerd store a small blob, which must then appear
     /// in the configured directory of blobs.
-    async fn check_disk(&self, leased_client: &RuntimeClient) -> Result<(), JobError> {
+    async fn check_disk_is_containerds(&self, leased_client: &RuntimeClient) -> Result<(), JobError> {
         if self.disks.can_measure_snapshots().await {
             return Ok(());
         }
@@ -197,47 +202,48 @@ impl UnpackJob {
     }
 
     /// Copies the `missing` layers into containerd, which extracts each while the next is copied.
-    /// `id` names this attempt's lease, and `layers` is the number of all layers of the image.
-    async fn attempt(
+    /// `id` names this attempt's work lease, and `layer_count` is the number of all layers of the
+    /// image.
+    async fn copy_and_extract(
         &self,
         id: &str,
         missing: &[UnpackStep<'_>],
-        layers: usize,
+        layer_count: usize,
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
-        let leased_client = self.lease(id.to_owned(), JOB_TIMEOUT).await?;
-        let copied = Semaphore::new(0);
-        let copy = async {
+        let leased_client = self.create_lease(id.to_owned(), JOB_TIMEOUT).await?;
+        let copied_layers = Semaphore::new(0);
+        let copy_all = async {
             for step in missing {
-                let failed = |error| JobError::Layer(step.blob, error);
-                self.copy(&leased_client, step).await.map_err(failed)?;
-                copied.add_permits(1);
+                let layer_error = |error| JobError::Layer(step.blob, error);
+                self.copy_layer(&leased_client, step).await.map_err(layer_error)?;
+                copied_layers.add_permits(1);
             }
             Ok(())
         };
-        let extract = async {
-            for (done, step) in (layers - missing.len()..).zip(missing) {
-                state.send_replace(UnpackState::Working { done, layers });
-                copied.acquire().await.map_err(io::Error::other)?.forget();
+        let extract_all = async {
+            for (done, step) in (layer_count - missing.len()..).zip(missing) {
+                state.send_replace(UnpackState::Working { done, layers: layer_count });
+                copied_layers.acquire().await.map_err(io::Error::other)?.forget();
                 extract(&leased_client, &format!("{id}-{done}"), step).await?;
             }
             Ok(())
         };
-        tokio::try_join!(copy, extract).map(drop)
+        tokio::try_join!(copy_all, extract_all).map(drop)
     }
 
-    /// Returns the steps above the highest snapshot that exists.
-    async fn missing<'a>(&self, steps: &'a [UnpackStep<'a>]) -> io::Result<&'a [UnpackStep<'a>]> {
-        for (at, step) in steps.iter().enumerate().rev() {
+    /// Returns the steps, one per layer, that follow the last layer whose snapshot exists.
+    async fn missing_steps<'a>(&self, steps: &'a [UnpackStep<'a>]) -> io::Result<&'a [UnpackStep<'a>]> {
+        for (index, step) in steps.iter().enumerate().rev() {
             if self.runtime.has_snapshot(step.chain_id).await? {
-                return Ok(&steps[at + 1..]);
+                return Ok(&steps[index + 1..]);
             }
         }
         Ok(steps)
     }
 
     /// Copies a layer from the cache or from peers into containerd's content store.
-    async fn copy(&self, leased_client: &RuntimeClient, step: &UnpackStep<'_>) -> io::Result<()> {
+    async fn copy_layer(&self, leased_client: &RuntimeClient, step: &UnpackStep<'_>) -> io::Result<()> {
         let task = step.layer.task;
         let length = step.layer.length;
         let mut attempts = 1;
@@ -253,25 +259,25 @@ impl UnpackJob {
         Ok(())
     }
 
-    /// Waits until containerd has stopped pulling, for at most [`WAIT_MAX`].
+    /// Waits until containerd has stopped pulling, for at most [`PULL_WAIT_MAX`].
     async fn wait_for_pulls(&self) -> io::Result<()> {
-        let ended = timeout(
-            WAIT_MAX,
-            self.wait_for_leases(|leases| !leases.is_runtime_pulling()),
+        let result = timeout(
+            PULL_WAIT_MAX,
+            self.wait_until_leases_satisfy(|leases| !leases.is_runtime_pulling()),
         );
-        ended.await.unwrap_or(Ok(()))
+        result.await.unwrap_or(Ok(()))
     }
 
-    async fn wait_for_leases(&self, condition: impl Fn(&LeaseView) -> bool) -> io::Result<()> {
-        while !condition(&self.leases().await?) {
-            sleep(WATCH_INTERVAL).await;
+    async fn wait_until_leases_satisfy(&self, condition: impl Fn(&LeaseView) -> bool) -> io::Result<()> {
+        while !condition(&self.list_leases().await?) {
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     async fn wait_until_full(&self) -> JobError {
         loop {
-            sleep(WATCH_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             match self.disks.have_room(&[]).await {
                 Ok(true) => {}
                 Ok(false) => return JobError::Space,
@@ -280,14 +286,14 @@ impl UnpackJob {
         }
     }
 
-    async fn leases(&self) -> io::Result<LeaseView> {
+    async fn list_leases(&self) -> io::Result<LeaseView> {
         let leases = self.runtime.expiring_leases().await?;
         Ok(LeaseView::new(leases, SystemTime::now()))
     }
 
-    /// Creates a lease that is needed for `time`, and returns a client that works under it.
-    async fn lease(&self, id: String, time: Duration) -> io::Result<RuntimeClient> {
-        let until = SystemTime::now() + time + EXPIRY_DELAY;
+    /// Creates a lease, and returns a client whose new blobs and snapshots belong to that lease.
+    async fn create_lease(&self, id: String, needed_for: Duration) -> io::Result<RuntimeClient> {
+        let until = SystemTime::now() + needed_for + LEASE_EXPIRY_DELAY;
         self.runtime.create_lease(id, until).await
     }
 
@@ -295,36 +301,36 @@ impl UnpackJob {
     async fn lease_layers(
         &self,
         id: String,
-        time: Duration,
+        needed_for: Duration,
         steps: &[UnpackStep<'_>],
     ) -> io::Result<RuntimeClient> {
-        let lease = self.lease(id, time).await?;
+        let leased_client = self.create_lease(id, needed_for).await?;
         for step in steps {
-            lease.add_to_lease(step.blob, step.chain_id).await?;
+            leased_client.add_to_lease(step.blob, step.chain_id).await?;
         }
-        Ok(lease)
+        Ok(leased_client)
     }
 }
 
-/// Extracts a layer into a new snapshot, whose name `key` is used only once. Commits the snapshot
-/// if the extracted archive matches the layer's diff ID, and its length is possible for a tar
-/// archive.
+/// Extracts a layer into a new snapshot with the temporary name `key`, which must be unique.
+/// Commits the snapshot under the layer's chain ID if the extracted archive matches the layer's
+/// diff ID, and the archive's length is possible for a tar archive.
 async fn extract(
     leased_client: &RuntimeClient,
     key: &str,
     step: &UnpackStep<'_>,
 ) -> Result<(), JobError> {
-    let failed = |error| JobError::Layer(step.blob, error);
+    let layer_error = |error| JobError::Layer(step.blob, error);
     let layer = step.layer;
     let extracted = leased_client
         .extract_layer(key, step.parent, &layer.media_type, step.blob, layer.length)
         .await;
-    let (archive_digest, archive_length) = extracted.map_err(failed)?;
+    let (archive_digest, archive_length) = extracted.map_err(layer_error)?;
     if !step.matches_extracted_archive(&archive_digest, archive_length) {
         return Err(JobError::DiffId(step.blob));
     }
     leased_client
         .commit_snapshot(step.chain_id, key)
         .await
-        .map_err(failed)
+        .map_err(layer_error)
 }

@@ -1,9 +1,9 @@
 //! Tracks the running requests and tunnels (*transfers*), so that a stopping agent can wait for
 //! them.
 //!
-//! An image's pull or push (a *job*) consists of many requests, with short gaps between them. Its
-//! client does not fail over to another host once it has begun. So the agent also waits through
-//! those gaps, within bounds, so that steady load cannot delay it for ever.
+//! An image's pull or push (a *job*) consists of many requests, with short gaps between them. A
+//! client does not fail over to another host once its job has begun. So the agent also waits
+//! through those gaps. That wait is bounded, so that steady load cannot delay the stop for ever.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -21,21 +21,22 @@ pub const REQUEST_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// How long a job may go on with only short requests, such as those for tokens and manifests. This
 /// is also the longest that a client which merely polls can delay a stop.
-const SHORT_REQUESTS_MAX: Duration = Duration::from_secs(5);
+const SHORT_REQUESTS_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// How often one address may repeat a download during a stop, as the worker processes of one pod
-/// do. Further repeats count as steady load, for which the stop does not wait.
-const REPEATS_MAX: usize = 16;
+/// How often one client address may repeat the same download during a stop, as the worker processes
+/// of one pod do. Further repeats count as steady load, for which the stop does not wait.
+const DOWNLOAD_REPEATS_MAX: usize = 16;
 
 /// In a path, one of these follows the name of a repository.
-const REPOSITORY_ENDS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
+const REPOSITORY_END_MARKERS: [&str; 3] = ["/blobs/", "/manifests/", "/resolve/"];
 
-/// Identifies the job and the download that a transfer belongs to, by their hashes.
+/// Identifies the job and the download that a transfer belongs to.
 #[derive(Clone, Copy, Default)]
 pub struct TransferPurpose {
-    /// The client and the repository. All of a client's requests outside repositories form one job.
+    /// A hash of the client's address and the repository. All of a client's requests outside
+    /// repositories form one job.
     job: u64,
-    /// The client, the URL and the range, if the request is a GET.
+    /// A hash of the client's address, the URL and the range, if the request is a GET.
     download: Option<u64>,
 }
 
@@ -43,10 +44,10 @@ impl TransferPurpose {
     pub(super) fn for_request<B>(client: IpAddr, request: &Request<B>) -> Self {
         let uri = request.uri();
         let path = uri.path();
-        let end = REPOSITORY_ENDS.iter().find_map(|marker| path.find(marker));
+        let repository_end = REPOSITORY_END_MARKERS.iter().find_map(|marker| path.find(marker));
         let range = request.headers().get(RANGE);
         Self {
-            job: hash((client, &path[..end.unwrap_or(0)])),
+            job: hash((client, &path[..repository_end.unwrap_or(0)])),
             download: (request.method() == Method::GET).then(|| hash((client, uri, range))),
         }
     }
@@ -71,18 +72,19 @@ pub struct Transfers {
 
 #[derive(Default)]
 struct TransferState {
-    /// The number of transfers by job.
-    running: HashMap<u64, usize>,
-    /// The jobs for which the agent waits (which it *drains*), once it is stopping.
+    /// The number of running transfers, by their job's hash.
+    running_by_job: HashMap<u64, usize>,
+    /// The jobs for which the stopping agent waits. It is `None` before the first call of
+    /// `Transfers::wait_for_current_jobs`.
     draining: Option<DrainingJobs>,
     /// The number of running transfers for which a stop waits. Before a stop, that is all of them.
-    awaited: usize,
+    awaited_count: usize,
     /// Increases with each call of [`Transfers::wait_for_running`].
     generation: u64,
     /// The number of running transfers that began in an earlier generation.
-    older_running: usize,
-    /// The end of the last awaited transfer that carried content, or took at least
-    /// [`REQUEST_GAP_MAX`].
+    older_running_count: usize,
+    /// The end of the last awaited transfer that carried content (`Transfer::is_content`), or took
+    /// at least [`REQUEST_GAP_MAX`].
     last_progress_at: Option<Instant>,
     /// The end of the last transfer of any kind.
     last_ended_at: Option<Instant>,
@@ -95,21 +97,22 @@ struct DrainingJobs {
     /// When the agent was told to stop.
     since: Instant,
     jobs: HashSet<u64>,
-    /// How often each download has finished since then.
-    downloaded: HashMap<u64, usize>,
+    /// How often each download has finished since then, by the download's hash.
+    finished_by_download: HashMap<u64, usize>,
 }
 
 impl DrainingJobs {
-    /// Returns whether the stop waits for a new transfer. Jobs that appear right after the stop are
-    /// added, because they may have been between two requests, or at their first steps.
+    /// Returns whether the stop waits for a new transfer. Jobs that appear within
+    /// `SHORT_REQUESTS_TIME_MAX` of the stop signal are added to `jobs`, because they may have been
+    /// between two requests, or at their first steps.
     fn admit(&mut self, purpose: TransferPurpose) -> bool {
-        if self.since.elapsed() <= SHORT_REQUESTS_MAX {
+        if self.since.elapsed() <= SHORT_REQUESTS_TIME_MAX {
             self.jobs.insert(purpose.job);
         }
-        let downloads = purpose
+        let finished_count = purpose
             .download
-            .and_then(|download| self.downloaded.get(&download));
-        self.jobs.contains(&purpose.job) && downloads.is_none_or(|count| *count < REPEATS_MAX)
+            .and_then(|download| self.finished_by_download.get(&download));
+        self.jobs.contains(&purpose.job) && finished_count.is_none_or(|count| *count < DOWNLOAD_REPEATS_MAX)
     }
 }
 
@@ -117,7 +120,7 @@ impl TransferState {
     /// Returns the time until which a job may still send its next request, or `None` if no transfer
     /// has ever ended.
     fn next_request_deadline(&self) -> Option<Instant> {
-        let limit = self.last_progress_at.max(self.waiting_since)? + SHORT_REQUESTS_MAX;
+        let limit = self.last_progress_at.max(self.waiting_since)? + SHORT_REQUESTS_TIME_MAX;
         Some(limit.min(self.last_ended_at? + REQUEST_GAP_MAX))
     }
 }
@@ -130,7 +133,8 @@ pub struct Transfer {
     purpose: TransferPurpose,
     /// Whether a stop waits for this transfer.
     is_awaited: bool,
-    /// Whether the transfer carries a blob, a range or a file, and so is probably followed by more.
+    /// Whether the transfer carries a blob, a range or a file, and so is probably followed by more
+    /// transfers.
     pub(super) is_content: bool,
 }
 
@@ -141,12 +145,12 @@ impl Transfers {
         let mut generation = 0;
         let mut is_awaited = true;
         self.state.send_modify(|state| {
-            *state.running.entry(purpose.job).or_default() += 1;
+            *state.running_by_job.entry(purpose.job).or_default() += 1;
             if let Some(draining) = &mut state.draining {
                 is_awaited = draining.admit(purpose);
             }
             if is_awaited {
-                state.awaited += 1;
+                state.awaited_count += 1;
             }
             generation = state.generation;
         });
@@ -160,35 +164,35 @@ impl Transfers {
         }
     }
 
-    /// Returns the number of transfers.
+    /// Returns the number of running transfers.
     #[must_use]
     pub fn running_count(&self) -> usize {
-        self.state.borrow().running.values().sum()
+        self.state.borrow().running_by_job.values().sum()
     }
 
     /// Returns whether no transfer has run within the last `period`.
     #[must_use]
     pub fn is_idle_for(&self, period: Duration) -> bool {
         let state = self.state.borrow();
-        state.running.is_empty() && state.last_ended_at.is_none_or(|at| at.elapsed() >= period)
+        state.running_by_job.is_empty() && state.last_ended_at.is_none_or(|at| at.elapsed() >= period)
     }
 
     /// Waits until no transfer is running, and no job is about to send its next request.
     pub async fn wait_until_idle(&self) {
-        self.wait_until(|state| state.running.is_empty()).await;
+        self.wait_until(|state| state.running_by_job.is_empty()).await;
     }
 
     /// Waits for the jobs that were running at the first call. Jobs that appear within
-    /// `SHORT_REQUESTS_MAX` of that call count too, and later ones do not.
+    /// `SHORT_REQUESTS_TIME_MAX` of that call count too, and later ones do not.
     pub async fn wait_for_current_jobs(&self) {
         self.state.send_modify(|state| {
             state.draining.get_or_insert_with(|| DrainingJobs {
                 since: Instant::now(),
-                jobs: state.running.keys().copied().collect(),
-                downloaded: HashMap::new(),
+                jobs: state.running_by_job.keys().copied().collect(),
+                finished_by_download: HashMap::new(),
             });
         });
-        self.wait_until(|state| state.awaited == 0).await;
+        self.wait_until(|state| state.awaited_count == 0).await;
     }
 
     /// Waits until `is_idle` holds, and no job is about to send its next request.
@@ -215,20 +219,21 @@ impl Transfers {
 
     /// Forces a moment without any transfer, even under steady load.
     ///
-    /// Once the current transfers have ended, the listeners pause for up to `pause`, and new
-    /// clients wait in the kernel's backlog. If all transfers end in that time, this returns with
-    /// the listeners still paused. Otherwise they resume, and the attempt is repeated.
+    /// Once the transfers that are running now have ended, the listeners pause for up to
+    /// `pause_max`, and new clients wait in the kernel's backlog. If all transfers end in that
+    /// time, this returns with the listeners still paused. Otherwise the listeners resume for the
+    /// same time, and the attempt is repeated.
     ///
     /// If this future is cancelled, call [`Self::resume_accepting`].
-    pub async fn pause_until_idle(&self, pause: Duration) {
+    pub async fn pause_until_idle(&self, pause_max: Duration) {
         loop {
             self.wait_for_running().await;
             self.is_paused.send_replace(true);
-            if timeout(pause, self.wait_until_idle()).await.is_ok() {
+            if timeout(pause_max, self.wait_until_idle()).await.is_ok() {
                 return;
             }
             self.resume_accepting();
-            sleep(pause).await;
+            sleep(pause_max).await;
         }
     }
 
@@ -241,12 +246,12 @@ impl Transfers {
     async fn wait_for_running(&self) {
         self.state.send_modify(|state| {
             state.generation += 1;
-            state.older_running = state.running.values().sum();
+            state.older_running_count = state.running_by_job.values().sum();
         });
         let _ = self
             .state
             .subscribe()
-            .wait_for(|state| state.older_running == 0)
+            .wait_for(|state| state.older_running_count == 0)
             .await;
     }
 }
@@ -254,20 +259,20 @@ impl Transfers {
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.state.send_modify(|state| {
-            if let Some(count @ 2..) = state.running.remove(&self.purpose.job) {
-                state.running.insert(self.purpose.job, count - 1);
+            if let Some(count @ 2..) = state.running_by_job.remove(&self.purpose.job) {
+                state.running_by_job.insert(self.purpose.job, count - 1);
             }
             if self.is_awaited {
-                state.awaited -= 1;
+                state.awaited_count -= 1;
             }
             if self.is_content
                 && let Some(download) = self.purpose.download
                 && let Some(draining) = &mut state.draining
             {
-                *draining.downloaded.entry(download).or_default() += 1;
+                *draining.finished_by_download.entry(download).or_default() += 1;
             }
             if self.generation < state.generation {
-                state.older_running -= 1;
+                state.older_running_count -= 1;
             }
             let now = Instant::now();
             if self.is_awaited && (self.is_content || now >= self.started_at + REQUEST_GAP_MAX) {
@@ -288,24 +293,25 @@ mod tests {
     async fn listeners_pause_after_the_running_transfers_and_resume_during_a_long_one() {
         let transfers = Transfers::default();
         let start = Instant::now();
-        let is_paused_at = async |millis| {
+        let is_paused_at_ms = async |millis| {
             tokio::time::sleep_until(start + Duration::from_millis(millis)).await;
             *transfers.is_paused.borrow()
         };
         let first = transfers.begin(TransferPurpose::default());
         let clients = async {
-            assert!(!is_paused_at(60_000).await);
+            assert!(!is_paused_at_ms(60_000).await);
             let long = transfers.begin(TransferPurpose::default());
             drop(first);
-            assert!(is_paused_at(63_900).await);
-            assert!(!is_paused_at(64_100).await);
-            assert!(!is_paused_at(120_000).await);
+            assert!(is_paused_at_ms(63_900).await);
+            assert!(!is_paused_at_ms(64_100).await);
+            assert!(!is_paused_at_ms(120_000).await);
             let short = transfers.begin(TransferPurpose::default());
             drop(long);
-            assert!(is_paused_at(122_000).await);
+            assert!(is_paused_at_ms(122_000).await);
             drop(short);
         };
         join(transfers.pause_until_idle(Duration::from_secs(4)), clients).await;
+        // The last transfer has ended at 122 s, and `REQUEST_GAP_MAX` has passed since.
         assert_eq!(start.elapsed().as_secs(), 123);
         assert!(*transfers.is_paused.borrow());
     }

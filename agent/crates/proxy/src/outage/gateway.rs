@@ -1,11 +1,12 @@
-//! Tells the responses of a gateway from those of the upstream behind it.
+//! Distinguishes the responses of a gateway from those of the upstream behind it.
 //!
 //! A load balancer or an ingress whose back end is gone may respond with a 404, a 403 or an HTML
 //! page. Taken as authoritative, such a response would make the cluster forget grants and tags in
-//! the very outage that needs them. These functions turn it into a failure of the class `Down`.
+//! the very outage that needs them. The functions here turn such a response into a failure of the
+//! error class `Down`.
 //!
-//! `gateway_status` sends a probe, and returns a status only if a gateway responds to it in place
-//! of the upstream.
+//! They rely on `monitor.prober.gateway_status`, which sends a probe, and returns a status only if
+//! a gateway responds to that probe in place of the upstream.
 
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
@@ -23,8 +24,8 @@ use crate::outcome::Failure;
 /// Headers that only a model hub, such as Hugging Face, sends.
 const HUB_HEADERS: [&str; 2] = ["x-error-code", "x-repo-commit"];
 
-/// Returns the result of an attempt, or a failure of the class `Down` if that result is the
-/// response of a gateway.
+/// Returns `result`, the outcome of a request to the upstream, unchanged unless it is a gateway's
+/// response. That becomes a failure of the class `Down`.
 pub(crate) async fn reclassify_as_outage(
     monitor: &UpstreamMonitor,
     route: &RouteInfo,
@@ -62,9 +63,9 @@ pub(crate) async fn reclassify_as_outage(
                     .needed_upstreams()
                     .any(|upstream| monitor.gateway_answered_last_probe(upstream)) =>
         {
-            Err(bad_gateway())
+            Err(bad_gateway_failure())
         }
-        content => content,
+        other => other,
     }
 }
 
@@ -77,16 +78,16 @@ pub(crate) async fn reclassify_refusal_as_outage(
     mut failure: Failure,
 ) -> Failure {
     // A web page in place of a token is a failure of the class `InvalidResponse`.
-    let may_lack_token = failure
+    let may_have_failed_to_get_token = failure
         .challenge()
         .is_some_and(|challenge| asks_for_token(challenge.headers()))
         || failure.error_class() == Some(ErrorClass::InvalidResponse);
     if let Some(token_service) = &route.token_service
         && route.needs_token_service
-        && may_lack_token
+        && may_have_failed_to_get_token
         && monitor.prober.gateway_status(token_service).await.is_some()
     {
-        return bad_gateway();
+        return bad_gateway_failure();
     }
     if let Failure::ErrorResponse {
         error_class: error_class @ ErrorClass::Refused,
@@ -103,7 +104,8 @@ pub(crate) async fn reclassify_refusal_as_outage(
 }
 
 /// Returns whether the headers prove that the upstream itself has responded. The header with the
-/// API's version is not enough, because gateways in front of registries add it to their pages too.
+/// registry API's version is not enough by itself, because gateways in front of registries add it
+/// to their pages too.
 fn is_from_upstream(headers: &HeaderMap) -> bool {
     let is_json =
         list_elements(headers, &CONTENT_TYPE).any(|media_type| media_type.contains("json"));
@@ -111,12 +113,13 @@ fn is_from_upstream(headers: &HeaderMap) -> bool {
         || HUB_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Returns whether a challenge asks for a new token, and does not report `insufficient_scope`.
-fn asks_for_token(challenge: &HeaderMap) -> bool {
-    token::url_without_scope(challenge).is_some()
-        && !token::challenge_has_error(challenge, "insufficient_scope")
+/// Returns whether a response's challenge asks for a new token, and does not report
+/// `insufficient_scope`.
+fn asks_for_token(response_headers: &HeaderMap) -> bool {
+    token::url_without_scope(response_headers).is_some()
+        && !token::challenge_has_error(response_headers, "insufficient_scope")
 }
 
-fn bad_gateway() -> Failure {
+fn bad_gateway_failure() -> Failure {
     UpstreamError::ServerErrorStatus(StatusCode::BAD_GATEWAY).into()
 }
