@@ -2,8 +2,8 @@
 //!
 //! An agent that does not run cannot say why, so `problems` explains it from the state of its pod.
 //! `make_room` lets a rollout proceed on a node that has no room for two agent pods, and `rollback`
-//! notices that the pod of a failed successor is gone. A *successor* is the new agent that was to
-//! replace this one.
+//! notices that the pod of a failed successor is gone. A *successor* is the new agent that is meant
+//! to replace this one.
 
 pub(crate) mod make_room;
 pub(crate) mod problems;
@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_discovery::kubernetes::{self, ApiError, Pod, PodState};
 
-/// The labels of the agents' pods, in the chart and in the kustomizations.
+/// The labels of the agents' pods, which the Helm chart and the Kustomize manifests both set.
 const AGENT_LABELS: &str = "app.kubernetes.io/name=darter,app.kubernetes.io/component=agent";
 
 /// How long a pod may lack a status from its kubelet before its node counts as lost. A working
@@ -22,7 +22,8 @@ const KUBELET_REPORT_MAX: Duration = Duration::from_secs(60);
 
 /// Lists the agents' pods on all nodes.
 pub(crate) async fn all_agent_pods() -> Result<Vec<Pod>, ApiError> {
-    kubernetes::pods(AGENT_LABELS, "").await
+    let no_field_selector = "";
+    kubernetes::pods(AGENT_LABELS, no_field_selector).await
 }
 
 /// Lists the agents' pods that have no node yet. Outside a rollout there are usually none.
@@ -47,7 +48,7 @@ fn is_on_lost_node(pod: &Pod, now: SystemTime) -> bool {
     }
 }
 
-/// Returns the time since `at`. An unknown time or one in the future counts as now.
+/// Returns the time since `at`. It is zero if `at` is unknown or in the future.
 fn age(at: Option<SystemTime>, now: SystemTime) -> Duration {
     let age = at.and_then(|at| now.duration_since(at).ok());
     age.unwrap_or_default()

@@ -1,9 +1,9 @@
 //! Cluster membership and event broadcast: the SWIM protocol, from the `foca` crate, over *sealed*
 //! (encrypted and authenticated) datagrams.
 //!
-//! The module is sans-IO. Datagrams, timers and commands go in with `now`. Datagrams, deadlines and
-//! events come out of `poll_*`. The caller supplies the randomness, so the same seed gives the same
-//! results.
+//! The module does no IO. Its caller passes in datagrams, expired timers and commands, with the
+//! current time. Datagrams, deadlines and events come out of `poll_*`. The caller supplies the
+//! randomness, so the same seed gives the same results.
 //!
 //! - `datagrams` sends and receives, [`seal`] encrypts and decrypts, and [`replay`] is the
 //!   per-sender replay window. `fallback` uses TCP where UDP is dropped.
@@ -13,16 +13,20 @@
 //! - `relay` decides which events are accepted and forwarded.
 //! - `schedule` times the announcements (SWIM's requests to join), so that lone members join and
 //!   partitions heal.
-//! - `compare` repairs the differences between views that SWIM has missed.
-//! - `death_reports` delays reports of the death of a member that has returned before.
-//! - `member_limit` limits the number of members, and `paths` tracks which are reachable.
+//! - `compare` finds and repairs the updates that SWIM has missed, by comparing the *views* of two
+//!   members, which are their lists of members.
+//! - `death_reports` delays reports of the death of a member that has proved such a report wrong
+//!   before.
+//! - `member_limit` limits the number of members, and `paths` tracks the addresses at which this
+//!   host can reach them.
 //! - `limits` has the bounds that several of these modules share.
 //! - `rejoin` picks a new epoch after this member is declared dead, and `departure` tells the
 //!   others that it leaves.
 //!
-//! An *epoch* is a number that orders the identities which claim one address.
+//! An *identity* is how SWIM names a member: its id, addresses, role, zone and *epoch*. The epoch
+//! is a number that orders the identities which claim one address.
 //!
-//! Any peer that holds the cluster secret is trusted. It can disturb gossip but cannot corrupt
+//! Any peer that has the cluster's secret is trusted. It can disturb gossip but cannot corrupt
 //! blobs. Sockets, discovery, task holders ([`crate::holdings`]) and publishing policy are handled
 //! elsewhere.
 
@@ -75,11 +79,11 @@ use relay::{AcceptedEvents, Relay};
 use schedule::ContactSchedule;
 use timers::Timers;
 
-/// The number of events waiting to be gossiped at which this member's own events are refused.
+/// While this many events wait to be gossiped, this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
 /// The number of known members that this member announces itself to, in addition to the bootstrap
-/// addresses, while none has responded to its current epoch.
-const ANNOUNCE_TO_KNOWN: usize = 3;
+/// addresses, while no member has responded to its current identity.
+const KNOWN_MEMBERS_PER_ANNOUNCEMENT: usize = 3;
 
 /// The first byte of a plaintext selects the protocol.
 const SWIM_PROTOCOL_BYTE: u8 = 0;
@@ -93,7 +97,7 @@ pub enum MembershipEvent {
     /// A member has left or died. Its leases, and the pieces that it has offered, no longer count.
     Down(NodeId),
     /// Another member's event. It is verified, and newer than that member's previous event about
-    /// the same thing, such as how much it has of one task.
+    /// the same thing, such as how many of one task's pieces the member has.
     Event(SignedEvent),
     /// Another member responded, so this member is part of a cluster.
     Joined,
@@ -131,7 +135,7 @@ pub enum PublishError {
     Leaving,
 }
 
-/// One member's view of the cluster and its part in SWIM.
+/// One member's view of the cluster and its side of the SWIM protocol.
 pub struct Membership {
     me: Member,
     node_key: Arc<NodeKey>,
@@ -148,18 +152,18 @@ pub struct Membership {
     accepted_events: AcceptedEvents,
     events: VecDeque<MembershipEvent>,
     /// The sequence number of this member's last event.
-    sequence: u64,
+    last_sequence: u64,
     /// Whether any member has responded to the current identity.
-    joined: bool,
+    has_joined: bool,
     rejoin: Rejoin,
     departure: Departure,
-    /// When the member limit was last logged.
+    /// When this member last warned that the limit on members is reached.
     member_limit_warned_at: Option<Instant>,
 }
 
 impl Membership {
     /// Creates a member with an empty view. `me.epoch` must exceed that of every known earlier
-    /// agent at this address. `me.id` is taken from `node_key`.
+    /// agent at this address. `me.id` is ignored, and replaced by the id of `node_key`.
     ///
     /// # Errors
     /// Only if the crypto library fails.
@@ -169,7 +173,8 @@ impl Membership {
         node_key: Arc<NodeKey>,
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
-        // The conversion and its reverse give the addresses the form in which peers see them.
+        // The round trip through `SwimIdentity` normalises the addresses to what peers see: both
+        // get the gossip address's IP, and an IPv4-mapped one becomes plain IPv4.
         let me = SwimIdentity::from_member(&Member {
             id: node_key.id(),
             ..me
@@ -198,8 +203,8 @@ impl Membership {
             death_reports: DeathReports::default(),
             accepted_events,
             events: VecDeque::new(),
-            sequence: 0,
-            joined: false,
+            last_sequence: 0,
+            has_joined: false,
             rejoin: Rejoin::default(),
             departure: Departure::default(),
             member_limit_warned_at: None,
@@ -241,8 +246,9 @@ impl Membership {
             .map(|member| member.id)
     }
 
-    /// Sets the address families that this host can use. The default is both. Members that it
-    /// cannot reach are never probed or declared dead.
+    /// Sets the address families that this host can use. The default is both IPv4 and IPv6. This
+    /// member neither probes nor declares dead the members that it cannot reach with these
+    /// families.
     pub fn set_families(&mut self, families: AddressFamilies) {
         if std::mem::replace(&mut self.paths.families, families) != families {
             self.events.push_back(MembershipEvent::OwnLocationChanged);
@@ -252,10 +258,11 @@ impl Membership {
     /// Replaces the bootstrap addresses. A member that is alone contacts them immediately.
     pub fn set_bootstrap_addresses(&mut self, addresses: BTreeSet<SocketAddr>, now: Instant) {
         self.schedule
-            .set_bootstrap_addresses(addresses, self.joined, now, &mut self.rng);
+            .set_bootstrap_addresses(addresses, self.has_joined, now, &mut self.rng);
     }
 
-    /// Announces this member to the gossip `address` in order to join its cluster.
+    /// Announces this member to the member with the gossip `address`, in order to join that
+    /// member's cluster.
     pub fn announce(&mut self, address: SocketAddr, now: Instant) {
         let result = self
             .foca
@@ -274,10 +281,11 @@ impl Membership {
         if self.foca.custom_broadcast_backlog() >= PUBLISH_BACKLOG_MAX {
             return Err(PublishError::Backlog);
         }
-        let sequence = self.sequence + 1;
+        let sequence = self.last_sequence + 1;
         let event = GossipEvent {
             author: self.me.id,
-            // Receivers require the key's epoch. Unlike `me.epoch`, it stays the same at a rejoin.
+            // Receivers require the epoch for which the node key was made. Unlike `me.epoch`, that
+            // stays the same at a rejoin.
             epoch: self.node_key.signer().epoch,
             sequence,
             body,
@@ -287,7 +295,7 @@ impl Membership {
         self.foca
             .add_broadcast(&bytes)
             .map_err(|_| PublishError::TooLong)?;
-        self.sequence = sequence;
+        self.last_sequence = sequence;
         Ok(signed)
     }
 
@@ -312,7 +320,8 @@ impl Membership {
         }
     }
 
-    /// Tells others that this member leaves. Keep polling for half a second so that this gets out.
+    /// Tells others that this member leaves. The caller should go on polling for half a second, so
+    /// that the repeated messages are sent too.
     pub fn leave(&mut self, now: Instant) {
         if self.departure.is_leaving() {
             return;
@@ -385,8 +394,9 @@ impl Membership {
         self.events.pop_front()
     }
 
-    /// Whether `timer` belongs to a refuted suspicion. foca 2.0 would fail to mark the member down
-    /// but still notify it of its death, causing a needless rejoin (`Foca::handle_timer`).
+    /// Whether `timer` would declare a suspect dead that has since refuted the suspicion. Given
+    /// such a timer, `Foca::handle_timer` of foca 2.0 does not mark the member down, but still
+    /// tells it that it is dead, which causes a needless rejoin.
     fn is_refuted(&self, timer: &Timer<SwimIdentity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
@@ -403,7 +413,7 @@ impl Membership {
         })
     }
 
-    /// Drains the output of one foca call.
+    /// Drains the output of one foca call. `result` is what that call has returned.
     fn drain_foca_output(&mut self, now: Instant, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::trace!(%error, "foca");
@@ -436,33 +446,37 @@ impl Membership {
         match notification {
             OwnedNotification::MemberUp(identity) => self.member_up(identity.member()),
             OwnedNotification::MemberDown(identity) => self.member_down(&identity.member(), now),
-            OwnedNotification::Rename(old, new) => self.rename(&old.member(), new.member(), now),
+            OwnedNotification::Rename(old, new) => self.replace_identity(&old.member(), new.member(), now),
+            // In foca's terms, a member is active while it knows another live member, idle while
+            // it knows none, and defunct once it has been declared dead or has left.
             OwnedNotification::Active => {
-                self.joined = true;
+                self.has_joined = true;
                 self.schedule.set_joined(now, &mut self.rng);
                 self.events.push_back(MembershipEvent::Joined);
             }
             OwnedNotification::Idle => {
-                self.joined = false;
+                self.has_joined = false;
                 self.schedule.set_alone(now, &mut self.rng);
                 self.events.push_back(MembershipEvent::Alone);
             }
             OwnedNotification::Defunct => {
-                self.joined = false;
+                self.has_joined = false;
                 self.plan_rejoin(now);
             }
-            // Only foca's automatic renewal causes this, and it is disabled for these identities.
+            // foca sends this only if it has chosen a new identity by itself, which `SwimIdentity`
+            // does not support.
             OwnedNotification::Rejoin(_) => {}
         }
     }
 
     fn member_up(&mut self, member: Member) {
-        // One id at two addresses, or our id at another address, is a lie. Keep the first.
-        let taken = self
+        // One id at two addresses, or this member's id at another address, is a lie. The address
+        // that was known first stays.
+        let is_known_at_other_address = self
             .other_members
             .get(&member.id)
             .is_some_and(|known| known.gossip_address != member.gossip_address);
-        if !taken && member.id != self.me.id {
+        if !is_known_at_other_address && member.id != self.me.id {
             self.death_reports.mark_alive(member.id);
             self.other_members.insert(member.id, member);
             self.events.push_back(MembershipEvent::Up(member));
@@ -471,11 +485,11 @@ impl Membership {
 
     /// Removes a member that is reported dead, unless that report must wait (`death_reports`).
     fn member_down(&mut self, member: &Member, now: Instant) {
-        let known = self
+        let is_known = self
             .other_members
             .get(&member.id)
             .is_some_and(|known| known.gossip_address == member.gossip_address);
-        if known
+        if is_known
             && !self
                 .death_reports
                 .record_and_delay_if_flapping(member.id, now)
@@ -492,13 +506,13 @@ impl Membership {
 
     /// Replaces a restarted member's old identity. A member that has only changed its epoch keeps
     /// its id. It stays in `other_members`, or is added again if it had been reported dead.
-    fn rename(&mut self, old: &Member, new: Member, now: Instant) {
-        let known = self
+    fn replace_identity(&mut self, old: &Member, new: Member, now: Instant) {
+        let is_known = self
             .other_members
             .get(&old.id)
             .is_some_and(|known| known.gossip_address == old.gossip_address);
         let has_returned = old.id == new.id && self.death_reports.was_ever_reported_dead(old.id);
-        if !known && !has_returned {
+        if !is_known && !has_returned {
             return;
         }
         if old.id != new.id {
@@ -506,16 +520,16 @@ impl Membership {
         }
         self.member_up(new);
         // The first news of the new epoch may be another member's report that it is dead.
-        let dead = |member: &foca::Member<SwimIdentity>| {
+        let is_new_and_dead = |member: &foca::Member<SwimIdentity>| {
             member.state() == State::Down && member.id().node == new.id
         };
-        if self.foca.iter_membership_state().any(dead) {
+        if self.foca.iter_membership_state().any(is_new_and_dead) {
             self.death_reports.record_and_delay_if_flapping(new.id, now);
         }
     }
 
-    /// Plans a rejoin if another identity claims our address with the same or a higher epoch, since
-    /// other members may then ignore us.
+    /// Plans a rejoin if another identity claims this member's address with the same or a higher
+    /// epoch, since other members may then ignore this one.
     fn plan_rejoin_if_address_claimed(&mut self, now: Instant) {
         if self.rejoin.due_at().is_none()
             && self
@@ -553,7 +567,7 @@ impl Membership {
         self.me.epoch = self
             .rejoin
             .advance_epoch(now, self.me.epoch, self.conflicting_epoch());
-        self.joined = false;
+        self.has_joined = false;
         let result = self
             .foca
             .change_identity(SwimIdentity::from_member(&self.me), &mut self.foca_output);
@@ -561,30 +575,31 @@ impl Membership {
         self.schedule.set_alone(now, &mut self.rng);
     }
 
-    /// Sends the comparison and the announcements that are due.
+    /// Starts a comparison of views and sends announcements, if they are due.
     fn contact_peers(&mut self, now: Instant) {
-        let live: BTreeSet<SocketAddr> = self
+        let live_addresses: BTreeSet<SocketAddr> = self
             .other_members
             .values()
             .map(|member| self.paths.destination(member.gossip_address))
             .collect();
         if let Some(partner) = self
             .schedule
-            .poll_comparison_partner(&live, now, &mut self.rng)
+            .poll_comparison_partner(&live_addresses, now, &mut self.rng)
         {
-            let summary = compare::summary(&self.all_members(), false);
+            let is_response = false;
+            let summary = compare::summary(&self.all_members(), is_response);
             self.send_comparison(partner, &summary);
         }
         let Some(mut targets) =
             self.schedule
-                .poll_announcement_targets(self.joined, &live, now, &mut self.rng)
+                .poll_announcement_targets(self.has_joined, &live_addresses, now, &mut self.rng)
         else {
             return;
         };
-        if !self.joined {
+        if !self.has_joined {
             targets.extend(schedule::pick_random_addresses(
-                live,
-                ANNOUNCE_TO_KNOWN,
+                live_addresses,
+                KNOWN_MEMBERS_PER_ANNOUNCEMENT,
                 &mut self.rng,
             ));
         }

@@ -4,8 +4,9 @@
 //! any.
 //!
 //! The agent does not test the runtime's configuration itself. `darter node configure` and the Helm
-//! chart's init container do, and save the problems that remain in a file in the cache directory.
-//! The agent drops a problem once it has seen the requests that disprove it.
+//! chart's init container do, and save the problems that they could not fix. They write them to the
+//! *problems file*, in the cache directory. The agent drops a problem once it has seen the requests
+//! that disprove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -21,8 +22,8 @@ use super::state::AdminState;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A health report uses the earlier contents of the file with the problems if the disk takes longer
-/// than this.
+/// If reading the problems file takes longer than this, a health report uses the contents that were
+/// read before.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The variables that make the agent reach registries through an outbound HTTP proxy.
@@ -31,26 +32,26 @@ const PROXY_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "
 /// What is known about the runtime's configuration.
 #[derive(Clone, Debug)]
 pub(super) enum RuntimeConfigStatus {
-    /// No runtime has been configured, or the file with its problems is unreadable.
+    /// No runtime has been configured, or the problems file is unreadable.
     Unknown,
-    /// No problem remains. The time is when the file with the problems was last written.
+    /// No problem remains. The time is when the problems file was last written.
     Configured(SystemTime),
-    /// Each cause with its remedy.
+    /// A text that gives the cause and the remedy of each problem.
     Problems(String),
 }
 
-/// The latest contents of the file with the runtime's problems.
+/// The latest contents of the problems file, or `None` if it is missing or invalid.
 #[derive(Debug, Default)]
 pub struct RuntimeProblems(Mutex<Option<SavedProblems>>);
 
 impl AdminState {
-    /// Returns the problems that apply now. `has_failures` says whether a registry has recently
-    /// failed to respond to this agent.
-    pub(super) fn runtime_config_status(&self, has_failures: bool) -> RuntimeConfigStatus {
+    /// Returns the problems that apply now. `has_registry_failed` says whether a registry has
+    /// recently given this agent no usable response.
+    pub(super) fn runtime_config_status(&self, has_registry_failed: bool) -> RuntimeConfigStatus {
         let Some(mut saved) = lock(&self.runtime_problems.0).clone() else {
             return RuntimeConfigStatus::Unknown;
         };
-        // A runtime counts as connected for a registry once its requests have reached this agent.
+        // This drops the problems that the runtime's requests to this agent have disproved.
         saved.drop_connected(
             &self.metrics.runtime_requests.latest(),
             &self.trusted_registries,
@@ -59,7 +60,7 @@ impl AdminState {
         let has_outbound_proxy = variables.any(|name| std::env::var_os(name).is_some());
         // `AgentLacksProxy` says that the runtime has an outbound proxy and the agent has none.
         // That matters only while a registry does not respond to the agent.
-        if has_outbound_proxy || !has_failures {
+        if has_outbound_proxy || !has_registry_failed {
             let problems = &mut saved.problems;
             problems.retain(|problem| problem.condition != Condition::AgentLacksProxy);
         }
@@ -70,7 +71,7 @@ impl AdminState {
         RuntimeConfigStatus::Problems(texts.join("\n"))
     }
 
-    /// Reads the file at intervals. Never returns.
+    /// Reads the problems file at intervals. Never returns.
     pub(super) async fn follow_runtime_problems(&self) {
         loop {
             self.read_runtime_problems().await;
@@ -78,54 +79,55 @@ impl AdminState {
         }
     }
 
-    /// Reads the file now, so that a health report right after `darter node configure` has its
-    /// result.
+    /// Reads the problems file now, so that a health report right after `darter node configure`
+    /// shows that command's result.
     pub(super) async fn refresh_runtime_problems(&self) {
         let _ = timeout(REFRESH_TIMEOUT, self.read_runtime_problems()).await;
     }
 
-    /// Reads the file. If a runtime's requests for a registry have disproved a problem, it writes
-    /// the file again without that problem, so that the problem does not return when the agent
-    /// restarts.
+    /// Reads the problems file. If a runtime's requests for a registry have disproved a problem, it
+    /// writes the file again without that problem, so that the problem does not return when the
+    /// agent restarts.
     async fn read_runtime_problems(&self) {
-        let cache = self.store.path().to_owned();
+        let cache_dir = self.store.path().to_owned();
         let requests = self.metrics.runtime_requests.latest();
         let trusted = self.trusted_registries.clone();
-        let refresh = move || {
-            let mut saved = problem::load(&cache)?;
+        let load_and_prune = move || {
+            let mut saved = problem::load(&cache_dir)?;
             if saved.drop_connected(&requests, &trusted)
-                && let Err(error) = problem::save(&cache, &saved.problems)
+                && let Err(error) = problem::save(&cache_dir, &saved.problems)
             {
                 tracing::debug!(%error, "cannot save that the runtime is connected");
             }
             Some(saved)
         };
-        let saved = tokio::task::spawn_blocking(refresh).await;
+        let saved = tokio::task::spawn_blocking(load_and_prune).await;
         let saved = saved.unwrap_or_default();
-        let mut known = lock(&self.runtime_problems.0);
+        let mut last_read = lock(&self.runtime_problems.0);
         // `darter node configure --undo` removes the file. The runtime's earlier requests then no
         // longer show that it pulls through this agent.
-        if known.is_some() && saved.is_none() {
+        if last_read.is_some() && saved.is_none() {
             self.metrics.runtime_requests.forget();
         }
-        *known = saved;
+        *last_read = saved;
     }
 }
 
 /// Says when each runtime has last used this agent, and for which registries. Returns `None` if
-/// none has. A runtime's settings may have changed since, so the sentence claims nothing more.
+/// none has. A runtime's settings may have changed since, so the text does not claim that the
+/// runtime still uses the agent.
 pub(super) fn describe_last_use(requests: &[RuntimeRequest]) -> Option<String> {
     let mut by_runtime = BTreeMap::<_, (u64, BTreeSet<_>)>::new();
     for request in requests {
-        let (last_ms, registries) = by_runtime.entry(request.runtime).or_default();
-        *last_ms = request.at_ms.max(*last_ms);
+        let (last_unix_ms, registries) = by_runtime.entry(request.runtime).or_default();
+        *last_unix_ms = request.at_ms.max(*last_unix_ms);
         registries.insert(problem::registry_label(&request.registry));
     }
     let clauses = by_runtime
         .into_iter()
-        .map(|(runtime, (last_ms, registries))| {
+        .map(|(runtime, (last_unix_ms, registries))| {
             let registries = abbreviated_list(registries);
-            let last = SystemTime::UNIX_EPOCH + Duration::from_millis(last_ms);
+            let last = SystemTime::UNIX_EPOCH + Duration::from_millis(last_unix_ms);
             let last = humantime::format_rfc3339_seconds(last);
             format!("{runtime} has used this agent for {registries}, last at {last}")
         });

@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("OTHER", &["completion", "manual", "version"]),
 ];
 
-/// The examples of the program itself.
+/// The examples in `darter --help`.
 const EXAMPLES: &str = "\
   darter demo                  # watch three agents share an image on this machine
   darter status                # is it working, and what has it saved?
@@ -100,8 +100,9 @@ pub fn with_help(mut program: Command) -> Command {
 fn command_list(program: &Command) -> String {
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or(0);
-    // A script that parses the help reads from this heading to the first empty line, and takes each
-    // line that is indented by two spaces for a command. So no empty line separates the groups, and
+    // A script that parses the help, such as the comparison with earlier releases in
+    // `chaos-tests/releases`, reads from this heading to the first empty line, and takes each line
+    // that is indented by two spaces for a command. So no empty line separates the groups, and
     // their headings are indented by one space.
     let mut text = "Commands:\n".to_owned();
     for (heading, names) in GROUPS {
@@ -135,9 +136,9 @@ mod tests {
 
     #[test]
     fn every_example_is_accepted() {
-        let of_commands = COMMAND_EXAMPLES.iter().flat_map(|(_, lines)| *lines);
-        let of_program = EXAMPLES.lines().take_while(|line| !line.is_empty());
-        for line in of_program.chain(of_commands.copied()) {
+        let command_examples = COMMAND_EXAMPLES.iter().flat_map(|(_, lines)| *lines);
+        let program_examples = EXAMPLES.lines().take_while(|line| !line.is_empty());
+        for line in program_examples.chain(command_examples.copied()) {
             let words = line.split_whitespace().take_while(|word| *word != "#");
             let parsed = Args::command().try_get_matches_from(words);
             assert!(parsed.is_ok(), "{line}: {parsed:?}");

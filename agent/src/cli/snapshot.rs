@@ -14,28 +14,28 @@ const REWRITE: &str = "DARTER_RECORD=1 cargo test --workspace --lib -- cli:: --s
 
 const FENCE: &str = "```";
 
-/// Held while pages are read and written, because several tests rewrite the same page.
-static PAGES: Mutex<()> = Mutex::new(());
+/// Held while the manual's pages are read and written, because several tests rewrite the same page.
+static PAGES_LOCK: Mutex<()> = Mutex::new(());
 
-/// Asserts that the snapshot `name` and all its quotations are `output`. With `DARTER_RECORD=1`, it
-/// rewrites them instead.
+/// Asserts that the snapshot `name` and all its quotations equal `output`. With `DARTER_RECORD=1`,
+/// it rewrites them instead.
 pub(super) fn assert_matches(name: &str, output: &str) {
     let output = format!("{}\n", output.trim_end());
-    let agent = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let _locked = lock(&PAGES);
-    assert_file(
-        &agent.join(format!("src/cli/snapshots/{name}.txt")),
+    let agent_crate_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let _locked = lock(&PAGES_LOCK);
+    assert_or_rewrite_file(
+        &agent_crate_dir.join(format!("src/cli/snapshots/{name}.txt")),
         &output,
     );
-    let mut pages = vec![agent.join("../README.md")];
-    add_pages(&agent.join("../docs"), &mut pages);
+    let mut pages = vec![agent_crate_dir.join("../README.md")];
+    collect_markdown_pages(&agent_crate_dir.join("../docs"), &mut pages);
     for page in pages {
         let text = fs::read_to_string(&page).unwrap();
-        assert_file(&page, &with_quotation(&text, name, &output));
+        assert_or_rewrite_file(&page, &with_quotation(&text, name, &output));
     }
 }
 
-fn assert_file(path: &Path, expected: &str) {
+fn assert_or_rewrite_file(path: &Path, expected: &str) {
     let stored = fs::read_to_string(path).unwrap_or_default();
     if stored == expected {
         return;
@@ -48,11 +48,11 @@ fn assert_file(path: &Path, expected: &str) {
     fs::write(path, expected).unwrap();
 }
 
-fn add_pages(folder: &Path, pages: &mut Vec<PathBuf>) {
+fn collect_markdown_pages(folder: &Path, pages: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            add_pages(&path, pages);
+            collect_markdown_pages(&path, pages);
         } else if path.extension().is_some_and(|extension| extension == "md") {
             pages.push(path);
         }

@@ -1,4 +1,5 @@
-//! Finds the revisions of folders that are mounted, in the kernel's mount tables. Blocking.
+//! Reads the kernel's mount tables to find out which revisions of held folders are mounted. The
+//! functions here block.
 //!
 //! An *entry* of the configuration's `hold` list, such as a model, can be stored as a folder that
 //! pods mount. A *revision* is one version of that folder. Each is a directory of its own, and the
@@ -12,28 +13,29 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// What every path of a revision contains, whichever directory the host has the folders in.
-const ENTRIES: &str = "/.darter/entries/";
+/// What every path of a revision contains, whichever directory the host has the folders in. It is
+/// followed by `ENTRY/revisions/ID`.
+const ENTRIES_PATH_MARKER: &str = "/.darter/entries/";
 
 /// What the mount point of every volume of a pod contains.
-const POD_VOLUME: &str = "/volumes/kubernetes.io~";
+const POD_VOLUME_PATH_MARKER: &str = "/volumes/kubernetes.io~";
 
-/// The place where the agent looks for mounts: the file `cache.mount_table`, or else the tables of
-/// all processes that it can see.
+/// The place where the agent looks for mounts: the file that the setting `cache.mount_table` names,
+/// or with `None` the tables of all processes that the agent can see.
 pub(super) struct MountTable(pub(super) Option<PathBuf>);
 
 /// The mounted revisions.
 pub(super) struct Mounts {
-    /// Their IDs, which are the names of their directories.
+    /// The revisions' IDs, which are the names of their directories.
     pub(super) revisions: BTreeSet<String>,
     pub(super) coverage: MountCoverage,
 }
 
-/// The kind of mounts of which the agent is sure to have seen every one.
+/// Which mounts the agent is sure to have seen without exception.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MountCoverage {
-    /// The persistent volume claims of pods. The kubelet mounts those on the host, unlike a
-    /// `hostPath` volume.
+    /// The persistent volume claims of pods. The kubelet mounts those on the host, so they appear
+    /// in the host's table. A `hostPath` volume does not.
     Claims,
     /// The volumes of all running containers.
     Containers,
@@ -44,15 +46,15 @@ pub(super) enum MountCoverage {
 impl MountTable {
     pub(super) fn read(&self) -> Mounts {
         let Self(Some(path)) = self else {
-            return Mounts::of_processes();
+            return Mounts::of_visible_processes();
         };
         let table = read_table(path).unwrap_or_default();
-        // The agent's own pod has volumes. If the table shows no pod's volume, the kubelet
-        // therefore runs in another mount namespace, as on OpenShift. The file must also have the
+        // The agent's own pod has volumes. So a table without any pod's volume means that the
+        // kubelet runs in another mount namespace, as on OpenShift. The file must also have the
         // format of `mountinfo`, whose lines contain " - ". The format of /proc/mounts does not say
         // which directory of a file system is mounted.
-        let shows_claims =
-            table.contains(POD_VOLUME) && table.lines().all(|line| line.contains(" - "));
+        let is_mountinfo = table.lines().all(|line| line.contains(" - "));
+        let shows_claims = table.contains(POD_VOLUME_PATH_MARKER) && is_mountinfo;
         Mounts {
             revisions: mounted_revisions(&table),
             coverage: if shows_claims {
@@ -65,15 +67,15 @@ impl MountTable {
 }
 
 impl Mounts {
-    fn of_processes() -> Self {
+    fn of_visible_processes() -> Self {
         let in_proc = fs::read_dir("/proc").into_iter().flatten().flatten();
         let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
-        // The agent sees all processes of the host only if it can read process 1, and that is
-        // another program. In a container, process 1 is the agent itself. Under systemd's
-        // `ProtectProc`, process 1 is hidden.
-        let init = fs::read("/proc/1/comm");
-        let sees_host =
-            init.is_ok_and(|init| fs::read("/proc/self/comm").is_ok_and(|own| own != init));
+        // The agent sees all processes of the host only if it can read the name of process 1, and
+        // that name differs from its own. In a container, process 1 is the agent itself. Under
+        // systemd's `ProtectProc`, process 1 is hidden.
+        let sees_host = fs::read("/proc/1/comm").is_ok_and(|init_name| {
+            fs::read("/proc/self/comm").is_ok_and(|agent_name| agent_name != init_name)
+        });
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
             coverage: if sees_host {
@@ -85,9 +87,9 @@ impl Mounts {
     }
 }
 
-/// Returns the lines of a mount table. It is read twice, because the kernel generates the table
-/// over several reads. Before Linux 5.8, it may skip a line if something else is unmounted between
-/// two of those reads.
+/// Reads a mount table twice, and returns both copies joined. One copy could lack a line: the
+/// kernel generates the table over several `read` calls, and before Linux 5.8 it may skip a line if
+/// something else is unmounted between two of them.
 fn read_table(path: &Path) -> Option<String> {
     let twice = [fs::read(path).ok()?, fs::read(path).ok()?].concat();
     Some(String::from_utf8_lossy(&twice).into_owned())
@@ -96,8 +98,8 @@ fn read_table(path: &Path) -> Option<String> {
 fn mounted_revisions(table: &str) -> BTreeSet<String> {
     let mut revisions = BTreeSet::new();
     for directory in table.lines().filter_map(|line| line.split(' ').nth(3)) {
-        for (at, _) in directory.match_indices(ENTRIES) {
-            let mut components = directory[at + ENTRIES.len()..].split('/');
+        for (at, _) in directory.match_indices(ENTRIES_PATH_MARKER) {
+            let mut components = directory[at + ENTRIES_PATH_MARKER.len()..].split('/');
             if let (Some("revisions"), Some(id)) = (components.nth(1), components.next()) {
                 revisions.insert(id.to_owned());
             }

@@ -5,7 +5,8 @@
 //! pending and holds up the rollout. The old agent then fails its readiness probe on purpose. The
 //! DaemonSet controller deletes an unready old pod, and the new one gets its place.
 //!
-//! The node has no agent for some seconds, so the old agent waits until its clients are idle.
+//! Between the two pods the node has no agent for some seconds, so the old agent waits until its
+//! clients are idle.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,17 +28,18 @@ const INTERVAL_MIN: Duration = Duration::from_secs(20);
 /// Spaces the checks so that a cluster of any size makes at most five a second.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
 
-/// Keeps [`AdminState::is_yielding_to_new_pod`] up to date for the pod `own_name`. Never returns.
-pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
+/// Keeps [`AdminState::is_yielding_to_new_pod`] up to date for this agent's pod. Never returns.
+pub(crate) async fn run(own_pod_name: String, admin: Arc<AdminState>) {
     loop {
-        let peers = admin.gossip.as_ref();
-        let nodes = peers.map_or(0, |gossip| gossip.roster().borrow().other_members.len());
-        let interval = INTERVAL_PER_NODE * u32::try_from(nodes).unwrap_or(u32::MAX);
+        let gossip = admin.gossip.as_ref();
+        let peer_count = gossip.map_or(0, |gossip| gossip.roster().borrow().other_members.len());
+        let interval = INTERVAL_PER_NODE * u32::try_from(peer_count).unwrap_or(u32::MAX);
         sleep(interval.max(INTERVAL_MIN)).await;
 
         let is_idle = admin.proxy.transfers.is_idle_for(IDLE_MIN);
+        let node_name = &admin.name;
         let should_make_room = is_idle
-            && check_pods(&own_name, &admin.name)
+            && list_pods_and_decide(&own_pod_name, node_name)
                 .await
                 .unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot list the agents' pods");
@@ -52,8 +54,9 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
     }
 }
 
-/// Lists the agents' pods, and returns whether the pod `own_name` on `node` should make room now.
-async fn check_pods(own_name: &str, node: &str) -> Result<bool, ApiError> {
+/// Lists the agents' pods, and returns whether this agent's pod, which runs on `node`, should make
+/// room now.
+async fn list_pods_and_decide(own_pod_name: &str, node: &str) -> Result<bool, ApiError> {
     // The list of all pods is large, so only a node that holds up a rollout asks for it.
     // An unscheduled pod's `node` is the one that it is meant for.
     if unscheduled_agent_pods()
@@ -64,41 +67,42 @@ async fn check_pods(own_name: &str, node: &str) -> Result<bool, ApiError> {
         return Ok(false);
     }
     Ok(should_make_room(
-        own_name,
+        own_pod_name,
         &all_agent_pods().await?,
         SystemTime::now(),
     ))
 }
 
-/// Returns whether the pod `own_name` should give its place to its successor now.
-fn should_make_room(own_name: &str, pods: &[Pod], now: SystemTime) -> bool {
-    let Some(own) = pods.iter().find(|pod| pod.name == own_name) else {
+/// Returns whether this agent's pod should give its place to its successor now.
+fn should_make_room(own_pod_name: &str, pods: &[Pod], now: SystemTime) -> bool {
+    let Some(own_pod) = pods.iter().find(|pod| pod.name == own_pod_name) else {
         return false;
     };
     let is_successor =
-        |pod: &&Pod| pod.node == own.node && pod.revision != own.revision && !pod.is_terminating;
+        |pod: &&Pod| pod.node == own_pod.node && pod.revision != own_pod.revision && !pod.is_terminating;
     let Some(successor) = pods.iter().find(is_successor) else {
         return false;
     };
     // If its resource requests differ, the successor might not fit even after this pod has left.
     successor.state == PodState::Unschedulable
-        && successor.requests == own.requests
+        && successor.requests == own_pod.requests
         && !is_starting_elsewhere(successor, pods, now)
 }
 
 /// Returns whether another node has begun to run the successor's revision of the DaemonSet, and is
 /// not ready.
 ///
-/// A node without an old pod no longer counts towards `maxSurge`. If full nodes did not wait for
-/// each other, a release that crashes would reach all of them. The first node of a rollout cannot
-/// wait until the new revision is ready somewhere, because its own pending pod may keep the
-/// controller from starting any other pod.
+/// A node without an old pod no longer counts towards `maxSurge`, so the controller moves on to the
+/// next node. If full nodes did not wait for each other, a release that crashes would reach all of
+/// them. A stricter rule, to wait until the new revision is ready somewhere, could block the first
+/// node of a rollout for ever: its own pending pod may keep the controller from starting any other
+/// pod.
 fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool {
-    let lost = pods.iter().filter(|pod| is_on_lost_node(pod, now));
-    let lost = BTreeSet::from_iter(lost.map(|pod| &pod.node));
+    let lost_pods = pods.iter().filter(|pod| is_on_lost_node(pod, now));
+    let lost_nodes = BTreeSet::from_iter(lost_pods.map(|pod| &pod.node));
     let mut others = pods
         .iter()
-        .filter(|pod| pod.node != successor.node && !lost.contains(&pod.node));
+        .filter(|pod| pod.node != successor.node && !lost_nodes.contains(&pod.node));
     others.any(|pod| {
         if pod.revision != successor.revision {
             // A terminating old pod is making room, so its node starts the new revision next.
@@ -118,7 +122,7 @@ mod tests {
     use super::super::test_pod;
     use super::*;
 
-    fn pending(node: &str) -> Pod {
+    fn unschedulable_new_pod(node: &str) -> Pod {
         test_pod(node, "new", PodState::Unschedulable)
     }
 
@@ -131,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_full_node_makes_room_unless_the_new_revision_is_starting_elsewhere() {
-        let leaving = |state| Pod {
+        let terminating_old_pod = |state| Pod {
             is_terminating: true,
             ..test_pod("b", "old", state)
         };
@@ -139,15 +143,15 @@ mod tests {
         for (other, should_make_room) in [
             (test_pod("b", "old", PodState::Ready), true),
             (test_pod("b", "new", PodState::Ready), true),
-            (pending("b"), true),
+            (unschedulable_new_pod("b"), true),
             // This pod was created long ago and its kubelet has yet to report, so its node is lost.
             (test_pod("b", "new", PodState::Assigned), true),
-            (leaving(PodState::NodeLost), true),
-            (leaving(PodState::NotReady), false),
+            (terminating_old_pod(PodState::NodeLost), true),
+            (terminating_old_pod(PodState::NotReady), false),
             (test_pod("b", "new", PodState::NotReady), false),
             (test_pod("b", "new", crashing), false),
         ] {
-            let pods = [pending("a"), other];
+            let pods = [unschedulable_new_pod("a"), other];
             assert_eq!(makes_room_beside(&pods), should_make_room, "{:?}", pods[1]);
         }
     }
@@ -156,11 +160,11 @@ mod tests {
     fn only_a_successor_that_will_fit_gets_the_room() {
         let larger = Pod {
             requests: vec![[("cpu".to_owned(), "64".to_owned())].into()],
-            ..pending("a")
+            ..unschedulable_new_pod("a")
         };
         let starting = test_pod("a", "new", PodState::NotReady);
-        for successor in [larger, starting, pending("b")] {
-            assert!(!makes_room_beside(&[successor]));
+        for new_pod in [larger, starting, unschedulable_new_pod("b")] {
+            assert!(!makes_room_beside(&[new_pod]));
         }
     }
 }

@@ -13,11 +13,11 @@ const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// The JSON pointer into a pod's affinity at which the DaemonSet controller names the node of a pod
 /// that is not scheduled yet.
-const TARGET_NODE: &str = "/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution\
+const TARGET_NODE_POINTER: &str = "/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution\
     /nodeSelectorTerms/0/matchFields/0/values/0";
 
-/// The reasons for which a container waits during a normal start.
-const NORMAL_WAITS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+/// The reasons that the kubelet gives for a waiting container during a normal start.
+const NORMAL_WAIT_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 /// A pod of a DaemonSet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,9 +38,9 @@ pub struct Pod {
     pub is_terminating: bool,
     /// The resource requests of each container.
     pub requests: Vec<BTreeMap<String, String>>,
-    /// The stage that the pod has reached.
+    /// The stage that it has reached.
     pub state: PodState,
-    /// The latest exit of one of its containers with an error.
+    /// The most recent exit with an error, among all its containers.
     pub last_crash: Option<Crash>,
 }
 
@@ -177,8 +177,8 @@ impl From<PodObject> for Pod {
             Some(_) => status.state_on_node(),
             None => status.state_at_scheduler(),
         };
-        let target = spec.affinity.pointer(TARGET_NODE).and_then(Value::as_str);
-        let node = spec.node_name.or(target.map(str::to_owned));
+        let target_node = spec.affinity.pointer(TARGET_NODE_POINTER).and_then(Value::as_str);
+        let node = spec.node_name.or(target_node.map(str::to_owned));
         let requests = spec
             .containers
             .into_iter()
@@ -229,9 +229,9 @@ impl PodStatus {
             return PodState::NodeLost;
         }
         let mut waits = self
-            .containers()
+            .init_and_main_containers()
             .filter_map(|container| container.state.waiting.as_ref());
-        match waits.find(|wait| !NORMAL_WAITS.contains(&wait.reason.as_str())) {
+        match waits.find(|wait| !NORMAL_WAIT_REASONS.contains(&wait.reason.as_str())) {
             Some(wait) => PodState::Waiting(wait.reason.clone()),
             None => PodState::NotReady,
         }
@@ -239,16 +239,16 @@ impl PodStatus {
 
     fn last_crash(&self) -> Option<Crash> {
         let mut crashes = Vec::new();
-        for container in self.containers() {
-            let ends = [
+        for container in self.init_and_main_containers() {
+            let exits = [
                 &container.state.terminated,
                 &container.last_state.terminated,
             ];
-            let errors = ends
+            let failed_exits = exits
                 .into_iter()
                 .flatten()
                 .filter(|exit| exit.exit_code != 0);
-            crashes.extend(errors.map(|exit| Crash {
+            crashes.extend(failed_exits.map(|exit| Crash {
                 container: container.name.clone(),
                 reason: exit.reason.clone(),
                 exit_code: exit.exit_code,
@@ -265,7 +265,7 @@ impl PodStatus {
             .find(|condition| condition.kind == kind)
     }
 
-    fn containers(&self) -> impl Iterator<Item = &ContainerStatus> {
+    fn init_and_main_containers(&self) -> impl Iterator<Item = &ContainerStatus> {
         let init = self.init_container_statuses.iter();
         init.chain(&self.container_statuses)
     }
@@ -285,11 +285,11 @@ mod tests {
         serde_json::from_value::<PodObject>(object).unwrap().into()
     }
 
-    fn started(ready: &str, container: Value) -> Value {
+    fn started_status(ready_condition: &str, container_status: Value) -> Value {
         json!({
             "startTime": TIME,
-            "conditions": [{"type": "Ready", "status": ready}],
-            "containerStatuses": [container],
+            "conditions": [{"type": "Ready", "status": ready_condition}],
+            "containerStatuses": [container_status],
         })
     }
 
@@ -312,14 +312,14 @@ mod tests {
         let waiting = |reason: &str| json!({"state": {"waiting": {"reason": reason}}});
         for (status, state) in [
             (json!({"phase": "Pending"}), PodState::Assigned),
-            (started("True", json!({"ready": true})), PodState::Ready),
-            (started("False", json!({"ready": true})), PodState::NodeLost),
+            (started_status("True", json!({"ready": true})), PodState::Ready),
+            (started_status("False", json!({"ready": true})), PodState::NodeLost),
             (
-                started("False", waiting("PodInitializing")),
+                started_status("False", waiting("PodInitializing")),
                 PodState::NotReady,
             ),
             (
-                started("False", waiting("ErrImagePull")),
+                started_status("False", waiting("ErrImagePull")),
                 PodState::Waiting("ErrImagePull".to_owned()),
             ),
             (
@@ -333,9 +333,9 @@ mod tests {
 
     #[test]
     fn a_restarted_container_shows_its_crash() {
-        let end = json!({"reason": "OOMKilled", "exitCode": 137, "finishedAt": TIME});
-        let container = json!({"ready": true, "lastState": {"terminated": end}});
-        let pod = pod(json!({"nodeName": "n1"}), started("True", container));
+        let exit = json!({"reason": "OOMKilled", "exitCode": 137, "finishedAt": TIME});
+        let container = json!({"ready": true, "lastState": {"terminated": exit}});
+        let pod = pod(json!({"nodeName": "n1"}), started_status("True", container));
         let crash = pod.last_crash.unwrap();
         assert_eq!(crash.reason, "OOMKilled");
         assert!(crash.at.is_some());

@@ -3,8 +3,9 @@
 //! SWIM, the gossip protocol, accepts a report of a death from any member. A live member learns of
 //! the report and rejoins under a new *epoch*, a number that tells its new messages from its old
 //! ones. But a persistent liar could keep that member, or all members, out of the cluster. A
-//! restarted agent has a new id, so an id that returns was never dead. The next report of its death
-//! therefore takes effect only after a delay.
+//! restarted agent has a new id, so an id that is alive again after such a report was never dead.
+//! Such a member is *flapping*, and each further report of its death takes effect only after a
+//! delay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,19 +14,19 @@ use darter_tracker::NodeId;
 
 use crate::lru::LruMap;
 
-/// How long a returned member is kept after another report of its death. A live member takes a new
-/// epoch within a second, and that spreads within another.
+/// How long a flapping member still counts as alive after another report of its death. A live
+/// member takes a new epoch within a second, and that spreads within another.
 const DEATH_GRACE: Duration = Duration::from_secs(3);
 
-/// Limit on remembered *lost* members, which are those that have been reported dead at some time.
-/// Beyond the limit, the least recently used entry is dropped, and the next report of that member's
-/// death is accepted immediately.
-const LOST_MAX: usize = 4096;
+/// Limit on the members of which it is remembered that they have been reported dead. Beyond the
+/// limit, the least recently used entry is dropped, and the next report of that member's death is
+/// accepted immediately.
+const REPORTED_DEAD_MAX: usize = 4096;
 
 /// The members that have been reported dead, and the reports that are delayed.
 pub(super) struct DeathReports {
-    /// Maps each lost member to whether it has returned.
-    lost: LruMap<NodeId, bool>,
+    /// For each member that has been reported dead, whether it has been seen alive since.
+    reported_dead: LruMap<NodeId, bool>,
     /// When each delayed report takes effect.
     delayed: BTreeMap<NodeId, Instant>,
 }
@@ -33,7 +34,7 @@ pub(super) struct DeathReports {
 impl Default for DeathReports {
     fn default() -> Self {
         Self {
-            lost: LruMap::new(LOST_MAX),
+            reported_dead: LruMap::new(REPORTED_DEAD_MAX),
             delayed: BTreeMap::new(),
         }
     }
@@ -42,23 +43,24 @@ impl Default for DeathReports {
 impl DeathReports {
     /// Records a report of `member`'s death and returns whether it is delayed.
     pub(super) fn record_and_delay_if_flapping(&mut self, member: NodeId, now: Instant) -> bool {
-        if self.lost.peek(&member) == Some(&true) {
+        if self.reported_dead.peek(&member) == Some(&true) {
             self.delayed.entry(member).or_insert(now + DEATH_GRACE);
             return true;
         }
-        self.lost.insert(member, false);
+        let has_returned = false;
+        self.reported_dead.insert(member, has_returned);
         false
     }
 
-    /// Whether `member` was ever lost, even if it has returned.
+    /// Whether a report of `member`'s death is remembered, even if the member has returned since.
     pub(super) fn was_ever_reported_dead(&self, member: NodeId) -> bool {
-        self.lost.peek(&member).is_some()
+        self.reported_dead.peek(&member).is_some()
     }
 
     /// Records that `member` is alive.
     pub(super) fn mark_alive(&mut self, member: NodeId) {
         self.delayed.remove(&member);
-        if let Some(has_returned) = self.lost.get_mut(&member) {
+        if let Some(has_returned) = self.reported_dead.get_mut(&member) {
             *has_returned = true;
         }
     }
@@ -68,7 +70,8 @@ impl DeathReports {
         self.delayed.values().min().copied()
     }
 
-    /// Returns a member that has not come back within the delay of its report.
+    /// Removes a delayed report that is now due, and returns its member, which has not been seen
+    /// alive during the delay.
     pub(super) fn pop_confirmed_dead(&mut self, now: Instant) -> Option<NodeId> {
         let member = self
             .delayed

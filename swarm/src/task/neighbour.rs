@@ -15,8 +15,9 @@ use rand::rngs::StdRng;
 use crate::backoff::backoff;
 use crate::{batch, times};
 
-/// Limit on peers per downloader: the 20 neighbours that the home has named to it, as many to which
-/// the home has named this node, and the holders that the home names.
+/// Limit on peers per downloader: it leaves room for the 20 neighbours that the home has introduced
+/// to this node, 20 more to which the home has introduced this node, and some holders that the home
+/// names.
 pub const NEIGHBOURS_MAX: usize = 48;
 
 /// Limit on the peers beyond [`NEIGHBOURS_MAX`] that a downloader *imports* from: they are in other
@@ -24,13 +25,12 @@ pub const NEIGHBOURS_MAX: usize = 48;
 /// pieces, so ordinary neighbours must not crowd them out.
 pub const EXPORTERS_MAX: usize = 32;
 
-/// Batches requested from one peer at a time: one in transit and one waiting for the sender's link.
-/// For a prefetch, this is the limit across all peers.
+/// Limit on the batches that are requested from one peer at a time: one in transit and one waiting
+/// for the sender's link. For a prefetch, this is the limit across all peers.
 pub const BATCHES_PER_PEER_MAX: usize = 2;
 
-/// A piece's timeout is [`times::TIMEOUT`] plus its transfer time at this rate, in bytes per
-/// second.
-const RATE_MIN: u64 = 256 * 1024;
+/// A batch request's timeout is [`times::TIMEOUT`] plus the batch's transfer time at this rate.
+const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
 
 /// One peer.
 #[derive(Debug)]
@@ -39,84 +39,84 @@ pub struct Neighbour {
     offered: Bitmap,
     /// Whether the peer is in another zone, and the home has told this node to import from it.
     pub(super) is_exporter: bool,
-    /// Whether a session is open or being opened.
-    is_open_or_opening: bool,
-    /// Whether a session is open.
-    is_open: bool,
+    has_or_is_opening_session: bool,
+    has_session: bool,
     /// The earliest time to open another session.
     reconnect_at: Option<Instant>,
     /// When the pending turn was requested.
     turn_requested_at: Option<Instant>,
-    /// The pending requests, by the first piece of their batch.
-    requests: BTreeMap<PieceIndex, PieceRequest>,
+    /// The pending requests for batches, by each batch's first piece.
+    requests: BTreeMap<PieceIndex, BatchRequest>,
     /// The number of pieces to request on the next turn.
     batch_size: u32,
     /// The end of the backoff, during which the peer is asked for nothing.
     backoff_until: Option<Instant>,
-    /// Failures since the last delivery. Each doubles the backoff.
+    /// The times since the last delivery that the peer was unreachable or silent. Each doubles the
+    /// backoff.
     failures: u32,
-    /// The number of times that the peer was busy since the last delivery.
-    refusals: u32,
+    /// The failures since the last delivery that were not the peer's fault, usually because it was
+    /// busy.
+    blameless_failures: u32,
     /// The last observed sign of life.
     last_seen: Option<Instant>,
-    /// The silence timeout while a request is pending.
+    /// How long the peer may be silent before a pending request fails.
     silence_timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct PieceRequest {
+struct BatchRequest {
     pieces: PieceRange,
-    since: Instant,
+    sent_at: Instant,
     /// When the request fails even if signs of life keep arriving.
     deadline: Instant,
 }
 
 impl Neighbour {
-    pub(super) fn new(pieces: u32, silence_timeout: Duration) -> Self {
+    pub(super) fn new(piece_count: u32, silence_timeout: Duration) -> Self {
         Self {
-            offered: Bitmap::new(pieces),
+            offered: Bitmap::new(piece_count),
             is_exporter: false,
-            is_open_or_opening: false,
-            is_open: false,
+            has_or_is_opening_session: false,
+            has_session: false,
             reconnect_at: None,
             turn_requested_at: None,
             requests: BTreeMap::new(),
             batch_size: 1,
             backoff_until: None,
             failures: 0,
-            refusals: 0,
+            blameless_failures: 0,
             last_seen: None,
             silence_timeout,
         }
     }
 
-    /// Returns whether to open a session, and records the attempt. A peer with all pieces has no
-    /// updates and needs none.
+    /// Returns whether to open a session, and if so records the attempt. No session is opened to a
+    /// peer with all pieces, because it has nothing more to offer.
     pub(super) fn try_begin_session(&mut self, now: Instant) -> bool {
         let must_wait = self.is_backed_off(now) || self.reconnect_at.is_some_and(|at| now < at);
-        if must_wait || self.offered.is_full() || self.is_open_or_opening {
+        if must_wait || self.offered.is_full() || self.has_or_is_opening_session {
             return false;
         }
-        self.is_open_or_opening = true;
+        self.has_or_is_opening_session = true;
         true
     }
 
     /// Whether a session is open.
     pub(super) fn has_session(&self) -> bool {
-        self.is_open
+        self.has_session
     }
 
     pub(super) fn mark_session_open(&mut self) {
-        self.is_open_or_opening = true;
-        self.is_open = true;
+        self.has_or_is_opening_session = true;
+        self.has_session = true;
     }
 
     pub(super) fn mark_session_closed(&mut self, now: Instant) {
-        self.is_open_or_opening = false;
-        self.is_open = false;
-        // Homes keep listing the peer, and a peer without updates ends each session immediately.
-        // Without a delay, for which `GONE` is only a convenient length, this node would reconnect
-        // in a loop.
+        self.has_or_is_opening_session = false;
+        self.has_session = false;
+        // The home goes on naming the peer, and a peer that will have nothing more to offer ends
+        // each session immediately. Without a delay, this node would reconnect in a loop. `GONE` is
+        // used only for its length.
         self.reconnect_at = Some(now + times::GONE);
     }
 
@@ -134,11 +134,11 @@ impl Neighbour {
     }
 
     /// Whether the peer can be dropped from the downloader's neighbours at no cost: it has no
-    /// session, no pending request and no useful piece.
-    pub(super) fn is_evictable(&self, have: &Bitmap, now: Instant) -> bool {
-        let useful =
-            !self.is_backed_off(now) && self.offered.iter().any(|piece| !have.contains(piece));
-        !self.is_open_or_opening && self.is_idle() && !useful
+    /// session, no pending request and no useful piece. `own_pieces` are those that this node has.
+    pub(super) fn is_evictable(&self, own_pieces: &Bitmap, now: Instant) -> bool {
+        let is_useful =
+            !self.is_backed_off(now) && self.offered.iter().any(|piece| !own_pieces.contains(piece));
+        !self.has_or_is_opening_session && self.is_idle() && !is_useful
     }
 
     /// Whether the peer offers `piece`.
@@ -158,7 +158,7 @@ impl Neighbour {
     /// Whether a session is open or being opened, and the peer does not offer `piece`.
     #[must_use]
     pub fn lacks(&self, piece: PieceIndex) -> bool {
-        self.is_open_or_opening && !self.offered.contains(piece)
+        self.has_or_is_opening_session && !self.offered.contains(piece)
     }
 
     /// Records an offer of `piece` and returns whether it is new.
@@ -202,12 +202,12 @@ impl Neighbour {
             && !self.is_backed_off(now)
     }
 
-    /// Whether no request is pending.
+    /// Whether no request for a turn or a batch is pending.
     pub(super) fn is_idle(&self) -> bool {
         self.turn_requested_at.is_none() && self.requests.is_empty()
     }
 
-    /// Records a turn request and returns its silence deadline.
+    /// Records a turn request, and returns when it fails if the peer stays silent.
     pub(super) fn record_turn_request(&mut self, now: Instant) -> Instant {
         self.turn_requested_at = Some(now);
         now + self.silence_timeout
@@ -230,7 +230,7 @@ impl Neighbour {
         self.request_for(piece).is_some()
     }
 
-    fn request_for(&self, piece: PieceIndex) -> Option<&PieceRequest> {
+    fn request_for(&self, piece: PieceIndex) -> Option<&BatchRequest> {
         self.requests
             .values()
             .find(|request| request.pieces.contains(piece))
@@ -243,7 +243,7 @@ impl Neighbour {
 
     /// When `piece` was requested.
     pub(super) fn requested_at(&self, piece: PieceIndex) -> Option<Instant> {
-        self.request_for(piece).map(|request| request.since)
+        self.request_for(piece).map(|request| request.sent_at)
     }
 
     /// When the pending turn was requested.
@@ -251,12 +251,13 @@ impl Neighbour {
         self.turn_requested_at
     }
 
-    /// The first piece of each pending request.
+    /// The first piece of each requested batch.
     pub fn requested_batch_starts(&self) -> impl Iterator<Item = PieceIndex> + '_ {
         self.requests.keys().copied()
     }
 
-    /// Records a sign of life. Returns the start of the silence if a request is pending.
+    /// Records a sign of life. If a request is pending, returns the start of the silence that this
+    /// ends.
     pub(super) fn mark_alive(&mut self, now: Instant) -> Option<Instant> {
         let silent_since = self.silent_since();
         self.last_seen = Some(now);
@@ -268,10 +269,10 @@ impl Neighbour {
         let oldest = self
             .requests
             .values()
-            .map(|request| request.since)
+            .map(|request| request.sent_at)
             .chain(self.turn_requested_at)
             .min();
-        oldest.map(|since| self.silence_start(since))
+        oldest.map(|sent_at| self.silence_start(sent_at))
     }
 
     /// Postpones the deadlines of the pending requests to at least `until`.
@@ -281,38 +282,37 @@ impl Neighbour {
         }
     }
 
-    /// Sets the silence timeout.
     pub(super) fn set_silence_timeout(&mut self, silence_timeout: Duration) {
         self.silence_timeout = silence_timeout;
     }
 
-    /// The start of the silence for a request sent at `since`.
-    fn silence_start(&self, since: Instant) -> Instant {
+    /// The start of the peer's silence, as it counts for a request sent at `sent_at`.
+    fn silence_start(&self, sent_at: Instant) -> Instant {
         self.last_seen
-            .map_or(since, |last_seen| last_seen.max(since))
+            .map_or(sent_at, |last_seen| last_seen.max(sent_at))
     }
 
-    /// Records a request and returns its silence deadline.
+    /// Records the request for a batch, and returns when it fails if the peer stays silent.
     pub(super) fn record_batch_request(
         &mut self,
         pieces: PieceRange,
-        bytes: u32,
+        batch_bytes: u32,
         now: Instant,
     ) -> Instant {
-        let transfer = Duration::from_millis(u64::from(bytes) * 1000 / RATE_MIN);
+        let transfer_time = Duration::from_millis(u64::from(batch_bytes) * 1000 / BYTES_PER_SECOND_MIN);
         self.requests.insert(
             pieces.first,
-            PieceRequest {
+            BatchRequest {
                 pieces,
-                since: now,
-                deadline: now + times::TIMEOUT + transfer,
+                sent_at: now,
+                deadline: now + times::TIMEOUT + transfer_time,
             },
         );
         now + self.silence_timeout
     }
 
     /// Records delivered pieces. If their request was still pending, returns all pieces of that
-    /// request, and its duration. The next batch is sized to take about `batch_time`.
+    /// request, and how long it took. The next batch is sized to take about `batch_time`.
     pub(super) fn record_delivery(
         &mut self,
         pieces: PieceRange,
@@ -320,9 +320,9 @@ impl Neighbour {
         now: Instant,
     ) -> Option<(PieceRange, Duration)> {
         self.failures = 0;
-        self.refusals = 0;
+        self.blameless_failures = 0;
         let request = self.requests.remove(&pieces.first)?;
-        let duration = now.saturating_duration_since(request.since);
+        let duration = now.saturating_duration_since(request.sent_at);
         self.batch_size =
             batch::next_piece_count(self.batch_size, pieces.count, duration, batch_time);
         Some((request.pieces, duration))
@@ -335,8 +335,8 @@ impl Neighbour {
         Some(pieces)
     }
 
-    /// Records that the request starting at `first` has failed. Returns its pieces if it was still
-    /// pending.
+    /// Records that the request for the batch that starts at `first` has failed, and backs off
+    /// (`back_off` explains `kind`). Returns its pieces if it was still pending.
     pub(super) fn record_batch_failure(
         &mut self,
         first: PieceIndex,
@@ -350,7 +350,8 @@ impl Neighbour {
         Some(request.pieces)
     }
 
-    /// Records a failed turn request and returns whether it was still pending.
+    /// Records a failed turn request, and backs off (`back_off` explains `kind`). Returns whether
+    /// it was still pending.
     pub(super) fn record_turn_failure(
         &mut self,
         kind: Option<ErrorKind>,
@@ -365,13 +366,15 @@ impl Neighbour {
     }
 
     /// Backs off after a failure of this `kind`, which is `None` if the peer is not at fault,
-    /// usually because it was only busy. The constants of `times` serve only as lengths here.
+    /// usually because it was only busy. The constants of `times` are used only for their lengths,
+    /// whatever their names suggest.
     fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
         let delay = match kind {
             None => {
-                let delay = backoff(times::REPEAT_DELAY_MIN, self.refusals, times::SIGN_OF_LIFE);
-                self.refusals += 1;
-                // The jitter keeps the peers that were refused together from returning together.
+                let delay = backoff(times::REPEAT_DELAY_MIN, self.blameless_failures, times::SIGN_OF_LIFE);
+                self.blameless_failures += 1;
+                // The jitter keeps downloaders that the peer has refused together from retrying
+                // together.
                 delay + delay.mul_f64(rng.random::<f64>())
             }
             Some(ErrorKind::NotFound) => times::REPEAT_DELAY_MIN,
@@ -387,14 +390,15 @@ impl Neighbour {
     /// Whether the turn request has timed out in silence.
     pub(super) fn is_turn_overdue(&self, now: Instant) -> bool {
         self.turn_requested_at
-            .is_some_and(|since| now >= self.silence_start(since) + self.silence_timeout)
+            .is_some_and(|sent_at| now >= self.silence_start(sent_at) + self.silence_timeout)
     }
 
-    /// Returns the expired piece requests, each with whether silence was the cause.
+    /// Returns the first piece of each batch whose request has timed out, and whether silence was
+    /// the cause.
     pub(super) fn overdue_batches(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
         let mut overdue = Vec::new();
         for (piece, request) in &self.requests {
-            let is_silent = now >= self.silence_start(request.since) + self.silence_timeout;
+            let is_silent = now >= self.silence_start(request.sent_at) + self.silence_timeout;
             if is_silent || now >= request.deadline {
                 overdue.push((*piece, is_silent));
             }
@@ -404,14 +408,14 @@ impl Neighbour {
 
     /// The future times at which a request times out or the backoff ends.
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> + use<'_> {
-        let silent = |since: Instant| self.silence_start(since) + self.silence_timeout;
+        let silence_deadline = |sent_at: Instant| self.silence_start(sent_at) + self.silence_timeout;
         let requests = self
             .requests
             .values()
-            .flat_map(move |request| [silent(request.since), request.deadline]);
+            .flat_map(move |request| [silence_deadline(request.sent_at), request.deadline]);
         requests
             .chain(self.backoff_until)
-            .chain(self.turn_requested_at.map(silent))
+            .chain(self.turn_requested_at.map(silence_deadline))
             .filter(move |at| *at > now)
     }
 

@@ -32,36 +32,35 @@ const ADDRESSES_MAX: usize = 8192;
 
 /// A cache of the members' names.
 pub struct MemberNames {
-    name: String,
-    zone: Arc<OnceLock<String>>,
+    own_name: String,
+    own_zone: Arc<OnceLock<String>>,
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
-    /// For each member, when it was last asked and its response, or `None` if it has sent no valid
-    /// one.
+    /// For each member that has been asked, its response and when that arrived. Without a valid
+    /// response, the entry has the time of the request and `None`.
     responses: Mutex<BTreeMap<NodeId, (Instant, Option<MemberName>)>>,
     /// The last name at each gossip address. It stays after the member has left.
-    by_address: Mutex<BTreeMap<SocketAddr, String>>,
+    name_by_address: Mutex<BTreeMap<SocketAddr, String>>,
     /// Held while requests are in progress, so that a concurrent caller waits for their responses.
     request_lock: tokio::sync::Mutex<()>,
 }
 
 impl MemberNames {
-    /// Creates a cache for the members in `roster`. `name` and `zone` describe this node; the zone
-    /// may be set later.
+    /// Creates a cache for the members in `roster`. `own_zone` may be set later.
     #[must_use]
     pub fn new(
         transport: Transport,
         roster: watch::Receiver<Arc<Roster>>,
-        name: String,
-        zone: Arc<OnceLock<String>>,
+        own_name: String,
+        own_zone: Arc<OnceLock<String>>,
     ) -> Self {
         Self {
-            name,
-            zone,
+            own_name,
+            own_zone,
             transport,
             roster,
             responses: Mutex::default(),
-            by_address: Mutex::default(),
+            name_by_address: Mutex::default(),
             request_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -70,8 +69,8 @@ impl MemberNames {
     #[must_use]
     pub fn own(&self) -> MemberName {
         MemberName {
-            name: self.name.clone(),
-            zone: self.zone.get().cloned().unwrap_or_default(),
+            name: self.own_name.clone(),
+            zone: self.own_zone.get().cloned().unwrap_or_default(),
         }
     }
 
@@ -88,16 +87,17 @@ impl MemberNames {
 
     /// Returns the name of the last member that had this gossip address.
     #[must_use]
-    pub fn last_name_at(&self, gossip: SocketAddr) -> Option<String> {
-        lock(&self.by_address).get(&gossip).cloned()
+    pub fn last_name_at(&self, gossip_address: SocketAddr) -> Option<String> {
+        lock(&self.name_by_address).get(&gossip_address).cloned()
     }
 
-    /// Requests the missing names. Members that take longer than a second are skipped.
+    /// Requests the missing names. Returns after `LOOKUP_TIMEOUT` at the latest, even if some are
+    /// still missing.
     pub async fn fetch_missing(&self) {
-        let _ = timeout(LOOKUP_TIMEOUT, self.request_all()).await;
+        let _ = timeout(LOOKUP_TIMEOUT, self.ask_members_without_entry()).await;
     }
 
-    async fn request_all(&self) {
+    async fn ask_members_without_entry(&self) {
         let _guard = self.request_lock.lock().await;
         let requests = self
             .members_to_ask()
@@ -106,8 +106,8 @@ impl MemberNames {
         members::ask_many(requests).collect::<()>().await;
     }
 
-    /// Drops the entries of departed members and of failed requests that are older than
-    /// [`RETRY_DELAY`]. Returns the members that then have no entry.
+    /// Drops the entries of departed members from `responses`, and those of requests that failed
+    /// more than [`RETRY_DELAY`] ago. Returns the members that then have no entry.
     fn members_to_ask(&self) -> Vec<Member> {
         let roster = self.roster.borrow().clone();
         let mut responses = lock(&self.responses);
@@ -124,7 +124,8 @@ impl MemberNames {
     }
 
     async fn request_one(&self, member: Member) {
-        // The failure is recorded first, so that it also counts if the request is cancelled.
+        // The request is recorded as failed in advance, so that a cancelled request counts as
+        // failed too.
         lock(&self.responses).insert(member.id, (Instant::now(), None));
         let request = members::ask(
             &self.transport,
@@ -132,14 +133,14 @@ impl MemberNames {
             OpeningFrame::RequestMemberName,
             LOOKUP_TIMEOUT,
         );
-        let fits =
+        let is_short_enough =
             |response: &MemberName| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
-        if let Some(response) = request.await.into_reply().filter(fits) {
-            let mut by_address = lock(&self.by_address);
-            if by_address.len() >= ADDRESSES_MAX {
-                by_address.pop_first();
+        if let Some(response) = request.await.into_reply().filter(is_short_enough) {
+            let mut name_by_address = lock(&self.name_by_address);
+            if name_by_address.len() >= ADDRESSES_MAX {
+                name_by_address.pop_first();
             }
-            by_address.insert(member.gossip_address, response.name.clone());
+            name_by_address.insert(member.gossip_address, response.name.clone());
             lock(&self.responses).insert(member.id, (Instant::now(), Some(response)));
         }
     }

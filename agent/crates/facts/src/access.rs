@@ -2,22 +2,22 @@
 //!
 //! [`may_serve`] is that decision for registries, for model hubs, and for the *forecast*, in which
 //! `darter images` predicts what an outage would do to each image. It does no IO and reads no
-//! clock. A caller describes its question in an [`AccessRequest`], fetches the facts that the
-//! request names, and then asks.
+//! clock. A caller describes its question in an [`AccessRequest`], fetches the facts whose subjects
+//! the request lists, and then calls `may_serve`.
 //!
 //! The principle is that a client gets no more than the upstream last gave it:
 //!
 //! | grant | covers | lasts |
 //! |---|---|---|
-//! | to anonymous clients | content that was known when they were last served | for ever |
+//! | to anonymous clients | content that was known when one of them was last served | for ever |
 //! | to credentials, for an image | that image | `login_ttl`, or for ever |
 //! | to credentials, for the repository | all its content | `login_ttl`, or a day |
 //! | to a token of unknown credentials | all the repository's content | until the token expires |
 //!
 //! A grant to credentials lasts for the setting `login_ttl` if the operator has set it, and
 //! otherwise for the other duration in its row. "Unknown credentials" are those that a client has
-//! exchanged for its token without the agent. A grant to a token is also limited like one to
-//! credentials for the repository, but lasts at least a minute.
+//! exchanged for its token without the agent. A grant to a token lasts no longer than a grant to
+//! credentials for the repository would, but at least a minute.
 //!
 //! A refusal ends all earlier grants of the refused client.
 
@@ -36,7 +36,7 @@ use crate::fact::{
 
 /// Read access to the facts that a node has.
 pub trait FactLookup {
-    /// Returns the fact about a subject. It is empty if nothing is known.
+    /// Returns the fact about a subject. It has no value if nothing is known.
     fn get(&self, scope: &Scope, subject: &Subject) -> Fact;
 }
 
@@ -55,13 +55,13 @@ pub struct AccessRequest {
     pub credentials: Vec<Credentials>,
     /// The kind of grant that the client needs for the content.
     pub needs: RequiredGrant,
-    /// The manifests that the content is or belongs to. Credentials that have pulled one of these
-    /// images need no other grant.
+    /// The digests of the images that include the content, as their manifest or as something that
+    /// it lists. Credentials that have pulled one of these images need no other grant.
     pub covering_image_manifests: Vec<Digest>,
 }
 
-/// One password, token or client certificate, by the *names* under which facts know it. A name is a
-/// keyed hash, so facts never contain the credentials themselves.
+/// One password, token or client certificate, given by the *names* under which facts know it. A
+/// name is a keyed hash, so facts never contain the credentials themselves.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     /// There is a name for each of the cluster's present and former secrets.
@@ -73,8 +73,9 @@ pub struct Credentials {
 pub struct CredentialName {
     /// The name in the repository's scope, where grants are recorded.
     pub in_repository: Grantee,
-    /// The name in the server's scope, where a rejected password is recorded. The forecast leaves
-    /// it out, because only a caller that has the password can compute it.
+    /// The name in the server's scope, which has the facts that concern all its repositories. A
+    /// rejected password is recorded there. The forecast leaves it out, because only a caller that
+    /// has the password can compute it.
     pub at_server: Option<Grantee>,
 }
 
@@ -82,15 +83,15 @@ pub struct CredentialName {
 /// [`AccessRequest::covering_image_manifests`].
 #[derive(Clone, Debug)]
 pub enum RequiredGrant {
-    /// A grant for the whole repository covers it, and one for its manifests does not. Blobs and a
-    /// model hub's listings of files need this.
+    /// A grant for the whole repository covers the content, and one for only its manifests does
+    /// not. Blobs and a model hub's listings of files need this.
     Repository,
-    /// A grant for the whole repository covers it, and so does one for its manifests.
+    /// A grant for the whole repository covers the content, and so does one for only its manifests.
     Manifests,
-    /// Only a grant for one of these classes of a hub's files covers it. A class is a group of
-    /// files that one grant covers. A grant for the repository is not enough, because a gated model
-    /// shows its listing to clients that may not read its weights. The path of a single file counts
-    /// as a class too.
+    /// Only a grant for one of these classes of a hub's files covers the content. A class is a
+    /// group of files that one grant covers. A grant for the repository is not enough, because a
+    /// gated model shows its listing to clients that may not read its weights. The path of a single
+    /// file counts as a class too.
     FileClasses(Vec<String>),
 }
 
@@ -99,7 +100,8 @@ pub enum RequiredGrant {
 pub enum ServeReason {
     /// The setting `when_registry_down` is `allow`.
     AllowPolicy,
-    /// The upstream has served anonymous clients since the content became known.
+    /// The upstream has served an anonymous client at or after the time at which the content became
+    /// known.
     Public,
     /// The upstream has served the client's credentials.
     Credentials,
@@ -144,8 +146,8 @@ pub fn may_serve(
     if request.policy == WhenRegistryDown::Deny {
         return Err(NotServed::DenyPolicy);
     }
-    // This check precedes `allow`. Otherwise a client could read any cached blob by naming its
-    // digest in a repository that never had it.
+    // This check also applies under the policy `allow`. Otherwise a client could read any cached
+    // blob by naming its digest in a repository that never had it.
     if let Some(content) = content
         && content.value().is_none()
     {
@@ -153,8 +155,8 @@ pub fn may_serve(
     }
     // A registry may block the GET of a manifest that a HEAD still confirms.
     if let Some(manifest) = content.and_then(Fact::manifest)
-        && let get = facts.get(&request.scope, &Subject::manifest_get(manifest.digest))
-        && get.is_withdrawn()
+        && let get_result = facts.get(&request.scope, &Subject::manifest_get(manifest.digest))
+        && get_result.is_withdrawn()
     {
         return Err(NotServed::Withdrawn);
     }
@@ -214,7 +216,8 @@ impl AccessRequest {
 }
 
 impl RequiredGrant {
-    /// Returns the subjects of the sufficient grants that are narrower than the repository.
+    /// Returns the subjects of the grants that suffice although they cover only a class of the
+    /// repository's content: its manifests, or a class of files.
     fn class_subjects(&self, grantee: Grantee) -> Vec<Subject> {
         let subject = |class: &str| Subject::NarrowAccess(grantee, class.to_owned());
         match self {
@@ -233,8 +236,9 @@ struct Grants<'a, F> {
 }
 
 impl<F: FactLookup> Grants<'_, F> {
-    /// An anonymous grant never expires, so it must not cover content that became known after it.
-    /// The repository may have been made private in between.
+    /// Returns whether an anonymous grant covers the content. Such a grant never expires, so it
+    /// must not cover content that became known after the grant. The repository may have been made
+    /// private in between.
     fn cover_anonymous_clients(&self, content_known_since: WallTime) -> bool {
         let is_valid = |grant: &Fact| grant.confirmed_at >= content_known_since;
         let mut anonymous = Grantee::ANONYMOUS.into_iter();
@@ -249,8 +253,8 @@ impl<F: FactLookup> Grants<'_, F> {
         };
         credentials.names.iter().any(|name| {
             let grantee = name.in_repository;
-            let mut images = self.request.image_subjects(grantee);
-            images.any(|image| is_valid(&self.fact(&image), Duration::MAX))
+            let mut image_subjects = self.request.image_subjects(grantee);
+            image_subjects.any(|subject| is_valid(&self.fact(&subject), Duration::MAX))
                 || self.has_required_grant(grantee, |grant| {
                     is_valid(grant, DEFAULT_REPOSITORY_GRANT_TTL)
                 })
@@ -258,7 +262,7 @@ impl<F: FactLookup> Grants<'_, F> {
     }
 
     /// Returns when the upstream last refused these credentials, in the repository or at the whole
-    /// server. A refusal under one name also ends the grants under the others.
+    /// server. A refusal under one name also ends the grants under the credentials' other names.
     fn last_refusal(&self, credentials: &Credentials) -> WallTime {
         let mut refused_at = WallTime::default();
         for name in &credentials.names {
@@ -266,8 +270,8 @@ impl<F: FactLookup> Grants<'_, F> {
             refused_at = refused_at.max(in_repository.withdrawn_at);
             if let Some(at_server) = name.at_server {
                 let server = self.request.scope.server_scope();
-                let password = self.facts.get(&server, &Subject::Access(at_server));
-                refused_at = refused_at.max(password.withdrawn_at);
+                let password_fact = self.facts.get(&server, &Subject::Access(at_server));
+                refused_at = refused_at.max(password_fact.withdrawn_at);
             }
         }
         refused_at
@@ -276,20 +280,20 @@ impl<F: FactLookup> Grants<'_, F> {
     /// Returns whether `grantee` has a grant of the required kind that is newer than its last
     /// refusal. `is_valid` judges a grant that has no expiry of its own.
     fn has_required_grant(&self, grantee: Grantee, is_valid: impl Fn(&Fact) -> bool) -> bool {
-        let for_repository = self.fact(&Subject::Access(grantee));
-        let counts = |grant: &Fact| match grant.value() {
+        let repository_grant = self.fact(&Subject::Access(grantee));
+        let is_in_force = |grant: &Fact| match grant.value() {
             None => false,
             // A refusal is recorded for the repository, and also ends the grants for its classes.
-            Some(_) if grant.confirmed_at <= for_repository.withdrawn_at => false,
+            Some(_) if grant.confirmed_at <= repository_grant.withdrawn_at => false,
             Some(FactValue::Until(expiry)) => self.now < *expiry,
             Some(_) => is_valid(grant),
         };
         let needs = &self.request.needs;
-        if !matches!(needs, RequiredGrant::FileClasses(_)) && counts(&for_repository) {
+        if !matches!(needs, RequiredGrant::FileClasses(_)) && is_in_force(&repository_grant) {
             return true;
         }
-        let classes = needs.class_subjects(grantee);
-        classes.iter().any(|class| counts(&self.fact(class)))
+        let subjects = needs.class_subjects(grantee);
+        subjects.iter().any(|subject| is_in_force(&self.fact(subject)))
     }
 
     fn fact(&self, subject: &Subject) -> Fact {

@@ -1,7 +1,6 @@
 //! Which nodes have which tasks, and what the manifests among those tasks list. `darter images`
-//! needs that for the images whose blobs are spread over several nodes, or have a task per
-//! repository. The blobs of an untrusted registry, which the configuration does not list, have such
-//! tasks.
+//! needs that for two kinds of image: those whose blobs are spread over several nodes, and those of
+//! an untrusted registry, whose blobs have a separate task for each repository.
 //!
 //! Reading a manifest through the swarm would copy it to this node. So a member that already has
 //! the manifest reads it, and replies with its entries.
@@ -24,17 +23,17 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most fingerprints, which are short hashes of task IDs, in one *frame*, which is the unit of
 /// a message between members.
-const FRAME_FINGERPRINTS: usize = 8192;
+const FINGERPRINTS_PER_FRAME_MAX: usize = 8192;
 
-/// The most frames of fingerprints that a node sends, which is a quarter of a million tasks. Its
-/// further tasks count as absent.
+/// The most frames of fingerprints that a node sends. They cover a quarter of a million tasks, and
+/// any further tasks of that node count as absent.
 const FRAMES_MAX: usize = 32;
 
-/// The most manifests in one request, which then fits into a frame.
-const REQUEST_MANIFESTS: usize = 512;
+/// A request with this many manifests still fits into a frame.
+const MANIFESTS_PER_REQUEST_MAX: usize = 512;
 
 /// The most entries of a manifest that fit into a frame. A longer manifest counts as absent.
-const ENTRIES_MAX: usize = 512;
+const ENTRIES_PER_MANIFEST_MAX: usize = 512;
 
 /// A set of nodes. `None` is this node.
 pub(crate) type NodeOrSelfSet = BTreeSet<Option<NodeId>>;
@@ -46,7 +45,7 @@ pub(crate) struct Holdings {
     nodes: Vec<Option<NodeId>>,
     /// The positions in `nodes` of each task's holders.
     holders: HashMap<TaskFingerprint, Vec<u32>>,
-    /// Whether a member has not replied. Members of release 0.4.0 and earlier never do.
+    /// Whether any member has failed to reply. Members of release 0.4.0 and earlier never reply.
     pub(crate) lacks_replies: bool,
 }
 
@@ -55,16 +54,16 @@ impl Holdings {
     pub(crate) async fn collect(content: &ContentStore, members: &MemberClient) -> Self {
         let holdings = Mutex::new(Self::default());
         lock(&holdings).add(None, own_fingerprints(content));
-        let shared = &holdings;
+        let holdings_ref = &holdings;
         let ask = |member: Member| async move {
             let frames = request_items(members, member, ImageRequest::ListTasks).await?;
-            lock(shared).add(Some(member.id), frames);
+            lock(holdings_ref).add(Some(member.id), frames);
             Some(())
         };
-        let asked = members.others().len();
-        let replied = members.query_all(REPLY_TIMEOUT, ask).await.len();
+        let asked_count = members.others().len();
+        let replied_count = members.query_all(REPLY_TIMEOUT, ask).await.len();
         Self {
-            lacks_replies: replied < asked,
+            lacks_replies: replied_count < asked_count,
             ..std::mem::take(&mut lock(&holdings))
         }
     }
@@ -79,18 +78,18 @@ impl Holdings {
 
     /// Returns the nodes that have any of these tasks.
     pub(crate) fn holders_of_any(&self, tasks: &[TaskId]) -> NodeOrSelfSet {
-        let positions = tasks.iter().flat_map(|task| self.positions(task));
+        let positions = tasks.iter().flat_map(|task| self.holder_positions(task));
         let node = |position: &u32| self.nodes[*position as usize];
         positions.map(node).collect()
     }
 
-    fn positions(&self, task: &TaskId) -> &[u32] {
+    fn holder_positions(&self, task: &TaskId) -> &[u32] {
         let positions = self.holders.get(&TaskFingerprint::of(task));
         positions.map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the entries of those manifests that some node has. If a member does not reply, the
-    /// holdings count as partial from then on.
+    /// Returns the entries of those manifests that some node has. Sets `lacks_replies` if a member
+    /// that is asked does not reply.
     pub(crate) async fn read_manifests(
         &mut self,
         content: &ContentStore,
@@ -103,34 +102,34 @@ impl Holdings {
                 by_holder.entry(holder).or_default().push((task, manifest));
             }
         }
-        let local = by_holder.remove(&None).unwrap_or_default();
+        let own_manifests = by_holder.remove(&None).unwrap_or_default();
         let found = Mutex::new(BTreeMap::new());
-        let shared = &found;
+        let found_ref = &found;
         let by_member = &by_holder;
         let ask = |member: Member| async move {
-            for group in by_member.get(&Some(member.id))?.chunks(REQUEST_MANIFESTS) {
+            for group in by_member.get(&Some(member.id))?.chunks(MANIFESTS_PER_REQUEST_MAX) {
                 let request = ImageRequest::ReadManifests(group.to_vec());
                 let entries: Vec<(TaskId, ManifestEntries)> =
                     request_items(members, member, request).await?;
-                lock(shared).extend(entries);
+                lock(found_ref).extend(entries);
             }
             Some(())
         };
-        let (own, finished) = tokio::join!(
-            read_own_manifests(content, local),
+        let (own_entries, replies) = tokio::join!(
+            read_own_manifests(content, own_manifests),
             members.query_all(REPLY_TIMEOUT, ask)
         );
-        self.lacks_replies |= finished.len() < by_holder.len();
+        self.lacks_replies |= replies.len() < by_holder.len();
         let mut found = std::mem::take(&mut *lock(&found));
-        found.extend(own);
+        found.extend(own_entries);
         found
     }
 
-    /// Returns the node that reads a manifest: this one if it can, which is `Some(None)`, and
-    /// otherwise one of the holders, which successive values of `rotation` choose one after
-    /// another. Returns `None` if no node has the manifest.
+    /// Returns the node that reads a manifest. That is this node, as `Some(None)`, if it has the
+    /// manifest. Otherwise `rotation` selects one of the holders, which spreads the reads over
+    /// them. Returns `None` if no node has the manifest.
     fn choose_holder(&self, task: &TaskId, rotation: usize) -> Option<Option<NodeId>> {
-        let positions = self.positions(task);
+        let positions = self.holder_positions(task);
         let node = |position: u32| self.nodes[position as usize];
         // This node was added first, so it is the first holder if it is one at all.
         match node(*positions.first()?) {
@@ -144,7 +143,7 @@ impl Holdings {
 pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<TaskFingerprint>> {
     let tasks = content.complete_tasks();
     let frame = |tasks: &[TaskId]| tasks.iter().map(TaskFingerprint::of).collect();
-    let frames = tasks.chunks(FRAME_FINGERPRINTS).take(FRAMES_MAX);
+    let frames = tasks.chunks(FINGERPRINTS_PER_FRAME_MAX).take(FRAMES_MAX);
     frames.map(frame).collect()
 }
 
@@ -156,7 +155,7 @@ pub(crate) async fn read_own_manifests(
     let mut found = Vec::new();
     for (task, manifest) in manifests {
         if let Some(entries) = content.manifest_entries(task, manifest).await
-            && entries.len() <= ENTRIES_MAX
+            && entries.len() <= ENTRIES_PER_MANIFEST_MAX
         {
             found.push((task, entries));
         }

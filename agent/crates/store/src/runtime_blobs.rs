@@ -12,10 +12,11 @@
 //! The proofs go into a journal (a file with one proof per piece) in the cache, which survives
 //! restarts. The blob then behaves like any other, but uses no cache space. It disappears when the
 //! runtime deletes it. It is evicted only if its task's id includes an upstream
-//! (`TaskId::claimed`). One file then has a task for each upstream, so any client can add any
-//! number of such tasks.
+//! (`TaskId::claimed`). One file can have such a task for each upstream, so without eviction a
+//! client could add any number of them.
 //!
-//! Runtime blobs and the blobs of `held_files` are together called *external*.
+//! Runtime blobs and the blobs in the files of held folders (`held_files`) are together called
+//! *external*. The *index* is the store's table of all blobs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,21 +42,23 @@ use super::writeback::WritePace;
 use super::{journal, listing};
 use crate::context::{Store, StoreContext};
 
-/// Limit on the runtime blobs that are imported in advance, enough for a few hundred images. The
-/// newest come first. The others are imported when a peer needs them.
-const IMPORTED_MAX: usize = 4096;
+/// Limit on the runtime blobs that are imported in advance, before any peer needs them. It is
+/// enough for a few hundred images. The newest blobs are preferred. The others are imported when a
+/// peer needs them.
+const ADVANCE_IMPORTS_MAX: usize = 4096;
 
 /// No blob is offloaded while the store has this many runtime blobs. New blobs then stay in the
 /// cache.
-const RUNTIME_BLOBS_MAX: usize = 2 * IMPORTED_MAX;
+const RUNTIME_BLOBS_MAX: usize = 2 * ADVANCE_IMPORTS_MAX;
 
 /// The size from which a runtime blob is assumed to be an image's layer. Smaller ones may be
 /// manifests.
 const LAYER_BYTES_MIN: u64 = 1 << 20;
 
 /// Limit on the requested imports that wait for the subscriber of
-/// [`Store::subscribe_to_import_requests`]. It covers all blobs of the largest image. Beyond this,
-/// the oldest requests are dropped, so their blobs are no longer imported ahead of the others.
+/// [`Store::subscribe_to_import_requests`]. It is enough for all blobs of the largest supported
+/// image. Beyond this, the oldest requests are dropped, so their blobs are no longer imported ahead
+/// of the others.
 pub(super) const IMPORT_BACKLOG: usize = 1024;
 
 /// A blob that the runtime has and the cache does not.
@@ -73,7 +76,7 @@ pub struct RuntimeBlob {
 }
 
 impl Store {
-    /// Returns whether a runtime is configured whose blobs may be served.
+    /// Returns whether the store has been given a runtime's blob directory to serve from.
     pub fn may_serve_runtime_blobs(&self) -> bool {
         self.context.directory.runtime_blob_dir().is_some()
     }
@@ -84,7 +87,7 @@ impl Store {
         let _ = self.import_requests.send(task);
     }
 
-    /// Subscribes to the tasks of [`Self::request_import`].
+    /// Subscribes to the tasks that are passed to [`Self::request_import`].
     #[must_use]
     pub fn subscribe_to_import_requests(&self) -> broadcast::Receiver<TaskId> {
         self.import_requests.subscribe()
@@ -102,20 +105,20 @@ impl Store {
             return None;
         }
         let context = Arc::clone(&self.context);
-        let file = move || {
+        let read_metadata = move || {
             context
                 .directory
                 .open_runtime_blob(task.digest())?
                 .metadata()
         };
-        let file = self.context.blocking(file).await.ok()?.ok()?;
-        let stored_at = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+        let metadata = self.context.blocking(read_metadata).await.ok()?.ok()?;
+        let stored_at = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
         // A file that failed its digest check is not tried again until it changes.
         (lock(&self.corrupt_runtime_files).get(&task) != Some(&stored_at)).then_some(RuntimeBlob {
             task,
-            length: file.len(),
+            length: metadata.len(),
             stored_at,
-            download_began_at: file.created().unwrap_or(stored_at),
+            download_began_at: metadata.created().unwrap_or(stored_at),
         })
     }
 
@@ -126,41 +129,41 @@ impl Store {
     /// The second value is an error that made some or all blobs unreadable. The operator has to fix
     /// it.
     pub fn importable_runtime_blobs(&self) -> (Vec<RuntimeBlob>, Option<io::Error>) {
-        let Some(runtime) = self.context.directory.runtime_blob_dir() else {
+        let Some(runtime_dir) = self.context.directory.runtime_blob_dir() else {
             return (Vec::new(), None);
         };
         if lock(&self.unwritable_reason).is_some() {
             return (Vec::new(), None);
         }
-        let mut names = match listing::runtime_blobs(runtime) {
-            Ok(names) => names,
+        let mut digests = match listing::runtime_blobs(runtime_dir) {
+            Ok(digests) => digests,
             Err(error) => return (Vec::new(), Some(error)),
         };
         {
             let index = lock(&self.index);
-            names.retain(|digest| index.get(&TaskId::blob(*digest)).is_none_or(is_abandoned));
+            digests.retain(|digest| index.get(&TaskId::blob(*digest)).is_none_or(is_abandoned));
         }
         let mut found = Vec::new();
-        let mut unreadable = None;
-        for digest in names {
+        let mut read_error = None;
+        for digest in digests {
             match self
                 .context
                 .directory
                 .open_runtime_blob(&digest)
                 .and_then(|file| file.metadata())
             {
-                Ok(file) => {
-                    let stored_at = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+                Ok(metadata) => {
+                    let stored_at = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
                     found.push(RuntimeBlob {
                         task: TaskId::blob(digest),
-                        length: file.len(),
+                        length: metadata.len(),
                         stored_at,
-                        download_began_at: file.created().unwrap_or(stored_at),
+                        download_began_at: metadata.created().unwrap_or(stored_at),
                     });
                 }
                 // The runtime has just deleted it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => unreadable = Some(error),
+                Err(error) => read_error = Some(error),
             }
         }
         found.sort_by_key(|blob| blob.stored_at);
@@ -168,20 +171,21 @@ impl Store {
         // limit.
         let counts_towards_limit =
             |blob: &&Arc<Blob>| blob.is_in_runtime() && !blob.is_named_by_more_than_digest();
-        let capacity = IMPORTED_MAX.saturating_sub(
+        let remaining_imports = ADVANCE_IMPORTS_MAX.saturating_sub(
             lock(&self.index)
                 .values()
                 .filter(counts_towards_limit)
                 .count(),
         );
         (
-            found.split_off(found.len().saturating_sub(capacity)),
-            unreadable,
+            found.split_off(found.len().saturating_sub(remaining_imports)),
+            read_error,
         )
     }
 
     /// Imports a runtime blob: reads and verifies it, and signs each piece with `sign`. Returns
-    /// `false` if the store has obtained the blob meanwhile. Reads count towards `limit`.
+    /// `false` if the store has obtained the blob meanwhile. The bytes that it reads count towards
+    /// `read_rate_limit`.
     ///
     /// # Errors
     /// [`StoreError::Poisoned`] if it does not match its digest, [`StoreError::Gone`] if the
@@ -192,7 +196,7 @@ impl Store {
         task: TaskId,
         geometry: Geometry,
         sign: impl Fn(PieceIndex, PieceDigest) -> PieceProof,
-        limit: &RateLimit,
+        read_rate_limit: &RateLimit,
     ) -> Result<bool, StoreError> {
         let file = self
             .context
@@ -204,36 +208,39 @@ impl Store {
         let mut proofs = Vec::new();
         let mut midstate_records = UnsavedMidstateRecords::default();
         for piece in (0..geometry.pieces()).map(PieceIndex) {
-            limit.wait_for_capacity().await;
+            read_rate_limit.wait_for_capacity().await;
             let file = Arc::clone(&file);
-            let read = self.context.blocking(move || {
+            let hashing = self.context.blocking(move || {
                 let mut bytes = vec![0; geometry.piece_length(piece) as usize];
                 file.read_exact_at(&mut bytes, geometry.offset(piece))?;
                 // This hashes the piece into the blob's digest, and returns any midstates.
-                let states = hasher.hash_recording_midstates(&[&bytes]);
-                Ok((hasher, states, PieceDigest::of(&bytes)))
+                let piece_midstates = hasher.hash_recording_midstates(&[&bytes]);
+                Ok((hasher, piece_midstates, PieceDigest::of(&bytes)))
             });
             // The hasher moves to the blocking thread and back for each piece.
-            let (advanced, states, digest) = read
+            let (updated_hasher, piece_midstates, digest) = hashing
                 .await?
                 .map_err(|error| self.runtime_read_error(error))?;
-            hasher = advanced;
+            hasher = updated_hasher;
             proofs.push((piece, sign(piece, digest)));
-            if let Some(states) = states {
-                midstate_records.insert(piece, &digest, &PieceMidstates::for_blob(states));
+            if let Some(piece_midstates) = piece_midstates {
+                midstate_records.insert(piece, &digest, &PieceMidstates::for_blob(piece_midstates));
             }
-            limit.record_bytes(u64::from(geometry.piece_length(piece)));
+            read_rate_limit.record_bytes(u64::from(geometry.piece_length(piece)));
         }
         if !hasher.matches_or_has_no_digest(task.digest()) {
-            if let Ok(changed) = file.metadata().and_then(|metadata| metadata.modified()) {
-                lock(&self.corrupt_runtime_files).insert(task, changed);
+            if let Ok(modified_at) = file.metadata().and_then(|metadata| metadata.modified()) {
+                lock(&self.corrupt_runtime_files).insert(task, modified_at);
             }
             return Err(StoreError::Poisoned);
         }
         let store = Arc::clone(self);
         let midstates = midstate_records.write_into(Vec::new());
+        let held_file_location = None;
         self.context
-            .blocking(move || store.insert_external(task, geometry, &proofs, &midstates, None))
+            .blocking(move || {
+                store.insert_external(task, geometry, &proofs, &midstates, held_file_location)
+            })
             .await?
     }
 
@@ -247,9 +254,9 @@ impl Store {
         )
     }
 
-    /// Adds an external blob to the index, which is the store's table of blobs, and writes its
-    /// journal. `location` is the blob's place in a file of a held folder, or `None` for a runtime
-    /// blob. Returns `false` if the store has a complete copy, or a pull is writing one. Blocking.
+    /// Adds an external blob to the index, and writes its journal. `location` is the blob's place
+    /// in a file of a held folder, or `None` for a runtime blob. Returns `false` if the store has a
+    /// complete copy, or a pull is writing one. Blocking.
     pub(super) fn insert_external(
         &self,
         task: TaskId,
@@ -258,7 +265,7 @@ impl Store {
         midstates: &[u8],
         location: Option<&FileLocation>,
     ) -> Result<bool, StoreError> {
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_guard = lock(&self.context.disk_lock);
         let abandoned = {
             let mut index = lock(&self.index);
             if !index.get(&task).is_none_or(is_abandoned) {
@@ -266,8 +273,8 @@ impl Store {
             }
             index.remove(&task)
         };
-        if let Some(partial) = abandoned {
-            self.delete_blob_files(&partial);
+        if let Some(abandoned_blob) = abandoned {
+            self.delete_blob_files(&abandoned_blob);
         }
         self.write_external_journal(task, geometry, proofs, midstates, location)?;
         let blob = new_external_blob(&self.context, task, geometry, Duration::ZERO, location);
@@ -313,12 +320,13 @@ impl Store {
     /// readers finish with the old files, `cache_files`. Blocking.
     ///
     /// Only this function lets a task whose id includes an upstream use a runtime's file. Otherwise
-    /// an upstream could claim any digest, and its clients would get that file. Here the blob was
-    /// pulled under its task, so the upstream has proved that it has the bytes.
+    /// an upstream could claim any digest, and its clients would get the runtime's file with that
+    /// digest. An offloaded blob was pulled under its task, so the upstream has proved that it has
+    /// the bytes.
     ///
     /// After an error the blob is unchanged. `StoreError::Poisoned` then means that the runtime's
-    /// file is wrong. `StoreError::Gone` means that this file is missing, or that the blob may no
-    /// longer be offloaded.
+    /// file is wrong. `StoreError::Gone` means that the runtime's file is missing, or that the blob
+    /// may no longer be offloaded.
     pub(super) fn offload(
         &self,
         blob: &Blob,
@@ -327,12 +335,12 @@ impl Store {
         let task = *blob.task();
         let geometry = *blob.geometry();
         let directory = &self.context.directory;
-        let unreadable = |error| self.runtime_read_error(error);
+        let read_error = |error| self.runtime_read_error(error);
         let runtime_file = directory.open_runtime_blob(task.digest());
-        let runtime_file = runtime_file
+        let runtime_metadata = runtime_file
             .and_then(|file| file.metadata())
-            .map_err(unreadable)?;
-        if runtime_file.len() != geometry.length() {
+            .map_err(read_error)?;
+        if runtime_metadata.len() != geometry.length() {
             return Err(StoreError::Poisoned);
         }
         if self.runtime_blob_count() >= RUNTIME_BLOBS_MAX {
@@ -341,7 +349,7 @@ impl Store {
                 reason: "too many blobs are borrowed".to_owned(),
             });
         }
-        let _writing = lock(&blob.write_lock);
+        let _write_guard = lock(&blob.write_lock);
         let may_offload = || {
             // A blob is published when it moves from `partial/` to `blobs/`.
             let is_unpublished = blob.with_state(|state| {
@@ -349,40 +357,36 @@ impl Store {
             });
             is_unpublished && self.is_indexed(blob) && !self.is_pinned(&task)
         };
-        let proofs = cache_files.proofs().map_err(unreadable)?;
+        let proofs = cache_files.proofs().map_err(read_error)?;
         let files = {
-            let _disk = lock(&self.context.disk_lock);
+            let _disk_guard = lock(&self.context.disk_lock);
             if !may_offload() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
-            self.write_external_journal(
-                task,
-                geometry,
-                &proofs,
-                &cache_files.midstate_slots(),
-                None,
-            )?;
+            let midstates = cache_files.midstate_slots();
+            let held_file_location = None;
+            self.write_external_journal(task, geometry, &proofs, &midstates, held_file_location)?;
             directory.open_data_and_journal(CacheArea::External, task.digest())
         };
-        // The check may read the whole file, so it runs without the disk lock.
-        let checked = files.map_err(unreadable).and_then(|pair| {
-            let files = BlobFiles::new(task, geometry, pair, &blob.check_memo);
-            // If the runtime has written its file since this blob was created, it has just verified
-            // that file. An older file may have been damaged since its verification, and would then
-            // fail every client of this blob.
-            let is_new = runtime_file
+        // The check of the runtime's file may read all of it, so it runs without the disk lock.
+        let checked = files.map_err(read_error).and_then(|data_and_journal| {
+            let files = BlobFiles::new(task, geometry, data_and_journal, &blob.check_memo);
+            // If the runtime has written its file since this blob was created, the runtime has just
+            // verified that file. An older file may have been damaged since its verification, and
+            // would then fail every client of this blob.
+            let is_freshly_verified = runtime_metadata
                 .modified()
                 .is_ok_and(|at| (blob.created_at..=SystemTime::now()).contains(&at));
             let is_intact = |(piece, _): &(PieceIndex, PieceProof)| {
                 verify::check_on_disk(&files, *piece, |_| {}).is_ok()
             };
-            if is_new || proofs.iter().all(is_intact) {
+            if is_freshly_verified || proofs.iter().all(is_intact) {
                 Ok(Arc::new(files))
             } else {
                 Err(StoreError::Poisoned)
             }
         });
-        let _disk = lock(&self.context.disk_lock);
+        let _disk_guard = lock(&self.context.disk_lock);
         // The blob may have been removed or pinned while the lock was released.
         let result = checked.and_then(|files| {
             if may_offload() {
@@ -394,12 +398,12 @@ impl Store {
         // On success the cache's own files are removed, and on failure the new journal.
         let mut area_to_remove = CacheArea::External;
         if let Ok(files) = &result {
-            let mut open = lock(&blob.files);
+            let mut open_files = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::External);
             cache_files.set_replaced();
             // The disk gets the space of the old files back only when their readers close them.
             cache_files.count_space_until_closed(&self.context.deleted_open_file_space);
-            *open = Arc::downgrade(files);
+            *open_files = Arc::downgrade(files);
             area_to_remove = CacheArea::Partial;
         }
         if let Err(error) = directory.remove(area_to_remove, task.digest()) {
@@ -408,8 +412,8 @@ impl Store {
         result
     }
 
-    /// Copies a runtime blob into the cache. Does nothing for other blobs. On an error the blob
-    /// stays a runtime blob, unless the copy is already in place. Blocking.
+    /// Copies a runtime blob into the cache. Does nothing for other blobs. After an error the blob
+    /// stays a runtime blob, unless the copy had already been moved to `blobs/`. Blocking.
     pub(super) fn copy_into_cache(
         &self,
         blob: &Blob,
@@ -427,7 +431,7 @@ impl Store {
         }
         let original = blob.files()?;
         let copy = {
-            let _disk = lock(&self.context.disk_lock);
+            let _disk_guard = lock(&self.context.disk_lock);
             if !self.is_indexed(blob) {
                 return Err(StoreError::Gone);
             }
@@ -444,14 +448,15 @@ impl Store {
             pace.sync_and_sleep_if_due(&copy, geometry.piece_length(piece).into())
                 .map_err(write_error)
         };
-        // An error is returned only below, where the partial copy is removed under the disk lock.
+        // An error in copying is returned only further below, where the partial copy is removed
+        // under the disk lock.
         let copied = (0..geometry.pieces())
             .map(PieceIndex)
             .try_for_each(copy_piece);
         original.copy_midstates_to(&copy);
         let copied = copied.and_then(|()| copy.sync().map_err(write_error));
-        let moved = {
-            let _disk = lock(&self.context.disk_lock);
+        let changed_directories = {
+            let _disk_guard = lock(&self.context.disk_lock);
             if !self.is_indexed(blob) {
                 // Another blob for this task may own the partial files by now.
                 if !lock(&self.index).contains_key(blob.task()) {
@@ -466,20 +471,20 @@ impl Store {
                     .relocate(CacheArea::Partial, CacheArea::Blobs, digest)
                     .map_err(write_error)
             });
-            let moved =
+            let changed_directories =
                 moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
-            let mut open = lock(&blob.files);
+            let mut open_files = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::Blobs);
             self.record_growth(blob.geometry().length());
             original.set_replaced();
-            *open = Weak::new();
-            drop(open);
+            *open_files = Weak::new();
+            drop(open_files);
             directory
                 .remove(CacheArea::External, digest)
                 .map_err(write_error)?;
-            moved
+            changed_directories
         };
-        moved.sync().map_err(write_error)
+        changed_directories.sync().map_err(write_error)
     }
 
     /// Returns the number of runtime blobs that the store serves.
@@ -506,11 +511,11 @@ impl Store {
 /// Blocking.
 pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, Arc<Blob>>) {
     let directory = &context.directory;
-    let journals = listing::external_blobs(directory).unwrap_or_else(|error| {
+    let journal_digests = listing::external_blobs(directory).unwrap_or_else(|error| {
         tracing::warn!(%error, "the blobs of the container runtime will be read again");
         Vec::new()
     });
-    for digest in journals {
+    for digest in journal_digests {
         let task = TaskId::blob(digest);
         let location = directory.held_file_location(&digest).unwrap_or_default();
         // Only a blob in a file of a held folder has a `location`, and such a file may continue
@@ -527,12 +532,12 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
         };
         match BlobFiles::open_existing(directory, CacheArea::External, digest) {
             Ok(Some(files)) if !index.contains_key(&task) && has_full_length(&files) => {
-                let idle = files.last_used().ok().and_then(|at| at.elapsed().ok());
+                let idle_time = files.last_used().ok().and_then(|at| at.elapsed().ok());
                 let blob = new_external_blob(
                     context,
                     task,
                     files.geometry,
-                    idle.unwrap_or_default(),
+                    idle_time.unwrap_or_default(),
                     location.as_ref(),
                 );
                 index.insert(task, Arc::new(blob));
@@ -546,19 +551,19 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
     }
 }
 
-/// Returns whether the blob cannot serve all its pieces, and nobody uses it. The runtime's complete
-/// copy then replaces it.
+/// Returns whether the blob cannot serve all its pieces, and nobody uses it. A complete external
+/// copy may then replace it.
 fn is_abandoned(blob: &Arc<Blob>) -> bool {
     !in_use(blob) && blob.stored_pieces().count() < blob.geometry().pieces()
 }
 
-/// Creates a complete blob whose bytes are at `location`, or else in the runtime's store. `idle` is
-/// the time since its last use.
+/// Creates a complete blob whose bytes are at `location`, or else in the runtime's store.
+/// `idle_time` is the time since its last use.
 fn new_external_blob(
     context: &Arc<StoreContext>,
     task: TaskId,
     geometry: Geometry,
-    idle: Duration,
+    idle_time: Duration,
     location: Option<&FileLocation>,
 ) -> Blob {
     let blob = Blob::new(
@@ -567,7 +572,7 @@ fn new_external_blob(
         geometry,
         Bitmap::full(geometry.pieces()),
         CacheArea::External,
-        idle,
+        idle_time,
     );
     blob.with_state(|state| state.held_file_offset = location.map(|location| location.offset));
     blob

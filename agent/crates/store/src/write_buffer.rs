@@ -3,14 +3,15 @@
 //! Dirty file pages cannot do this job. The kernel writes them when it chooses, and under a
 //! container's memory limit it starts after a few dozen MiB.
 //!
-//! A piece stays in the memory in which it has arrived. All blobs share one budget. A piece that
+//! A piece is not copied: it stays in the memory in which it has arrived. Each blob has a
+//! `WriteBuffer`, and they all share one *budget*, which limits their total bytes. A piece that
 //! does not fit goes to its blob's file, so nothing ever waits for memory.
 //!
-//! Only stream-only blobs, which the cache does not keep because its disk is too slow, and blobs
-//! that are about to become so, may exceed the budget. The excess is called the *overdraft*. There
+//! Only blobs that are stream-only, or about to be, may exceed the budget. The cache does not store
+//! a stream-only blob, because its disk is too slow. The excess is called the *overdraft*. There
 //! are two kinds of stream-only blobs (see `stream_only`). A *transient* blob frees each piece once
 //! it is read and hashed. A *truncated* blob ends its readers early, and they read the rest from
-//! other tasks.
+//! other tasks, such as the blob's parts.
 //!
 //! The disk is *behind* while writes wait for it most of the time (see `disk_latency`). Otherwise
 //! it *keeps up*.
@@ -28,14 +29,14 @@ use super::verify::VerifiedPiece;
 
 /// The part of a container's memory limit that is left to the rest of the agent. The buffer takes
 /// two thirds of the remainder.
-const AGENT_BYTES: u64 = 256 << 20;
+const REST_OF_AGENT_BYTES: u64 = 256 << 20;
 
 /// The buffer takes at most the machine's available memory divided by this.
-const AVAILABLE_DIVISOR: u64 = 8;
+const AVAILABLE_MEMORY_DIVISOR: u64 = 8;
 
-/// The usage of the buffer up to which it accepts pieces of tasks without a digest, while the disk
-/// keeps up. Such a task is a file whose digest is unknown, or a *part*: a slice of a large file or
-/// layer.
+/// While the disk keeps up, a piece of a task without a digest is buffered only if the total usage
+/// stays within this. Such a task is a file whose digest is unknown, or a *part*: a slice of a
+/// large file or layer.
 const WITHOUT_DIGEST_BYTES_MAX: u64 = 256 << 20;
 
 /// Limit on the bytes by which all stream-only blobs together may exceed the budget.
@@ -50,8 +51,8 @@ pub(super) struct BufferUsage {
 #[derive(Debug, Default)]
 struct BufferBytes {
     used: AtomicU64,
-    /// The budget, as computed when the newest buffer was created.
-    max: AtomicU64,
+    /// The budget, as computed when the newest `WriteBuffer` was created.
+    budget: AtomicU64,
 }
 
 impl BufferUsage {
@@ -60,11 +61,12 @@ impl BufferUsage {
     }
 
     pub(super) fn bytes_max(&self) -> u64 {
-        self.shared.max.load(Ordering::Relaxed)
+        self.shared.budget.load(Ordering::Relaxed)
     }
 
-    /// Takes `bytes` from the budget, unless the usage would exceed `bytes_max`.
-    fn grow(&self, bytes: u64, bytes_max: u64) -> bool {
+    /// Adds `bytes` to the usage, unless it would then exceed `bytes_max`. Returns whether they
+    /// were added.
+    fn try_grow(&self, bytes: u64, bytes_max: u64) -> bool {
         let add = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= bytes_max);
         let fits = self
             .shared
@@ -97,7 +99,7 @@ pub(super) struct WriteBuffer {
     /// The total usage up to which this blob may add pieces while the disk keeps up.
     usual_bytes_max: u64,
     /// The whole budget, which applies while the disk is behind.
-    bytes_max: u64,
+    budget_bytes: u64,
     usage: BufferUsage,
     pieces: Mutex<BufferedPieces>,
 }
@@ -118,21 +120,21 @@ struct BufferedPiece {
 }
 
 impl WriteBuffer {
-    /// Creates the buffer for a new blob, with a budget of at most `configured` bytes. Returns
+    /// Creates the buffer for a new blob, with a budget of at most `configured_bytes`. Returns
     /// `None` if no memory is available for it. Blocking.
-    pub(super) fn new(task: &TaskId, configured: u64, usage: &BufferUsage) -> Option<Self> {
-        let bytes_max = configured.min(memory_budget(Path::new("/"), usage.bytes()));
-        usage.shared.max.store(bytes_max, Ordering::Relaxed);
+    pub(super) fn new(task: &TaskId, configured_bytes: u64, usage: &BufferUsage) -> Option<Self> {
+        let budget_bytes = configured_bytes.min(memory_budget(Path::new("/"), usage.bytes()));
+        usage.shared.budget.store(budget_bytes, Ordering::Relaxed);
         // A layer leaves the buffer as soon as the container runtime has stored its own copy (see
         // `writeback`). That never happens to a task without a digest, so a large file would fill
         // the buffer and stay there.
         let usual_bytes_max = match task.content() {
-            Some(_) => bytes_max,
-            None => WITHOUT_DIGEST_BYTES_MAX.min(bytes_max / 2),
+            Some(_) => budget_bytes,
+            None => WITHOUT_DIGEST_BYTES_MAX.min(budget_bytes / 2),
         };
         (usual_bytes_max > 0).then(|| Self {
             usual_bytes_max,
-            bytes_max,
+            budget_bytes,
             usage: usage.clone(),
             pieces: Mutex::new(BufferedPieces {
                 is_open: true,
@@ -143,17 +145,17 @@ impl WriteBuffer {
     }
 
     /// Stores a piece. Returns `false` if it has to go to disk instead.
-    pub(super) fn try_store(&self, piece: &VerifiedPiece, share: BufferFillLimit) -> bool {
-        let overdraft = OVERDRAFT_BYTES_MAX.min(self.bytes_max / 4);
-        let bytes_max = match share {
-            BufferFillLimit::Half => self.usual_bytes_max.min(self.bytes_max / 2),
+    pub(super) fn try_store(&self, piece: &VerifiedPiece, fill_limit: BufferFillLimit) -> bool {
+        let overdraft = OVERDRAFT_BYTES_MAX.min(self.budget_bytes / 4);
+        let bytes_max = match fill_limit {
+            BufferFillLimit::Half => self.usual_bytes_max.min(self.budget_bytes / 2),
             BufferFillLimit::Usual => self.usual_bytes_max,
-            BufferFillLimit::WholeBudget => self.bytes_max,
-            BufferFillLimit::PartialOverdraft => self.bytes_max + overdraft / 4 * 3,
-            BufferFillLimit::FullOverdraft => self.bytes_max + overdraft,
+            BufferFillLimit::WholeBudget => self.budget_bytes,
+            BufferFillLimit::PartialOverdraft => self.budget_bytes + overdraft / 4 * 3,
+            BufferFillLimit::FullOverdraft => self.budget_bytes + overdraft,
         };
         let mut pieces = lock(&self.pieces);
-        let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);
+        let fits = pieces.is_open && self.usage.try_grow(piece.bytes().len() as u64, bytes_max);
         if fits {
             let piece = piece.clone();
             let usage = self.usage.clone();
@@ -184,7 +186,7 @@ impl WriteBuffer {
         proof.or_else(|| pieces.freed.get(&piece)).copied()
     }
 
-    /// Drops the bytes of the pieces before `end`.
+    /// Drops the bytes of the pieces before `end`, but not their proofs.
     pub(super) fn drop_bytes_before(&self, end: PieceIndex) {
         let mut pieces = lock(&self.pieces);
         let rest = pieces.buffered.split_off(&end);
@@ -193,12 +195,14 @@ impl WriteBuffer {
             .iter()
             .map(|(index, buffered)| (*index, *buffered.piece.proof()));
         pieces.freed.extend(proofs);
-        // The lock is released before `freed` returns its memory.
+        // The lock is released first, so that it is not held while the memory of `freed` is
+        // deallocated.
         drop(pieces);
     }
 
     pub(super) fn remove(&self, piece: PieceIndex) {
         let removed = lock(&self.pieces).buffered.remove(&piece);
+        // The piece's memory is deallocated only here, after the lock has been released.
         drop(removed);
     }
 
@@ -231,13 +235,16 @@ impl Drop for BufferedPiece {
     }
 }
 
-/// Returns the budget that the machine's memory and the container's limit allow. `root` is the root
-/// of the file system, which tests replace. `used` is what the buffer has taken already.
-fn memory_budget(root: &Path, used: u64) -> u64 {
-    let by_machine =
-        available_memory(root).map_or(0, |bytes| bytes.saturating_add(used) / AVAILABLE_DIVISOR);
-    let by_container =
-        memory_limit(root).map_or(u64::MAX, |bytes| bytes.saturating_sub(AGENT_BYTES) / 3 * 2);
+/// Returns the budget in bytes that the machine's memory and the container's limit allow. `root` is
+/// the root of the file system, which tests replace. `used_bytes` is the memory that the buffer has
+/// taken already. It counts as available, so that the budget does not shrink as the buffer fills.
+fn memory_budget(root: &Path, used_bytes: u64) -> u64 {
+    let by_machine = available_memory(root).map_or(0, |bytes| {
+        bytes.saturating_add(used_bytes) / AVAILABLE_MEMORY_DIVISOR
+    });
+    let by_container = memory_limit(root).map_or(u64::MAX, |bytes| {
+        bytes.saturating_sub(REST_OF_AGENT_BYTES) / 3 * 2
+    });
     by_machine.min(by_container)
 }
 
@@ -251,8 +258,8 @@ fn available_memory(root: &Path) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// Returns the lowest memory limit of this process's control group and of those above it. In a
-/// container, the top directory is the container's own group.
+/// Returns the lowest memory limit, in bytes, of this process's control group and of those above
+/// it. In a container, the top directory of the cgroup file system is the container's own group.
 fn memory_limit(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
     let mut limits = Vec::new();
@@ -286,7 +293,8 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// Returns the budget in MiB of a machine with 16 GiB available, for a process with these lines
-    /// in `/proc/self/cgroup` and these files of memory limits.
+    /// in `/proc/self/cgroup` and these memory limits. Each limit is a path below `/sys/fs/cgroup`
+    /// with that file's text.
     fn budget_mib(groups: &str, limits: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {

@@ -4,18 +4,18 @@
 use darter_common::image::ImageReference;
 
 /// The kubelet sets this variable in every container.
-const IN_KUBERNETES: &str = "KUBERNETES_SERVICE_HOST";
+const KUBERNETES_VARIABLE: &str = "KUBERNETES_SERVICE_HOST";
 
 /// The file in which Kubernetes gives a pod the name of its namespace.
 const NAMESPACE_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/namespace";
 
 fn is_in_pod() -> bool {
-    std::env::var_os(IN_KUBERNETES).is_some()
+    std::env::var_os(KUBERNETES_VARIABLE).is_some()
 }
 
 /// Returns instructions for making the container runtime pull `image` through the agent. In a pod,
-/// or without a valid `image`, they make containerd pull all images through the agent. The text
-/// follows a sentence about the runtime.
+/// or without a valid `image`, they make containerd pull all images through the agent. The caller
+/// puts the text after a sentence about the runtime, to which the text's "it" may refer.
 pub fn use_the_agent(image: Option<&str>) -> String {
     if is_in_pod() {
         let namespace = std::fs::read_to_string(NAMESPACE_FILE);
@@ -39,8 +39,8 @@ pub fn use_the_agent(image: Option<&str>) -> String {
     )
 }
 
-/// Returns advice on making a node's container runtime use the agent for the first time. The text
-/// follows a sentence which says that no runtime has used the agent.
+/// Returns advice on making a node's container runtime use the agent for the first time. The caller
+/// puts the text after a sentence which says that no runtime has used the agent.
 pub fn connect_a_runtime() -> &'static str {
     if is_in_pod() {
         "The chart's value `containerd` or `crio` connects one"
@@ -49,8 +49,8 @@ pub fn connect_a_runtime() -> &'static str {
     }
 }
 
-/// Returns advice for a local agent that does not run: how to start it or, in a pod, where to find
-/// the cause.
+/// Returns advice for a local agent that is not running: how to start it or, in a pod, where to
+/// find out why it is not running.
 pub fn start_the_agent() -> &'static str {
     if is_in_pod() {
         "The log of its container says why"

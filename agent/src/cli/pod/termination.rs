@@ -19,14 +19,14 @@ pub(crate) fn write_message(message: &str) {
     }
 }
 
-/// Writes the reason for which the agent cannot run.
+/// Writes the reason that the agent cannot run, as the termination message.
 pub(crate) fn write_error(error: &anyhow::Error) {
     write_message(&describe(error));
 }
 
-/// Describes an error. For an invalid configuration, it names only the keys. More people may read a
-/// pod's status than its log, and the wrong value may be a secret that was given instead of its
-/// file's path.
+/// Describes an error. For an invalid configuration, it names the invalid keys, but not their
+/// values. More people may read a pod's status than its log, and an invalid value may be a secret
+/// that the operator has entered in place of the path of its file.
 fn describe(error: &anyhow::Error) -> String {
     let Some(problems) = error.downcast_ref::<Problems>() else {
         return format!("{error:#}");

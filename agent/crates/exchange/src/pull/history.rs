@@ -11,20 +11,22 @@ use super::account::{EndedPull, ReceivedBytes};
 use super::live::PullSnapshot;
 use super::names::TaskNames;
 
-/// The number of finished pulls whose byte counts are kept. Older ones are forgotten.
-const RECEIVED_MAX: usize = 1024;
+/// The number of tasks for which the received bytes of the last pull are remembered. Beyond this,
+/// the least recently used entry is forgotten.
+const BYTE_COUNTS_MAX: usize = 1024;
 
-/// The number of finished pulls whose summaries are kept, which is enough for a few images.
+/// The number of finished pulls whose summaries are remembered, which is enough for a few images.
 const SUMMARIES_MAX: usize = 256;
 
-/// The number of finished pulls whose final snapshot is kept.
+/// The number of finished pulls whose final *snapshot* is remembered. A snapshot shows the pieces
+/// of each member, and where each piece came from.
 const SNAPSHOTS_MAX: usize = 4;
 
 /// The finished pulls, and the names under which they are shown.
 #[derive(Default)]
 pub(super) struct PullHistory {
-    /// The byte counts of each task's last pull.
-    received: LruTable<TaskId, ReceivedBytes, RECEIVED_MAX>,
+    /// The bytes that each task's last pull has received.
+    received: LruTable<TaskId, ReceivedBytes, BYTE_COUNTS_MAX>,
     /// The summaries, oldest first.
     summaries: Mutex<VecDeque<EndedPull>>,
     /// The final snapshots, oldest first.
@@ -69,11 +71,12 @@ impl PullHistory {
         self.names.image_of(&task.content()?)
     }
 
-    /// Returns the repository or file name in the latest summary of a task.
+    /// Returns the name in the latest summary of a task: a repository with any tag, or a file's
+    /// host and path.
     pub(super) fn last_name_of(&self, task: &TaskId) -> Option<String> {
-        let task = task.to_string();
+        let task_text = task.to_string();
         let summaries = lock(&self.summaries);
-        let summary = summaries.iter().rfind(|summary| summary.task == task)?;
+        let summary = summaries.iter().rfind(|summary| summary.task == task_text)?;
         Some(summary.name.clone())
     }
 }

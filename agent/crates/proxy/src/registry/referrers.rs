@@ -18,8 +18,8 @@ use crate::{documents, rewrite};
 pub(super) fn fact_subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<Subject> {
     let client_request = request.client_request;
     let query = client_request.url().query().unwrap_or_default();
-    // The query becomes part of the fact's subject, which other members see. Any parameter but
-    // `artifactType` may be a credential.
+    // The query becomes part of the fact's subject, which other members see. A parameter other than
+    // `artifactType` could be a credential.
     let is_safe_query =
         query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
     let allows_stale =
@@ -40,36 +40,38 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
     let method = &request.client_request.method;
     let requested_at = Instant::now();
     let follows_redirects = false;
-    let pending =
+    let response_future =
         services
             .forwarder
             .send_without_body(method, &upstream_request, follows_redirects);
-    let mut response = services.forwarder.require_success(pending.await?)?;
+    let mut response = services.forwarder.require_success(response_future.await?)?;
     if response.status() == StatusCode::OK
         && known_manifest_type(response.headers()) == Some(ManifestType::OciIndex)
     {
         let authorizer = services.authorizer.clone();
         let repository = request.repository.clone();
         let principal = request.principal();
-        // The response shows access to the repository, but to no particular image (`None`).
-        authorizer.record_served(&repository, &principal, None, requested_at);
+        // The response shows access to the repository, but to no particular image.
+        let served_image = None;
+        authorizer.record_served(&repository, &principal, served_image, requested_at);
         response = documents::save_while_streaming(
             services,
             &request.repository,
             response,
-            move |saved| {
+            move |save_result| {
                 let outage_grants = &authorizer.outage_grants;
-                let Ok((saved, _)) = saved else {
+                let Ok((saved, _body)) = save_result else {
                     return;
                 };
-                // An anonymous grant dates from the client's token, and covers only what was known
-                // by then. So for such a client the list is also recorded at that earlier time.
-                for at in principal
+                // An anonymous client's grant dates from when its token was issued, and covers only
+                // content that was known by then. So for such a client the list is recorded as
+                // confirmed at that time, and again at the time of the request.
+                for confirmed_at in principal
                     .confirmation_times(requested_at)
                     .map(WallTime::from_instant)
                 {
                     let value = FactValue::Response(saved.clone().into());
-                    outage_grants.record(&repository, subject.clone(), value, at);
+                    outage_grants.record(&repository, subject.clone(), value, confirmed_at);
                 }
             },
         );
