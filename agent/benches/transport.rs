@@ -4,7 +4,8 @@
 //! Run `cargo bench -p darter-agent --bench transport` as root. Options include `-- --mtu 9000`,
 //! `-- --gib 4`, and `-- tcp quic` to select transports. CPU time, unlike wall time, is stable on a
 //! busy machine. Work in kernel threads is not included. Each transport runs in two dedicated
-//! processes, which report their usage from the first byte to the last.
+//! processes, a server that sends pieces and a client that receives them. Both report their CPU
+//! time for the transfer, without their setup.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -31,23 +32,31 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-const PIECE: u32 = 4 * 1024 * 1024;
+const PIECE_BYTES: u32 = 4 * 1024 * 1024;
 const GIB: u64 = 1024 * 1024 * 1024;
 const GIGABITS_PER_GIB: f64 = 8.59;
-/// Concurrent requests, as in a pull.
-const PARALLEL: u32 = 4;
+/// The client's concurrent requests, as in a pull. Each is made by a *worker* of its own.
+const PARALLEL_REQUESTS: u32 = 4;
 /// Bytes per write for the transports that are not darter's: `plain` and `rustls`.
-const CHUNK: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 const PORT: u16 = 15001;
-/// The files that the benchmark writes: a source and a destination for each file-to-file transport.
-const FILES: u64 = 6;
+/// The positions of the two ends in `BenchNetwork::namespaces`.
+const SERVER_NAMESPACE: usize = 0;
+const CLIENT_NAMESPACE: usize = 1;
+/// The numbers of the two ends. Each is the last byte of that end's address, and seeds its key.
+const SERVER_NUMBER: u8 = 1;
+const CLIENT_NUMBER: u8 = 2;
+/// The files that the benchmark writes: a source and a destination for each transport whose name
+/// starts with `file-`.
+const FILE_COUNT: u64 = 6;
 /// The unit of the CPU times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The transports to measure. `plain` is bare TCP, and `rustls` is TLS over TCP without darter's
-/// code. `tcp` and `quic` are darter's. With `file-`, the sender reads the pieces from disk, and
-/// the receiver hashes and stores them.
-const WAYS: [&str; 7] = [
+/// The transports to measure. The option `--way` and the variables `way` have one of these names.
+/// `plain` is bare TCP, and `rustls` is TLS over TCP without darter's code. `tcp` and `quic` are
+/// darter's. With `file-`, the sender reads the pieces from disk, and the receiver hashes and
+/// stores them.
+const TRANSPORT_NAMES: [&str; 7] = [
     "plain",
     "rustls",
     "tcp",
@@ -62,16 +71,17 @@ fn main() {
         .skip(1)
         .filter(|argument| argument != "--bench")
         .collect();
-    let option = |name: &str| {
+    let option_value = |name: &str| {
         arguments
             .iter()
             .position(|argument| argument == name)
-            .map(|at| arguments[at + 1].clone())
+            .map(|position| arguments[position + 1].clone())
     };
-    let gib: u64 = option("--gib").map_or(1, |gib| gib.parse().unwrap());
-    if let Some(role) = option("--role") {
-        let way = option("--way").unwrap();
-        let dir = PathBuf::from(option("--dir").unwrap());
+    let gib: u64 = option_value("--gib").map_or(1, |gib| gib.parse().unwrap());
+    // `BenchNetwork::spawn` starts this program again with `--role`, as the server or the client.
+    if let Some(role) = option_value("--role") {
+        let way = option_value("--way").unwrap();
+        let dir = PathBuf::from(option_value("--dir").unwrap());
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -79,22 +89,23 @@ fn main() {
             .unwrap();
         return runtime.block_on(run_role(&role, &way, &dir, gib));
     }
-    let mtu = option("--mtu").unwrap_or_else(|| "1500".to_owned());
-    let named: Vec<&str> = WAYS
+    let mtu = option_value("--mtu").unwrap_or_else(|| "1500".to_owned());
+    let selected_ways: Vec<&str> = TRANSPORT_NAMES
         .into_iter()
         .filter(|way| arguments.iter().any(|argument| argument == way))
         .collect();
-    let ways = if named.is_empty() {
-        WAYS.to_vec()
+    let ways = if selected_ways.is_empty() {
+        TRANSPORT_NAMES.to_vec()
     } else {
-        named
+        selected_ways
     };
     let network = BenchNetwork::new(&mtu);
-    // Pre-fault the memory. Otherwise the benchmark would measure how fast a hypervisor maps pages.
+    // Touch as much memory as the files will take in the page cache. Otherwise the benchmark would
+    // measure how fast a hypervisor maps pages.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
-    runtime.block_on(touch(FILES * gib * GIB)).unwrap();
+    runtime.block_on(touch(FILE_COUNT * gib * GIB)).unwrap();
     println!(
         "MTU {mtu}, {gib} GiB; CPU s per GiB\n{:<14} {:>8} {:>8} {:>8} {:>8}",
         "way", "sender", "receiver", "both", "Gb/s"
@@ -104,9 +115,10 @@ fn main() {
     }
 }
 
-/// Two namespaces, `a` and `b`, and a directory.
+/// Two linked network namespaces, the first for the server and the second for the client, and a
+/// directory that both processes share.
 struct BenchNetwork {
-    names: [String; 2],
+    namespaces: [String; 2],
     dir: tempfile::TempDir,
 }
 
@@ -119,7 +131,7 @@ impl BenchNetwork {
             ip(&["netns", "add", name]);
         }
         let network = Self {
-            names: names.clone(),
+            namespaces: names.clone(),
             dir,
         };
         ip(&[
@@ -136,13 +148,13 @@ impl BenchNetwork {
 
     fn spawn(
         &self,
-        namespace: usize,
+        namespace_index: usize,
         role: &str,
         way: &str,
         gib: u64,
     ) -> (Child, BufReader<std::process::ChildStdout>) {
         let mut child = Command::new("ip")
-            .args(["netns", "exec", &self.names[namespace]])
+            .args(["netns", "exec", &self.namespaces[namespace_index]])
             .arg(std::env::current_exe().unwrap())
             .args([
                 "--role",
@@ -163,35 +175,35 @@ impl BenchNetwork {
     }
 
     fn run(&self, way: &str, gib: u64) {
-        let (mut server, mut server_output) = self.spawn(0, "serve", way, gib);
-        assert_eq!(line(&mut server_output), "ready");
-        let (mut client, mut client_output) = self.spawn(1, "get", way, gib);
-        let client_report = line(&mut client_output);
+        let (mut server, mut server_output) = self.spawn(SERVER_NAMESPACE, "serve", way, gib);
+        assert_eq!(read_trimmed_line(&mut server_output), "ready");
+        let (mut client, mut client_output) = self.spawn(CLIENT_NAMESPACE, "get", way, gib);
+        let client_report = read_trimmed_line(&mut client_output);
         client.wait().unwrap();
         // The server runs until its stdin closes.
         drop(server.stdin.take());
-        let server_cpu: f64 = line(&mut server_output).parse().unwrap();
+        let server_cpu_seconds: f64 = read_trimmed_line(&mut server_output).parse().unwrap();
         server.wait().unwrap();
         let seconds: Vec<f64> = client_report
             .split(' ')
             .map(|number| number.parse().unwrap())
             .collect();
-        let client_cpu = seconds[0];
-        let elapsed = seconds[1];
+        let client_cpu_seconds = seconds[0];
+        let elapsed_seconds = seconds[1];
         let per_gib = |seconds: f64| seconds / gib as f64;
         println!(
             "{way:<14} {:>8.2} {:>8.2} {:>8.2} {:>8.1}",
-            per_gib(server_cpu),
-            per_gib(client_cpu),
-            per_gib(server_cpu + client_cpu),
-            gib as f64 * GIGABITS_PER_GIB / elapsed
+            per_gib(server_cpu_seconds),
+            per_gib(client_cpu_seconds),
+            per_gib(server_cpu_seconds + client_cpu_seconds),
+            gib as f64 * GIGABITS_PER_GIB / elapsed_seconds
         );
     }
 }
 
 impl Drop for BenchNetwork {
     fn drop(&mut self) {
-        for name in &self.names {
+        for name in &self.namespaces {
             let _ = Command::new("ip").args(["netns", "del", name]).status();
         }
     }
@@ -208,14 +220,14 @@ fn ip(arguments: &[&str]) {
     );
 }
 
-fn line(from: &mut impl BufRead) -> String {
+fn read_trimmed_line(from: &mut impl BufRead) -> String {
     let mut line = String::new();
     from.read_line(&mut line).unwrap();
     line.trim().to_owned()
 }
 
 /// Returns the user and system CPU time of all threads of this process so far.
-fn cpu() -> f64 {
+fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat
         .rsplit(')')
@@ -229,44 +241,44 @@ fn cpu() -> f64 {
 
 /// Runs one of the two processes.
 async fn run_role(role: &str, way: &str, dir: &Path, gib: u64) {
-    let pieces = (gib * GIB / u64::from(PIECE)) as u32;
+    let piece_count = (gib * GIB / u64::from(PIECE_BYTES)) as u32;
     if role == "serve" {
-        let serving = ServerKind::begin(way, dir, pieces).await;
+        let server = BenchServer::set_up(way, dir, piece_count).await;
         println!("ready");
-        let before = cpu();
-        let serving = tokio::spawn(serving.run());
-        tokio::task::spawn_blocking(|| line(&mut std::io::stdin().lock()))
+        let cpu_seconds_before = cpu_seconds();
+        let serving = tokio::spawn(server.run());
+        tokio::task::spawn_blocking(|| read_trimmed_line(&mut std::io::stdin().lock()))
             .await
             .unwrap();
-        println!("{}", cpu() - before);
+        println!("{}", cpu_seconds() - cpu_seconds_before);
         serving.abort();
     } else {
         // The client's setup is not measured.
-        let into = way.starts_with("file").then(|| {
-            let store = store(dir, "get");
-            let (task, geometry) = task(pieces);
+        let destination = way.starts_with("file").then(|| {
+            let store = open_store(dir, "get");
+            let (task, geometry) = task_and_geometry(piece_count);
             let blob = store.create(&task, geometry).unwrap();
             (store, blob)
         });
-        let before = cpu();
-        let begin = Instant::now();
-        get(
+        let cpu_seconds_before = cpu_seconds();
+        let started_at = Instant::now();
+        fetch_all(
             way,
             dir,
-            pieces,
-            into.as_ref().map(|(_, blob)| blob.clone()),
+            piece_count,
+            destination.as_ref().map(|(_, blob)| blob.clone()),
         )
         .await;
-        println!("{} {}", cpu() - before, begin.elapsed().as_secs_f64());
+        println!("{} {}", cpu_seconds() - cpu_seconds_before, started_at.elapsed().as_secs_f64());
     }
 }
 
-/// Returns the address of the server (1) or the client (2).
 fn address(number: u8) -> SocketAddr {
     SocketAddr::from(([10, 77, 0, number], PORT))
 }
 
-fn piece() -> Bytes {
+/// Returns the bytes of a piece. They come from a xorshift generator, and are the same each time.
+fn piece_bytes() -> Bytes {
     let mut state = 1u64;
     let next = || {
         state ^= state << 13;
@@ -274,13 +286,19 @@ fn piece() -> Bytes {
         state ^= state << 17;
         state as u8
     };
-    std::iter::repeat_with(next).take(PIECE as usize).collect()
+    std::iter::repeat_with(next).take(PIECE_BYTES as usize).collect()
 }
 
-fn member(number: u8) -> (Arc<ClusterKeys>, NodeKey) {
+fn cluster_and_node_keys(number: u8) -> (Arc<ClusterKeys>, NodeKey) {
     let keys = Arc::new(ClusterKeys::new("bench", &[[1; 32]]).unwrap());
-    let node = NodeKey::new(&keys, &[number; 32], 1).unwrap();
-    (keys, node)
+    let epoch = 1;
+    let key = NodeKey::new(&keys, &[number; 32], epoch).unwrap();
+    (keys, key)
+}
+
+fn node_key(number: u8) -> NodeKey {
+    let (_, key) = cluster_and_node_keys(number);
+    key
 }
 
 fn transport(number: u8, way: &str) -> Transport {
@@ -289,11 +307,12 @@ fn transport(number: u8, way: &str) -> Transport {
     } else {
         TransportMode::Tcp
     };
-    let (keys, node) = member(number);
-    Transport::bind(address(number), mode, keys, &node, Arc::default()).unwrap()
+    let (keys, key) = cluster_and_node_keys(number);
+    Transport::bind(address(number), mode, keys, &key, Arc::default()).unwrap()
 }
 
-fn store(dir: &Path, end: &str) -> Arc<Store> {
+/// Opens an empty cache for one `end` of the transfer, which is named after its role.
+fn open_store(dir: &Path, end: &str) -> Arc<Store> {
     let settings = StoreSettings {
         dir: dir.join(format!("{end}-{}", std::process::id())),
         runtime_blob_dir: None,
@@ -310,23 +329,24 @@ fn store(dir: &Path, end: &str) -> Arc<Store> {
     Store::open(settings, Arc::new(Metrics::default())).unwrap()
 }
 
-/// Returns a task whose pieces all have the same bytes. Only the whole-blob digest depends on their
-/// number.
-fn task(pieces: u32) -> (TaskId, Geometry) {
+/// Returns a task whose pieces all have the same bytes.
+fn task_and_geometry(piece_count: u32) -> (TaskId, Geometry) {
     let mut hasher = DigestHasher::sha256();
-    let piece = piece();
-    for _ in 0..pieces {
+    let piece = piece_bytes();
+    for _ in 0..piece_count {
         hasher.update(&piece);
     }
     let digest = hasher.finish();
-    let length = u64::from(pieces) * u64::from(PIECE);
+    let length = u64::from(piece_count) * u64::from(PIECE_BYTES);
     (
         TaskId::blob(digest),
-        Geometry::new(length, PieceSize::new(PIECE).unwrap()).unwrap(),
+        Geometry::new(length, PieceSize::new(PIECE_BYTES).unwrap()).unwrap(),
     )
 }
 
-enum ServerKind {
+/// The sending end. The optional file or cached task has the pieces for a `file-` transport.
+/// Without it, they come from memory.
+enum BenchServer {
     Plain(TcpListener),
     Rustls(
         TcpListener,
@@ -336,38 +356,38 @@ enum ServerKind {
     Darter(Transport, Option<(Arc<Store>, TaskId)>),
 }
 
-impl ServerKind {
-    async fn begin(way: &str, dir: &Path, pieces: u32) -> Self {
+impl BenchServer {
+    async fn set_up(way: &str, dir: &Path, piece_count: u32) -> Self {
         match way {
-            "plain" => Self::Plain(TcpListener::bind(address(1)).await.unwrap()),
+            "plain" => Self::Plain(TcpListener::bind(address(SERVER_NUMBER)).await.unwrap()),
             "rustls" | "file-rustls" => {
-                let made = rcgen::generate_simple_self_signed(vec!["bench".to_owned()]).unwrap();
-                std::fs::write(dir.join("cert"), made.cert.der()).unwrap();
-                let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-                let config = rustls::ServerConfig::builder_with_provider(provider())
+                let certified = rcgen::generate_simple_self_signed(vec!["bench".to_owned()]).unwrap();
+                std::fs::write(dir.join("cert"), certified.cert.der()).unwrap();
+                let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
+                let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
                     .with_protocol_versions(&[&rustls::version::TLS13])
                     .unwrap()
                     .with_no_client_auth()
-                    .with_single_cert(vec![made.cert.der().clone()], key)
+                    .with_single_cert(vec![certified.cert.der().clone()], key)
                     .unwrap();
                 let file = (way == "file-rustls").then(|| {
-                    let content = piece().repeat(pieces as usize);
+                    let content = piece_bytes().repeat(piece_count as usize);
                     std::fs::write(dir.join("held"), content).unwrap();
                     Arc::new(std::fs::File::open(dir.join("held")).unwrap())
                 });
                 Self::Rustls(
-                    TcpListener::bind(address(1)).await.unwrap(),
+                    TcpListener::bind(address(SERVER_NUMBER)).await.unwrap(),
                     Arc::new(config).into(),
                     file,
                 )
             }
             _ => {
                 let cached = if way.starts_with("file") {
-                    Some(fill(dir, pieces).await)
+                    Some(create_filled_store(dir, piece_count).await)
                 } else {
                     None
                 };
-                Self::Darter(transport(1, way), cached)
+                Self::Darter(transport(SERVER_NUMBER, way), cached)
             }
         }
     }
@@ -388,13 +408,13 @@ impl ServerKind {
                 });
             },
             Self::Darter(transport, cached) => {
-                let in_memory = piece();
-                let node = member(1).1;
+                let in_memory = piece_bytes();
+                let key = node_key(SERVER_NUMBER);
                 let geometry =
-                    Geometry::new(u64::from(PIECE), PieceSize::new(PIECE).unwrap()).unwrap();
-                let any = TaskId::blob(Digest::Sha256([0; 32]));
+                    Geometry::new(u64::from(PIECE_BYTES), PieceSize::new(PIECE_BYTES).unwrap()).unwrap();
+                let dummy_task = TaskId::blob(Digest::Sha256([0; 32]));
                 let digest = darter_tracker::PieceDigest::of(&in_memory);
-                let proof = node.sign_piece(&any, &geometry, PieceIndex(0), digest);
+                let proof = key.sign_piece(&dummy_task, &geometry, PieceIndex(0), digest);
                 while let Some(mut incoming) = transport.accept().await {
                     let in_memory = in_memory.clone();
                     let cached = cached.clone();
@@ -419,14 +439,14 @@ impl ServerKind {
 }
 
 /// Stores a blob in a cache, as an agent would.
-async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
-    let store = store(dir, "serve");
-    let (task, geometry) = task(pieces);
+async fn create_filled_store(dir: &Path, piece_count: u32) -> (Arc<Store>, TaskId) {
+    let store = open_store(dir, "serve");
+    let (task, geometry) = task_and_geometry(piece_count);
     let blob = store.create(&task, geometry).unwrap();
-    let node = member(1).1;
-    let hashed = HashedBytes::hash(piece()).await.unwrap();
-    for index in (0..pieces).map(PieceIndex) {
-        let proof = node.sign_piece(&task, &geometry, index, hashed.digest());
+    let key = node_key(SERVER_NUMBER);
+    let hashed = HashedBytes::hash(piece_bytes()).await.unwrap();
+    for index in (0..piece_count).map(PieceIndex) {
+        let proof = key.sign_piece(&task, &geometry, index, hashed.digest());
         blob.write(index, &proof, hashed.clone(), PieceOrigin::Registry)
             .await
             .unwrap();
@@ -438,22 +458,22 @@ async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
     (store, task)
 }
 
-/// Serves requested pieces until the stream ends.
+/// Serves requested pieces until the stream ends. They come from `file`, or else from memory.
 async fn serve_pieces(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     file: Option<Arc<std::fs::File>>,
 ) {
-    let mut piece = piece().to_vec();
+    let mut piece = piece_bytes().to_vec();
     while let Ok(index) = stream.read_u32().await {
         if let Some(file) = file.clone() {
             piece = blocking(move || {
-                file.read_exact_at(&mut piece, u64::from(index) * u64::from(PIECE))
+                file.read_exact_at(&mut piece, u64::from(index) * u64::from(PIECE_BYTES))
                     .unwrap();
                 piece
             })
             .await;
         }
-        for chunk in piece.chunks(CHUNK) {
+        for chunk in piece.chunks(CHUNK_BYTES) {
             stream.write_all(chunk).await.unwrap();
         }
         stream.flush().await.unwrap();
@@ -464,17 +484,19 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
     tokio::task::spawn_blocking(work).await.unwrap()
 }
 
-async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
-    let mut jobs = JoinSet::new();
+/// Fetches all pieces from the server. `destination` is the blob in which `file-tcp` and
+/// `file-quic` store them.
+async fn fetch_all(way: &str, dir: &Path, piece_count: u32, destination: Option<Arc<Blob>>) {
+    let mut workers = JoinSet::new();
     let file =
         (way == "file-rustls").then(|| Arc::new(std::fs::File::create(dir.join("got")).unwrap()));
     match way {
         "plain" | "rustls" | "file-rustls" => {
-            for job in 0..PARALLEL {
-                let stream = TcpStream::connect(address(1)).await.unwrap();
+            for worker in 0..PARALLEL_REQUESTS {
+                let stream = TcpStream::connect(address(SERVER_NUMBER)).await.unwrap();
                 stream.set_nodelay(true).unwrap();
                 if way == "plain" {
-                    jobs.spawn(fetch_pieces(stream, job, pieces / PARALLEL, None));
+                    workers.spawn(fetch_pieces(stream, worker, piece_count / PARALLEL_REQUESTS, None));
                 } else {
                     let mut roots = rustls::RootCertStore::empty();
                     roots
@@ -482,7 +504,7 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                             std::fs::read(dir.join("cert")).unwrap(),
                         ))
                         .unwrap();
-                    let config = rustls::ClientConfig::builder_with_provider(provider())
+                    let config = rustls::ClientConfig::builder_with_provider(crypto_provider())
                         .with_protocol_versions(&[&rustls::version::TLS13])
                         .unwrap()
                         .with_root_certificates(roots)
@@ -490,28 +512,28 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
                     let name = ServerName::try_from("bench").unwrap();
                     let stream = connector.connect(name, stream).await.unwrap();
-                    jobs.spawn(fetch_pieces(stream, job, pieces / PARALLEL, file.clone()));
+                    workers.spawn(fetch_pieces(stream, worker, piece_count / PARALLEL_REQUESTS, file.clone()));
                 }
             }
         }
         _ => {
-            let transport = transport(2, way);
+            let transport = transport(CLIENT_NUMBER, way);
             let peer = Peer {
-                id: member(1).1.id(),
-                addr: address(1),
+                id: node_key(SERVER_NUMBER).id(),
+                addr: address(SERVER_NUMBER),
             };
-            for job in 0..PARALLEL {
+            for worker in 0..PARALLEL_REQUESTS {
                 let transport = transport.clone();
-                let into = into.clone();
-                jobs.spawn(async move {
-                    for index in (job..pieces).step_by(PARALLEL as usize) {
+                let destination = destination.clone();
+                workers.spawn(async move {
+                    for index in (worker..piece_count).step_by(PARALLEL_REQUESTS as usize) {
                         let mut stream = transport.open_bulk(peer).await.unwrap();
                         stream.send(&index).await.unwrap();
                         stream.finish();
                         let proof = stream.receive::<PieceProof>().await.unwrap().unwrap();
-                        let bytes = stream.receive_bytes(PIECE as usize).await.unwrap();
+                        let bytes = stream.receive_bytes(PIECE_BYTES as usize).await.unwrap();
                         drop(stream);
-                        if let Some(blob) = &into {
+                        if let Some(blob) = &destination {
                             let hashed = HashedBytes::hash(bytes).await.unwrap();
                             blob.write(PieceIndex(index), &proof, hashed, PieceOrigin::Peer)
                                 .await
@@ -520,8 +542,8 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                     }
                 });
             }
-            jobs.join_all().await;
-            if let Some(blob) = into {
+            workers.join_all().await;
+            if let Some(blob) = destination {
                 blob.subscribe()
                     .wait_for(|progress| progress.status == BlobStatus::Complete)
                     .await
@@ -530,26 +552,26 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
             return;
         }
     }
-    jobs.join_all().await;
+    workers.join_all().await;
 }
 
-/// Fetches pieces. With a `file`, also hashes them with BLAKE3 and SHA-256 and writes them, as a
-/// download does.
+/// Fetches one worker's share of the pieces. With a `file`, also hashes them with BLAKE3 and
+/// SHA-256 and writes them, as a download does.
 async fn fetch_pieces(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    job: u32,
-    pieces: u32,
+    worker: u32,
+    pieces_per_worker: u32,
     file: Option<Arc<std::fs::File>>,
 ) {
-    let mut piece = vec![0; PIECE as usize];
-    for index in (job..).step_by(PARALLEL as usize).take(pieces as usize) {
+    let mut piece = vec![0; PIECE_BYTES as usize];
+    for index in (worker..).step_by(PARALLEL_REQUESTS as usize).take(pieces_per_worker as usize) {
         stream.write_u32(index).await.unwrap();
         stream.flush().await.unwrap();
         stream.read_exact(&mut piece).await.unwrap();
         if let Some(file) = file.clone() {
             piece = blocking(move || {
                 std::hint::black_box((blake3::hash(&piece), sha256(&piece)));
-                file.write_all_at(&piece, u64::from(index) * u64::from(PIECE))
+                file.write_all_at(&piece, u64::from(index) * u64::from(PIECE_BYTES))
                     .unwrap();
                 piece
             })
@@ -559,7 +581,7 @@ async fn fetch_pieces(
 }
 
 /// Returns a provider with the cipher that members use.
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     use rustls::crypto::aws_lc_rs;
     Arc::new(rustls::crypto::CryptoProvider {
         cipher_suites: vec![aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256],

@@ -4,18 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::task::TaskId;
 
-/// A failed call to a home. The download can continue without the home in every case.
+/// A failed call to a home. After any of these errors, the pull can continue without the home.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TrackerError {
     /// The home was unreachable or timed out, and may or may not have handled the call. Every call
-    /// is safe to retry. Try the member that rendezvous hashing ranks next as the task's home.
+    /// is safe to retry. The caller should use the member that ranks next in rendezvous hashing as
+    /// the task's home.
     #[error("the home did not answer: {reason}")]
     Unreachable {
         /// The cause, for the log.
         reason: String,
     },
     /// The caller is not registered for the task, for example after the home restarted. No state
-    /// changed. Register, then retry.
+    /// changed. The caller should register, and then retry.
     #[error("not registered for {task}")]
     NotRegistered {
         /// The task of the call.

@@ -1,4 +1,5 @@
-//! Passes open files over a Unix socket (unix(7), `SCM_RIGHTS`). Each travels with one byte.
+//! Passes open files over a Unix socket (unix(7), `SCM_RIGHTS`). Each travels with one byte of
+//! ordinary data, which the caller chooses. A stream socket cannot carry a descriptor without data.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -16,8 +17,8 @@ use tokio::net::UnixStream;
 pub(super) async fn send(to: &UnixStream, byte: u8, file: BorrowedFd<'_>) -> io::Result<()> {
     let send = || {
         let files = [file];
-        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
+        let mut control_buffer = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut control_buffer);
         control.push(SendAncillaryMessage::ScmRights(&files));
         sendmsg(
             to,
@@ -34,8 +35,8 @@ pub(super) async fn send(to: &UnixStream, byte: u8, file: BorrowedFd<'_>) -> io:
 pub(super) async fn receive(from: &UnixStream) -> io::Result<(u8, OwnedFd)> {
     let receive = || {
         let mut byte = [0];
-        let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
+        let mut control_buffer = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut control_buffer);
         recvmsg(
             from,
             &mut [IoSliceMut::new(&mut byte)],

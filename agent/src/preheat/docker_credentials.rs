@@ -29,48 +29,48 @@ pub(crate) async fn authorization_for(image: &ImageReference) -> Option<String> 
     run_with_timeout(HELPER_TIMEOUT, look_up).await
 }
 
-/// Returns docker's file and those of containers-auth.json(5), in the order in which they are
-/// searched. `variable` reads an environment variable.
-fn credential_files(variable: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
-    let join_to = |name, path| Some(variable(name)?.join(path));
-    if let Some(file) = join_to("DOCKER_CONFIG", "config.json") {
+/// Returns docker's credentials file and podman's (see containers-auth.json(5)), in the order in
+/// which they are searched. `path_in_env` reads an environment variable.
+fn credential_files(path_in_env: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
+    let path_below_env = |name, path| Some(path_in_env(name)?.join(path));
+    if let Some(file) = path_below_env("DOCKER_CONFIG", "config.json") {
         return vec![file];
     }
     let user = rustix::process::getuid().as_raw();
-    let primary = join_to("XDG_RUNTIME_DIR", "containers/auth.json")
+    let podman_runtime_file = path_below_env("XDG_RUNTIME_DIR", "containers/auth.json")
         .unwrap_or_else(|| format!("/run/containers/{user}/auth.json").into());
-    let persistent = join_to("XDG_CONFIG_HOME", "containers/auth.json")
-        .or(join_to("HOME", ".config/containers/auth.json"));
-    let docker_file = join_to("HOME", ".docker/config.json");
-    let files = match variable("REGISTRY_AUTH_FILE") {
+    let podman_config_file = path_below_env("XDG_CONFIG_HOME", "containers/auth.json")
+        .or(path_below_env("HOME", ".config/containers/auth.json"));
+    let docker_file = path_below_env("HOME", ".docker/config.json");
+    let files = match path_in_env("REGISTRY_AUTH_FILE") {
         Some(named) => [Some(named), docker_file, None],
-        None => [docker_file, Some(primary), persistent],
+        None => [docker_file, Some(podman_runtime_file), podman_config_file],
     };
     files.into_iter().flatten().collect()
 }
 
-/// Returns the `Authorization` for a password.
+/// Returns the value of a Basic `Authorization` header.
 pub(crate) fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
 /// Returns the keys under which an image's credentials may be stored. podman's keys may include a
-/// *namespace*, which is a prefix of the repository's path, as in `r.example/team`. The longest
-/// such key comes first.
+/// *namespace*, which is a prefix of the repository's path, as in `r.example/team`. The keys with a
+/// namespace come first, and the longest of them first of all.
 fn lookup_keys(image: &ImageReference) -> Vec<String> {
     let name = image.full_name();
-    let as_written = image.registry.iter().map(ToString::to_string);
-    let hosts = as_written.chain([name.registry().to_owned()]);
-    let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
+    let host_as_written = image.registry.iter().map(ToString::to_string);
+    let hosts = host_as_written.chain([name.registry().to_owned()]);
+    let host_keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
     let docker_hub_key =
         (name.registry() == DOCKER_HUB_HOSTS[0]).then(|| DOCKER_HUB_KEY.to_owned());
-    // `repository()` includes the registry, as in `docker.io/library/alpine`.
+    // `qualified_repository()` includes the registry, as in `docker.io/library/alpine`.
     let paths = iter::successors(Some(name.qualified_repository()), |path| {
         let (parent, _) = path.rsplit_once('/')?;
         Some(parent)
     });
     let namespaces = paths.filter(|path| is_namespace(path)).map(str::to_owned);
-    namespaces.chain(docker_hub_key).chain(keys).collect()
+    namespaces.chain(docker_hub_key).chain(host_keys).collect()
 }
 
 /// Returns whether a key has a path after its host, and is not a URL.
@@ -78,8 +78,8 @@ fn is_namespace(key: &str) -> bool {
     key.contains('/') && !key.contains("://")
 }
 
-/// Runs `look_up` on a thread of its own, with a timeout. As a blocking task of tokio, a hung
-/// helper would keep the program from exiting.
+/// Runs `look_up` on a thread of its own, with a timeout. If it ran as a blocking task of tokio, a
+/// hung credential helper would keep the program from exiting.
 async fn run_with_timeout(
     limit: Duration,
     look_up: impl FnOnce() -> Option<String> + Send + 'static,
@@ -93,9 +93,9 @@ async fn run_with_timeout(
     credentials.ok()?
 }
 
-/// Returns the credentials that docker would use: those of the registry's credential helper, or
-/// those in its file if there is no helper or it fails. Unusable credentials only cause a warning,
-/// because the image may be public.
+/// Returns the credentials that docker would use with the credentials file at `path`: those of the
+/// credential helper that the file names, or those in the file itself if there is no helper or the
+/// helper fails. Unusable credentials only cause a warning, because the image may be public.
 fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
     let text = fs::read_to_string(path).ok()?;
     if text.trim().is_empty() {
@@ -109,15 +109,15 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
         return None;
     };
     let mut auths = json!({"auths": config.get_mut("auths").map(Value::take)});
-    remove_unused(&mut auths);
+    remove_ignored_fields(&mut auths);
     let registry_helper = keys
         .iter()
         .find_map(|key| config["credHelpers"][key].as_str());
     let found = match registry_helper.or(config["credsStore"].as_str()) {
-        None | Some("") => first_match(&auths, keys),
-        Some(helper) => match first_match(&json!({"credsStore": helper}), keys) {
+        None | Some("") => first_credentials(&auths, keys),
+        Some(helper) => match first_credentials(&json!({"credsStore": helper}), keys) {
             Ok(found) => Ok(found),
-            Err(helper_problem) => match first_match(&auths, keys) {
+            Err(helper_problem) => match first_credentials(&auths, keys) {
                 Ok(None) => Err(helper_problem),
                 from_file => from_file,
             },
@@ -129,21 +129,22 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
 }
 
 /// Removes the fields that docker ignores: empty ones, and a user and password beside `auth`.
-fn remove_unused(config: &mut Value) {
+fn remove_ignored_fields(config: &mut Value) {
     if let Value::Object(fields) = config {
         fields.retain(|_, value| value != "");
         if fields.contains_key("auth") {
             fields.retain(|name, _| !["username", "password"].contains(&name.as_str()));
         }
-        fields.values_mut().for_each(remove_unused);
+        fields.values_mut().for_each(remove_ignored_fields);
     }
 }
 
-/// Returns the credentials under the first key that has any.
-fn first_match(config: &Value, keys: &[String]) -> Result<Option<String>, String> {
+/// Returns the credentials under the first key that has any, as an `Authorization` header. `config`
+/// has the format of docker's credentials file. The error is a warning for the user.
+fn first_credentials(config: &Value, keys: &[String]) -> Result<Option<String>, String> {
     use CredentialRetrievalError as Error;
-    // A credential helper knows only hosts, so a key with a namespace is tried only if the file has
-    // it.
+    // A credential helper knows only hosts, so a key with a namespace is tried only if `config`
+    // lists it under `auths`.
     let may_exist = |key: &&String| !is_namespace(key) || config["auths"].get(key).is_some();
     let config = config.to_string();
     for key in keys.iter().filter(may_exist) {
@@ -217,15 +218,16 @@ mod tests {
             ("r.example/a/b:1", keys[2]),
             ("a/b", keys[3]),
         ] {
-            let credentials = first_match(&config, &lookup_keys(&image.parse().unwrap()));
+            let credentials = first_credentials(&config, &lookup_keys(&image.parse().unwrap()));
             assert_eq!(credentials, Ok(Some(basic(key, "p"))), "{image}");
         }
     }
 
     #[test]
     fn podmans_credentials_come_after_dockers_unless_the_environment_names_a_file() {
+        // Each variable that is set has its own name as its value.
         let files =
-            |set: &[&str]| credential_files(|name| set.contains(&name).then(|| name.into()));
+            |set_variables: &[&str]| credential_files(|name| set_variables.contains(&name).then(|| name.into()));
         let usual = [
             "HOME/.docker/config.json",
             "XDG_RUNTIME_DIR/containers/auth.json",
@@ -235,15 +237,18 @@ mod tests {
             files(&["HOME", "XDG_RUNTIME_DIR"]),
             usual.map(PathBuf::from)
         );
-        let named = ["REGISTRY_AUTH_FILE", usual[0]];
-        assert_eq!(files(&["HOME", named[0]]), named.map(PathBuf::from));
-        let only = ["DOCKER_CONFIG/config.json"];
-        assert_eq!(files(&["HOME", "DOCKER_CONFIG"]), only.map(PathBuf::from));
+        let with_auth_file = ["REGISTRY_AUTH_FILE", usual[0]];
+        assert_eq!(
+            files(&["HOME", with_auth_file[0]]),
+            with_auth_file.map(PathBuf::from)
+        );
+        let with_docker_config = ["DOCKER_CONFIG/config.json"];
+        assert_eq!(files(&["HOME", "DOCKER_CONFIG"]), with_docker_config.map(PathBuf::from));
     }
 
     #[tokio::test]
     async fn a_helper_that_never_answers_gives_no_credentials() {
-        let (_silent, answer) = oneshot::channel();
+        let (_unused_sender, answer) = oneshot::channel();
         let credentials =
             run_with_timeout(Duration::from_millis(10), || answer.blocking_recv().ok());
         assert_eq!(credentials.await, None);

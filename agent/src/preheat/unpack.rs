@@ -1,7 +1,7 @@
-//! Has the nodes of a preheat unpack its image, once it is in their caches.
+//! Tells the nodes of a preheat to unpack the preheated image, once it is in their caches.
 //!
-//! To *unpack* is to extract the image's layers into containerd's snapshots, so that its pods start
-//! at once.
+//! To *unpack* is to extract the image's layers into containerd's snapshots, so that pods with that
+//! image start at once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -28,21 +28,22 @@ use super::status::NodeUnpack;
 /// image has no such plan.
 pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
 
-/// A lock for each node, so that a slow node holds up no other. `None` stands for this node.
+/// A lock for each node, which is held while that node unpacks. A node so gets one image at a time,
+/// and a slow node holds up no other. `None` stands for this node.
 pub(super) type UnpackLocksByNode = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
 
-/// Makes the plan for unpacking each manifest of an image. Only the `tasks` that the preheat has
-/// fetched with its own credentials can become layers. The outer error means that an image's config
-/// blob could not be read.
+/// Makes a plan for each of an image's `manifests` that can be unpacked. `fetched_tasks` are the
+/// tasks that the preheat has fetched with its own credentials, each with its length in bytes. Only
+/// they can become layers. The outer error means that an image's config blob could not be read.
 pub(super) async fn plan(
     client: &PreheatClient,
     name: &ImageName,
-    url: &Uri,
+    manifest_url: &Uri,
     manifests: &[Manifest],
-    tasks: &[(TaskId, u64)],
+    fetched_tasks: &[(TaskId, u64)],
 ) -> Result<ImagePlans, FetchError> {
-    let task = |digest| {
-        let mut tasks = tasks.iter().map(|(task, _)| *task);
+    let task_for_digest = |digest| {
+        let mut tasks = fetched_tasks.iter().map(|(task, _length)| *task);
         tasks.find(|task| task.content() == Some(digest))
     };
     let mut plans = Vec::new();
@@ -50,12 +51,14 @@ pub(super) async fn plan(
     for manifest in manifests {
         // An index, or a manifest that is no container image, has nothing to unpack.
         let config = UnpackPlan::config_digest_and_length(manifest).ok();
-        let Some(url) = config.and_then(|(digest, _)| sibling_url(url, Resource::Blob(digest)))
+        let Some(config_url) =
+            config.and_then(|(digest, _)| sibling_url(manifest_url, Resource::Blob(digest)))
         else {
             continue;
         };
-        let config = client.fetch_body(&url, "*/*".to_owned(), MANIFEST_BYTES_MAX);
-        match UnpackPlan::new(name.clone(), manifest, &config.await?, task) {
+        let accept = "*/*".to_owned();
+        let config_bytes = client.fetch_body(&config_url, accept, MANIFEST_BYTES_MAX);
+        match UnpackPlan::new(name.clone(), manifest, &config_bytes.await?, task_for_digest) {
             Ok(plan) => plans.push(plan),
             Err(error) => first_error = first_error.or(Some(error)),
         }
@@ -83,8 +86,8 @@ pub(super) async fn list_nodes_as_waiting(
     let nodes = Vec::from_iter([None].into_iter().chain(members.into_iter().map(Some)));
     let waiting = |node: &Option<Member>| NodeUnpack {
         node: node.map_or(own_name.to_owned(), |member| {
-            let known = names.and_then(|names| names.get(&member.id));
-            known.map_or(member.peer_address.to_string(), |known| known.name)
+            let member_name = names.and_then(|names| names.get(&member.id));
+            member_name.map_or(member.peer_address.to_string(), |member_name| member_name.name)
         }),
         state: UnpackState::Waiting,
     };
@@ -92,8 +95,8 @@ pub(super) async fn list_nodes_as_waiting(
     nodes
 }
 
-/// Has the nodes from [`list_nodes_as_waiting`] unpack the plan for their platform, until
-/// `deadline`.
+/// Tells each node from [`list_nodes_as_waiting`] to carry out the plan for its platform, and waits
+/// for the nodes until `deadline`.
 ///
 /// # Errors
 /// Fails if a node has tried and failed. A node that cannot unpack at all, or has not finished by
@@ -103,31 +106,31 @@ pub(super) async fn run(
     reports: Option<&MemberReports>,
     nodes: Vec<Option<Member>>,
     plans: &ImagePlans,
-    queues: &UnpackLocksByNode,
+    locks_by_node: &UnpackLocksByNode,
     deadline: Instant,
     progress: &PreheatProgress,
 ) -> Result<(), FetchError> {
     let unpack = |(index, node): (usize, Option<Member>)| async move {
-        let report = |state| lock(&progress.unpack)[index].state = state;
+        let set_state = |state| lock(&progress.unpack)[index].state = state;
         let plans = match plans {
             Ok(plans) => plans,
-            Err(error) => return report(UnpackState::Skipped(error.to_string())),
+            Err(error) => return set_state(UnpackState::Skipped(error.to_string())),
         };
         let id = node.map(|member| member.id);
-        let queue = lock(queues).entry(id).or_default().clone();
-        let _guard = queue.lock().await;
-        // The node refuses the plans for other platforms, so the first one that it accepts is its
-        // own.
+        let node_lock = lock(locks_by_node).entry(id).or_default().clone();
+        let _guard = node_lock.lock().await;
+        // The node refuses the plans for other platforms, so the first plan that it accepts is the
+        // one for its platform.
         for plan in plans {
-            match members::unpack(images, reports, node, plan, report).await {
+            match members::unpack(images, reports, node, plan, set_state).await {
                 UnpackState::OtherPlatform => {}
-                ended => return report(ended),
+                final_state => return set_state(final_state),
             }
         }
-        report(UnpackState::OtherPlatform);
+        set_state(UnpackState::OtherPlatform);
     };
-    let commands = ask_many(nodes.into_iter().enumerate().map(unpack));
-    let _ = timeout_at(deadline, commands.collect::<()>()).await;
+    let unpacks = ask_many(nodes.into_iter().enumerate().map(unpack));
+    let _ = timeout_at(deadline, unpacks.collect::<()>()).await;
     let mut nodes = lock(&progress.unpack);
     for late in nodes.iter_mut().filter(|node| !node.state.has_ended()) {
         late.state = UnpackState::Skipped("not finished in time".to_owned());

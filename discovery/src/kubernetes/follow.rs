@@ -11,7 +11,7 @@
 //! | the version is too old (410) | list again, and keep the addresses until that is complete |
 //! | a malformed event or an error in the stream | list again, since a change may be lost |
 //! | the server refuses, is slow or is down | retry with backoff |
-//! | [`RESYNC`] has passed | list again, since a change may have been missed |
+//! | [`RELIST_INTERVAL`] has passed | list again, since a change may have been missed |
 //! | the agent has joined | end the watch |
 //! | a caller of `Seeds::refresh` needs current addresses | list immediately |
 //! | the agent is alone again | list immediately, then watch |
@@ -35,8 +35,8 @@ use crate::backoff::Backoff;
 use crate::index::{SEEDS_PER_SOURCE_MAX, SourceId};
 use crate::update::SourceUpdate;
 
-/// The minimum watch duration. Jitter adds up to as much again. A watch may be idle, so this is
-/// also how long a dead connection can go unnoticed.
+/// The minimum watch duration. Jitter makes a watch up to twice as long. A working watch may have
+/// no events, so a dead connection can go unnoticed for the watch's whole duration.
 const WATCH_DURATION_MIN: Duration = Duration::from_secs(120);
 
 /// Extra time after which the client ends a watch that the server should have ended.
@@ -45,9 +45,9 @@ const WATCH_GRACE: Duration = Duration::from_secs(5);
 /// A watch that lasts this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// Interval between full lists, even if no change should have been missed. Jitter adds up to a
-/// fifth.
-const RESYNC: Duration = Duration::from_secs(30 * 60);
+/// The interval after which the objects are listed again, even if no change is known to have been
+/// missed. Jitter makes it up to a fifth longer.
+const RELIST_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 /// Limit on pages per list. A list ends once it has `SEEDS_PER_SOURCE_MAX` addresses, so it reaches
 /// this limit only if most objects have no address.
@@ -61,7 +61,8 @@ const EVENT_BYTES_MAX: usize = 2 << 20;
 /// roles.
 const WARN_THRESHOLD: u32 = 3;
 
-/// Follows the server's objects until `updates` is closed.
+/// Follows the objects that `query` selects, and sends their addresses to `updates` until that
+/// channel is closed. `joined` says whether the agent has joined a cluster.
 pub(super) async fn run<K: SeedObject>(
     query: KubernetesQuery,
     source: SourceId,
@@ -76,7 +77,7 @@ pub(super) async fn run<K: SeedObject>(
         joined,
         objects: AddressesByObject::default(),
         version: None,
-        resync_at: Instant::now(),
+        relist_at: Instant::now(),
         backoff: Backoff::default(),
         failures: FailureCounts::default(),
     };
@@ -100,13 +101,13 @@ struct Follower<K> {
     /// been missed.
     version: Option<String>,
     /// When the next full list is due.
-    resync_at: Instant,
+    relist_at: Instant,
     backoff: Backoff,
     failures: FailureCounts,
 }
 
-/// The failures since the last success. Those that need the operator are counted separately, so
-/// that each kind gets one warning.
+/// The failures since the last success. Those that only the operator can fix, such as a missing
+/// permission, are counted separately, so that each kind gets one warning.
 #[derive(Debug, Default)]
 struct FailureCounts {
     operator_failures: u32,
@@ -125,8 +126,8 @@ impl FailureCounts {
         *count == WARN_THRESHOLD
     }
 
-    /// Resets the counts, and returns whether a warning was logged.
-    fn end(&mut self) -> bool {
+    /// Resets the counts, and returns whether either had reached the threshold for a warning.
+    fn reset(&mut self) -> bool {
         let Self {
             operator_failures,
             other_failures,
@@ -139,17 +140,18 @@ impl<K: SeedObject> Follower<K> {
     async fn run(&mut self) {
         loop {
             let ended = self.follow().await;
-            // A normal end is delayed like a failure, so that a server that ends each watch at once
-            // is not flooded. A watch with an event or of some length has reset the backoff.
-            let wait = self.backoff.failed(rand::random());
+            // The loop backs off after a normal end too, so that a server that ends each watch at
+            // once is not flooded. A watch that has delivered a change or lasted for `STABLE_AFTER`
+            // has reset the backoff.
+            let backoff_delay = self.backoff.failed(rand::random());
             let retry_after = match &ended {
                 Ok(()) => Duration::ZERO,
                 Err(failure) => {
-                    self.failed(failure);
+                    self.handle_failure(failure);
                     failure.retry_after()
                 }
             };
-            tokio::time::sleep(wait.max(retry_after)).await;
+            tokio::time::sleep(backoff_delay.max(retry_after)).await;
         }
     }
 
@@ -157,15 +159,16 @@ impl<K: SeedObject> Follower<K> {
     async fn follow(&mut self) -> Result<(), RequestError> {
         let version = match self.version.clone() {
             None => self.list().await?,
-            Some(known) if Instant::now() < self.resync_at => known,
-            // No change is known to be missing, so keep watching if the list fails.
-            Some(known) => match self.list().await {
-                Ok(listed) => listed,
+            Some(known_version) if Instant::now() < self.relist_at => known_version,
+            // The periodic list is due. No change is known to be missing, so the watch continues
+            // from the known version if the list fails.
+            Some(known_version) => match self.list().await {
+                Ok(listed_version) => listed_version,
                 Err(failure) => {
                     tracing::debug!(%failure, "cannot relist the seed objects");
-                    // The next list waits for the longest backoff that a server may ask for.
-                    self.resync_at = Instant::now() + RETRY_AFTER_MAX;
-                    known
+                    // The next list is postponed by the longest backoff that a server may ask for.
+                    self.relist_at = Instant::now() + RETRY_AFTER_MAX;
+                    known_version
                 }
             },
         };
@@ -187,7 +190,7 @@ impl<K: SeedObject> Follower<K> {
         self.version = None;
         self.backoff.succeeded();
         if *self.joined.borrow_and_update() {
-            let _ = timeout_at(self.resync_at, self.joined.changed()).await;
+            let _ = timeout_at(self.relist_at, self.joined.changed()).await;
         }
     }
 
@@ -195,10 +198,11 @@ impl<K: SeedObject> Follower<K> {
     /// objects. Returns the list's resource version.
     async fn list(&mut self) -> Result<String, RequestError> {
         let mut objects = AddressesByObject::default();
-        let mut token: Option<String> = None;
+        let mut continue_token: Option<String> = None;
         let mut version = String::new();
+        // `pages` counts the pages so far, including the current one.
         for pages in 1..=PAGES_MAX {
-            let page = timeout(RESPONSE_TIMEOUT, self.server.fetch_page(token))
+            let page = timeout(RESPONSE_TIMEOUT, self.server.fetch_page(continue_token))
                 .await
                 .unwrap_or(Err(RequestError::Timeout))?;
             for object in &page.items {
@@ -208,8 +212,8 @@ impl<K: SeedObject> Follower<K> {
                 );
             }
             version = page.metadata.resource_version.unwrap_or_default();
-            token = page.metadata.continue_.filter(|token| !token.is_empty());
-            if token.is_none() || objects.address_count() >= SEEDS_PER_SOURCE_MAX {
+            continue_token = page.metadata.continue_.filter(|continue_token| !continue_token.is_empty());
+            if continue_token.is_none() || objects.address_count() >= SEEDS_PER_SOURCE_MAX {
                 break;
             }
             if pages == PAGES_MAX {
@@ -227,13 +231,13 @@ impl<K: SeedObject> Follower<K> {
         }
         self.objects = objects;
         self.version = Some(version.clone());
-        self.resync_at = Instant::now() + RESYNC.mul_f64(1.0 + rand::random::<f64>() / 5.0);
+        self.relist_at = Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + rand::random::<f64>() / 5.0);
         self.record_success();
         self.publish().await;
         Ok(version)
     }
 
-    /// Applies changes until the watch ends.
+    /// Watches for the changes after the resource `version`, and applies them until the watch ends.
     async fn watch(&mut self, version: &str) -> Result<(), RequestError> {
         let duration = WATCH_DURATION_MIN.mul_f64(1.0 + rand::random::<f64>());
         let response = timeout(RESPONSE_TIMEOUT, self.server.watch(version, duration))
@@ -285,12 +289,15 @@ impl<K: SeedObject> Follower<K> {
                 (object, seeds)
             }
             WatchEvent::Deleted(object) => (object, BTreeSet::new()),
-            // Nothing has changed up to this version.
+            // A bookmark says that there are no further changes up to its version.
             WatchEvent::Bookmark(bookmark) => {
                 self.version = Some(bookmark.metadata.resource_version);
                 return Ok(());
             }
-            WatchEvent::Error(status) => return Err(classify_error(status.code, &status, None)),
+            WatchEvent::Error(status) => {
+                let retry_after = None;
+                return Err(classify_error(status.code, &status, retry_after));
+            }
         };
         self.record_success();
         self.backoff.succeeded();
@@ -312,20 +319,21 @@ impl<K: SeedObject> Follower<K> {
             seeds: self.objects.seeds(),
             complete: true,
         };
-        // A closed channel ends the whole loop, in this module's function `run`.
+        // The error means that the channel is closed. The free function `run` notices that, and
+        // ends the loop.
         let _ = self.updates.send(update).await;
     }
 
     /// Records a success, and logs the recovery if a warning was logged.
     fn record_success(&mut self) {
-        if self.failures.end() {
+        if self.failures.reset() {
             tracing::info!(source = self.source.0, "the Kubernetes API answers again");
         }
     }
 
     /// Logs a failure. If the HTTP client's connection or credentials may be the cause, the client
     /// is dropped, so that the next request creates a new one.
-    fn failed(&mut self, failure: &RequestError) {
+    fn handle_failure(&mut self, failure: &RequestError) {
         if self.failures.record_failure(failure) {
             tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         } else {
@@ -358,16 +366,16 @@ mod tests {
             message: String::new(),
         };
         let mut failures = FailureCounts::default();
-        let mut warns = |failure: &RequestError| {
+        let mut warnings_for_five = |failure: &RequestError| {
             (0..5)
                 .map(|_| failures.record_failure(failure))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(warns(&timed_out), [false, false, true, false, false]);
-        assert_eq!(warns(&forbidden), [false, false, true, false, false]);
-        assert!(failures.end() && !failures.end());
+        assert_eq!(warnings_for_five(&timed_out), [false, false, true, false, false]);
+        assert_eq!(warnings_for_five(&forbidden), [false, false, true, false, false]);
+        assert!(failures.reset() && !failures.reset());
         assert!(
-            !failures.record_failure(&timed_out) && !failures.end(),
+            !failures.record_failure(&timed_out) && !failures.reset(),
             "a hiccup"
         );
     }

@@ -1,8 +1,12 @@
 //! The home's view of one task's members. `neighbours` makes introductions, `holders` names the
-//! members that have a piece, `leasing` grants leases, `imports` brings pieces into zones, `blame`
-//! handles complaints, and `bridge` coordinates with other homes.
+//! members that have a piece, and `leasing` grants leases. `placement` records each member's zone,
+//! and `zones` counts the members and pieces in each zone. `imports` brings pieces into zones, and
+//! `exporters` chooses whom they come from. `blame` handles complaints, and `bridge` coordinates
+//! with other homes of the same task.
 //!
-//! A *complaint* says that a peer has failed.
+//! A *complaint* is a member's report that a peer has failed to deliver to it. A *holder* of a
+//! piece is a member that has it. A *sign of life* is any packet or call from a member. A `Mark` is
+//! a flag that a member encodes in a request's list of pieces.
 
 mod blame;
 mod bridge;
@@ -38,16 +42,18 @@ use crate::{scatter, times};
 /// Limit on members per task. It exceeds any supported cluster size.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// The number of members that announce a task by gossip. They keep the blob even if other members
-/// drop their copies. If all holders announced it, gossip would grow with the cluster.
+/// The number of members that announce a task by gossip. These *advertisers* retain the blob even
+/// if other members drop their copies. If all holders announced it, gossip would grow with the
+/// cluster.
 pub const ADVERTISERS: usize = 3;
 
-/// Memory per piece, excluding the members' bitmaps: its holder count, its fetch time and the time
-/// at which another home said that it is held or leased there (`bridge`).
-const PIECE_BYTES: usize = 36;
+/// The home's memory per piece, excluding the members' bitmaps: its holder count, its fetch time
+/// and the time at which another home said that its own members have or are fetching the piece
+/// (`bridge`).
+const MEMORY_BYTES_PER_PIECE: usize = 36;
 
-/// Memory per member, excluding its bitmap. Most of it is neighbour ids.
-const MEMBER_BYTES: usize = 1536;
+/// The home's memory per member, excluding its bitmap. Most of it is neighbour ids.
+const MEMORY_BYTES_PER_MEMBER: usize = 1536;
 
 /// The home's state for one task.
 #[derive(Debug)]
@@ -73,10 +79,10 @@ pub struct Swarm {
     other_homes: OtherHomes,
     /// The members that this home has chosen to announce the task by gossip.
     advertisers: BTreeSet<NodeId>,
-    /// The member that last got a *trial*, a run that compares upstream and peers, and when.
+    /// The member that last got a lease for an upstream trial, and when it got that lease.
     trial_fetcher: Option<(NodeId, Instant)>,
-    /// Set if another home also grants leases, or did so earlier. Until this time, only pieces that
-    /// readers are waiting for are leased.
+    /// Set if another home may be granting leases for the task, or may have done so earlier. Until
+    /// this time, only pieces that readers are waiting for are leased.
     leasing_deferred_until: Option<Instant>,
     last_used: Instant,
 }
@@ -84,7 +90,8 @@ pub struct Swarm {
 #[derive(Debug, Default)]
 struct MemberState {
     zone: Zone,
-    /// When the member was last sent to a holder in another zone, because its own zone is slow.
+    /// When the home last named a holder in another zone to this member, because the member's own
+    /// zone is slow.
     zone_escaped_at: Option<Instant>,
     /// Whether the member has been told that another zone pulls the task.
     knows_of_other_zones: bool,
@@ -97,13 +104,14 @@ struct MemberState {
     registered_at: Option<Instant>,
     /// When the member was last sent its full neighbour list.
     neighbours_sent_at: Option<Instant>,
-    /// Whether the member has registered since this process last stalled (`handle_stall`). A holder
-    /// that `learn_holder` adds is a member without having registered.
+    /// Whether the member has registered since this process last stalled (`handle_stall`). Without
+    /// any stall, it says whether the member has registered at all. A holder that `learn_holder`
+    /// adds has not.
     has_registered_since_stall: bool,
     /// The member's last observed sign of life.
     last_seen: Option<Instant>,
-    /// The piece that, as the member reports, a peer has offered but not delivered, and the time of
-    /// its first such report.
+    /// The piece that the member reports as offered by a peer but not delivered, and when the
+    /// member first reported that.
     overdue: Option<(PieceIndex, Instant)>,
     /// Complaints against this member, by complainant.
     blamed_by: BTreeMap<NodeId, Complaint>,
@@ -121,7 +129,7 @@ impl MemberState {
 }
 
 impl Swarm {
-    /// Creates a task without members.
+    /// Creates the state for a task that has no members yet.
     #[must_use]
     pub fn new(task: TaskId, tuning: Tuning, now: Instant) -> Self {
         Self {
@@ -157,7 +165,8 @@ impl Swarm {
             .for_each(|member| member.has_registered_since_stall = false);
     }
 
-    /// The members whose silence matters: recent fetchers, and the subjects of fresh complaints.
+    /// The members whose signs of life the home must watch: fetchers, former fetchers that have
+    /// fallen silent, and the members against which there is a recent complaint.
     pub(super) fn members_to_watch(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
         let has_complaint = move |node: &NodeId| {
             let member = self.members.get(node);
@@ -197,8 +206,8 @@ impl Swarm {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         let pieces = self.piece_count();
-        let member_bytes = self.members.len() * (MEMBER_BYTES + pieces / 8);
-        pieces * PIECE_BYTES + member_bytes + self.zones.memory_bytes(pieces)
+        let member_bytes = self.members.len() * (MEMORY_BYTES_PER_MEMBER + pieces / 8);
+        pieces * MEMORY_BYTES_PER_PIECE + member_bytes + self.zones.memory_bytes(pieces)
     }
 
     /// When a member last called this home about the task, or the home learned of a holder.
@@ -207,13 +216,15 @@ impl Swarm {
         self.last_used
     }
 
+    /// Answers a Register. `zone_by_member` has the zones of the cluster's members.
+    /// `last_lease_id` is the counter from which new leases get their ids.
     pub(super) fn register(
         &mut self,
         from: NodeId,
         request: RegisterRequest,
         now: Instant,
-        zones: &BTreeMap<NodeId, Zone>,
-        next_lease: &mut u64,
+        zone_by_member: &BTreeMap<NodeId, Zone>,
+        last_lease_id: &mut u64,
         rng: &mut impl Rng,
     ) -> Result<RegisterResponse, TrackerError> {
         self.adopt_geometry(request.geometry)?;
@@ -221,9 +232,10 @@ impl Swarm {
         if !self.members.contains_key(&from) && self.members.len() >= MEMBERS_MAX {
             return Err(TrackerError::Overloaded);
         }
-        // The first member comes from another home, so others may hold pieces that this home does
-        // not know of. `Some(now)` defers no lease. It only lifts the rule that the first fetcher
-        // gets the first piece before any other run starts (`is_first_alone`).
+        // If the first member to register has had another home (`moved`), other members may have
+        // pieces that this home does not know of. A deferral that ends `now` defers no lease. It
+        // only lifts the rule that the first fetcher gets the first piece before any other run
+        // starts (`is_first_alone`).
         if request.moved
             && !self
                 .members
@@ -236,8 +248,9 @@ impl Swarm {
         // no longer count, and nor do the complaints against it.
         self.forget_pieces(from);
         self.leases.release_all(from);
+        // `introductions` orders the members by random keys.
         let sort_key = rng.random();
-        let zone = zones.get(&from).copied().unwrap_or_default();
+        let zone = zone_by_member.get(&from).copied().unwrap_or_default();
         self.update_zone(from, zone, rng);
         self.introductions.insert(from, zone, sort_key);
         self.blamed.remove(&from);
@@ -249,52 +262,52 @@ impl Swarm {
         member.registered_at.get_or_insert(now);
         member.overdue = None;
         member.blamed_by.clear();
-        self.merge(from, request.have.as_ref(), now);
+        self.record_pieces(from, request.have.as_ref(), now);
         Ok(RegisterResponse {
             task: self.task,
             geometry: self.geometry,
             neighbours: self.introduce(from, now, rng),
             advertise: self.choose_advertiser(from),
-            leases: self.adopt(from, &request.runs, next_lease, now),
+            leases: self.lease_runs_in_progress(from, &request.runs, last_lease_id, now),
         })
     }
 
     /// Grants leases for runs that `node` is already fetching, up to the first piece that another
     /// member fetches or holds.
-    fn adopt(
+    fn lease_runs_in_progress(
         &mut self,
         node: NodeId,
         runs: &[PieceRange],
-        next_lease: &mut u64,
+        last_lease_id: &mut u64,
         now: Instant,
     ) -> Vec<Lease> {
-        let total = self.holder_counts.len() as u32;
-        // This flag in the list says that the registry serves the blob only in a single response.
+        let piece_count = self.holder_counts.len() as u32;
+        // `Mark::Whole` says that the registry serves the blob only in a single response.
         if Mark::Whole.is_on(runs) {
             return self
-                .lease_for_rangeless_upstream(node, runs, next_lease, now)
+                .lease_for_rangeless_upstream(node, runs, last_lease_id, now)
                 .into_iter()
                 .collect();
         }
         let mut leases = Vec::new();
         for run in runs.iter().take(RegisterRequest::RUNS_MAX) {
-            let free = |piece: &PieceIndex| {
-                piece.0 < total
+            let is_unclaimed = |piece: &PieceIndex| {
+                piece.0 < piece_count
                     && self.holder_counts[piece.0 as usize] == 0
                     && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
             };
-            let count = run.iter().take_while(free).count() as u32;
+            let count = run.iter().take_while(is_unclaimed).count() as u32;
             if count > 0 {
-                *next_lease += 1;
+                *last_lease_id += 1;
                 let pieces = PieceRange {
                     first: run.first,
                     count,
                 };
                 leases.push(self.leases.grant_for_run_in_progress(
-                    LeaseId(*next_lease),
+                    LeaseId(*last_lease_id),
                     node,
                     pieces,
-                    total,
+                    piece_count,
                     now,
                 ));
             }
@@ -302,7 +315,8 @@ impl Swarm {
         leases
     }
 
-    /// Returns the piece layout, or an error if it is unknown or `member` is not in the task.
+    /// Returns the piece layout, or an error if it is unknown or `member` is not one of the task's
+    /// members.
     fn geometry_for(&self, member: NodeId) -> Result<Geometry, TrackerError> {
         match self.geometry {
             Some(geometry) if self.members.contains_key(&member) => Ok(geometry),
@@ -310,65 +324,67 @@ impl Swarm {
         }
     }
 
-    /// Answers a PullPiece. Naming holders is preferred to a lease, which costs the upstream a
-    /// request. A member that gets neither is told to wait.
+    /// Answers a PullPiece. The home prefers naming holders to granting a lease, because a lease
+    /// costs the upstream a request. A member that gets neither is told to wait. `last_lease_id` is
+    /// the counter from which a new lease gets its id.
     pub(super) fn pull_piece(
         &mut self,
         from: NodeId,
         request: &PullPieceRequest,
         now: Instant,
         cluster_size: usize,
-        next_lease: &mut u64,
+        last_lease_id: &mut u64,
         rng: &mut impl Rng,
     ) -> Result<PullPieceResponse, TrackerError> {
         let geometry = self.geometry_for(from)?;
         self.last_used = now;
         self.leases.expire(now);
         self.mark_alive(from, now);
-        self.merge(from, request.have.as_ref(), now);
+        self.record_pieces(from, request.have.as_ref(), now);
         if self.members[&from].is_complete() {
             return Ok(PullPieceResponse::Finish { geometry });
         }
         self.detect_withholding(from, request, now);
-        let distrusted = self.members_hidden_from(from, now);
+        let hidden_members = self.members_hidden_from(from, now);
         if let Some(member) = self.members.get_mut(&from) {
             member.may_pull_partially =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
         }
         // This is `None` if all members of the task share a zone.
-        let zoned = self.zone_request(from, request, &distrusted, now);
-        // The notice names a member of another zone, with an empty range of pieces.
-        if let Some(zoned) = &zoned
-            && let Some(notice) = self.announce_other_zones(zoned)
+        let zone_request = self.zone_request(from, request, &hidden_members, now);
+        // A member that is alone in its zone is told once that another zone pulls the task. That
+        // notice names a member of the other zone, with an empty range of pieces.
+        if let Some(zone_request) = &zone_request
+            && let Some(notice) = self.announce_other_zones(zone_request)
         {
             return Ok(PullPieceResponse::Pieces(notice));
         }
-        if let Some(zoned) = &zoned
-            && let Some(source) = self.escape_slow_zone(zoned, rng)
+        if let Some(zone_request) = &zone_request
+            && let Some(source) = self.escape_slow_zone(zone_request, rng)
         {
             return Ok(PullPieceResponse::Pieces(vec![source]));
         }
-        let mut sources = self.pick_holders(from, request, zoned.as_ref(), &distrusted, now, rng);
-        let urgent_served = request
+        let mut sources = self.pick_holders(from, request, zone_request.as_ref(), &hidden_members, now, rng);
+        let has_source_for_urgent_piece = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
-        // `Added` holds an `Option`, which is `None` in the messages of earlier releases.
+        // `Added` wraps the `Option` of a field that the messages of earlier releases lack.
         let Added(registry) = request.registry;
-        let paused = self.pauses.remaining(registry, now);
-        let may_fetch = request.can_fetch && paused.is_none();
-        let mut trial = None;
+        let pause = self.pauses.remaining(registry, now);
+        let may_fetch = request.can_fetch && pause.is_none();
+        let mut trial_run = None;
         if may_fetch && let Some(run) = upstream_trial::requested_run(&request.lacking) {
-            trial = self.allow_upstream_trial(from, run, now);
+            trial_run = self.allow_upstream_trial(from, run, now);
         }
         // The urgent piece is the one that the caller's reader waits for. If it has no holder, the
         // caller needs a lease, and holders of other pieces do not help.
-        let is_served = !sources.is_empty() && urgent_served && trial.is_none();
+        let do_sources_suffice = !sources.is_empty() && has_source_for_urgent_piece && trial_run.is_none();
         if may_fetch
-            && !is_served
+            && !do_sources_suffice
             && let Some(pieces) =
-                trial.or_else(|| self.next_run(from, request, &distrusted, now, cluster_size))
+                trial_run.or_else(|| self.next_run(from, request, &hidden_members, now, cluster_size))
         {
-            *next_lease += 1;
+            *last_lease_id += 1;
             tracing::debug!(
                 task = %self.task,
                 %from,
@@ -379,32 +395,32 @@ impl Swarm {
             );
             let lease =
                 self.leases
-                    .grant(LeaseId(*next_lease), from, pieces, geometry.pieces(), now);
+                    .grant(LeaseId(*last_lease_id), from, pieces, geometry.pieces(), now);
             // A member that fetches many short ranges with one request skips the gaps between them.
             if let Some(runs) = scatter::runs_if_scattered(&request.lacking) {
                 self.leases.narrow(lease.id, scatter::leased(pieces, runs));
             }
             return Ok(PullPieceResponse::Lease(lease));
         }
-        if let Some(zoned) = &zoned {
-            sources.extend(self.assign_imports(zoned, rng));
+        if let Some(zone_request) = &zone_request {
+            sources.extend(self.assign_imports(zone_request, rng));
         }
         if !sources.is_empty() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
         // The member is not told of the registry's pause if other zones have pieces for its zone. A
-        // long pause would make it give up, although its zone is about to get those pieces.
+        // long pause would make the member give up, although its zone is about to get those pieces.
         let awaits_imports =
-            |zoned: &ZoneRequest<'_>| !self.pieces_only_in_other_zones(zoned).is_empty();
-        let paused = paused.filter(|_| !zoned.as_ref().is_some_and(awaits_imports));
+            |zone_request: &ZoneRequest<'_>| !self.pieces_only_in_other_zones(zone_request).is_empty();
+        let pause = pause.filter(|_| !zone_request.as_ref().is_some_and(awaits_imports));
         let retry_after = self
             .retry_after(now)
-            .max(paused.map_or(Duration::ZERO, |pause| pause.left));
+            .max(pause.map_or(Duration::ZERO, |pause| pause.left));
         let neighbours = self.introduce(from, now, rng);
         Ok(PullPieceResponse::Wait {
             retry_after,
             neighbours,
-            paused: Added(paused),
+            paused: Added(pause),
         })
     }
 
@@ -420,17 +436,19 @@ impl Swarm {
         self.leases.expire(now);
         self.mark_alive(from, now);
         let Added(pause) = request.pause;
-        let holds_lease = request
+        // This renews the lease. It is `None` if the report names no lease.
+        let is_lease_valid = request
             .lease
             .map(|lease| self.leases.renew(lease, from, now).is_some());
         if let Some(lease) = request.lease
-            && holds_lease == Some(true)
+            && is_lease_valid == Some(true)
         {
-            let awaited = pause.map(|pause| pause.registry);
-            self.leases.set_awaited_registry(lease, awaited);
+            // A report with a pause names the registry for which the fetcher is waiting.
+            let awaited_registry = pause.map(|pause| pause.registry);
+            self.leases.set_awaited_registry(lease, awaited_registry);
         }
         // Only a member with a lease has contacted the registry, so no other member's pause counts.
-        match pause.filter(|_| holds_lease == Some(true)) {
+        match pause.filter(|_| is_lease_valid == Some(true)) {
             Some(pause) if request.release => {
                 tracing::debug!(
                     task = %self.task,
@@ -441,8 +459,10 @@ impl Swarm {
                 self.pauses.record_pause(from, pause, now);
                 self.leases.forbid_extra_runs();
             }
-            // Without a release, the fetcher still awaits its registry's response. Others wait too,
-            // unless a piece has been fetched: the registry then has the blob and is merely slow.
+            // A pause in a report that does not release the lease means that the registry is
+            // preparing: it has not begun its response. Other members then wait too, unless a piece
+            // has been fetched already, which shows that the registry has the blob and is merely
+            // slow.
             Some(pause) if self.fetched_at.iter().all(Option::is_none) => {
                 self.pauses.record_preparing(from, pause, now)
             }
@@ -457,7 +477,7 @@ impl Swarm {
         for piece in pieces.take(geometry.pieces() as usize) {
             self.record_piece(from, piece, now);
         }
-        let lease = match (request.lease, holds_lease) {
+        let lease = match (request.lease, is_lease_valid) {
             (Some(lease), Some(true)) if request.release => {
                 self.leases.release(lease, from);
                 LeaseState::Over
@@ -475,7 +495,8 @@ impl Swarm {
         })
     }
 
-    /// Adds a holder that has not registered, unless its pieces are already known.
+    /// Adds a holder that has not registered, unless its pieces are already known. `sort_key` is
+    /// its random place in the order of `introductions`.
     pub(super) fn learn_holder(
         &mut self,
         holder: &Holder,
@@ -492,7 +513,7 @@ impl Swarm {
         self.last_used = now;
         self.add_to_zone(holder.member, zone);
         self.introductions.insert(holder.member, zone, sort_key);
-        self.merge(holder.member, Some(&holder.have), now);
+        self.record_pieces(holder.member, Some(&holder.have), now);
     }
 
     /// The piece layout, if it is known.
@@ -525,14 +546,15 @@ impl Swarm {
             .is_some_and(MemberState::is_complete)
     }
 
-    /// Whether `node` can get every piece that it lacks from a member that has not failed it.
+    /// Whether `node` can get every piece that it lacks from a member that is not banned, and about
+    /// which `node` has no recent complaint.
     #[must_use]
     pub fn has_all_pieces_for(&self, node: NodeId, now: Instant) -> bool {
-        let distrusted = self.members_hidden_from(node, now);
+        let hidden_members = self.members_hidden_from(node, now);
         let mut pieces = (0..self.holder_counts.len() as u32).map(PieceIndex);
         self.geometry.is_some()
             && pieces.all(|piece| {
-                self.usable_holder_count(piece, &distrusted) > 0 || self.holds(node, piece)
+                self.usable_holder_count(piece, &hidden_members) > 0 || self.holds(node, piece)
             })
     }
 
@@ -545,7 +567,8 @@ impl Swarm {
         at.is_some_and(|at| at <= then)
     }
 
-    /// Records whether `node` reports its reader's `piece` as overdue, and returns since when.
+    /// Records whether `node` reports `piece`, for which its reader waits, as overdue. If it does,
+    /// returns when it first did.
     pub(super) fn record_overdue(
         &mut self,
         node: NodeId,
@@ -586,8 +609,8 @@ impl Swarm {
             }
         }
         if self.members.is_empty() {
-            // The length may have been wrong. It must not lock out later members that know the
-            // right one.
+            // The blob's length in `geometry` may have been wrong. It must not lock out later
+            // members that know the right one.
             self.geometry = None;
             self.holder_counts.clear();
             self.fetched_at.clear();
@@ -596,23 +619,24 @@ impl Swarm {
         }
     }
 
-    /// Adopts the caller's piece layout if the home has none. The home's piece size always wins.
-    fn adopt_geometry(&mut self, offered: Option<Geometry>) -> Result<(), TrackerError> {
-        match (self.geometry, offered) {
-            (Some(known), Some(offered)) if known.length() != offered.length() => {
+    /// Adopts the caller's piece layout if the home has none. Otherwise the home's layout stays,
+    /// even if the piece sizes differ. A different length is an error.
+    fn adopt_geometry(&mut self, proposed: Option<Geometry>) -> Result<(), TrackerError> {
+        match (self.geometry, proposed) {
+            (Some(known), Some(proposed)) if known.length() != proposed.length() => {
                 Err(TrackerError::Refused {
                     reason: format!(
                         "{} has {} bytes, not {}",
                         self.task,
                         known.length(),
-                        offered.length()
+                        proposed.length()
                     ),
                 })
             }
-            (None, Some(offered)) => {
-                self.geometry = Some(offered);
-                self.holder_counts = vec![0; offered.pieces() as usize];
-                self.fetched_at = vec![None; offered.pieces() as usize];
+            (None, Some(proposed)) => {
+                self.geometry = Some(proposed);
+                self.holder_counts = vec![0; proposed.pieces() as usize];
+                self.fetched_at = vec![None; proposed.pieces() as usize];
                 Ok(())
             }
             _ => Ok(()),
@@ -620,7 +644,7 @@ impl Swarm {
     }
 
     /// Adds the pieces in `have` to those that `node` is known to hold.
-    fn merge(&mut self, node: NodeId, have: Option<&Bitmap>, now: Instant) {
+    fn record_pieces(&mut self, node: NodeId, have: Option<&Bitmap>, now: Instant) {
         // Ignore a bitmap for a different piece layout.
         let Some(have) = have.filter(|have| have.pieces() as usize == self.holder_counts.len())
         else {
@@ -645,11 +669,11 @@ impl Swarm {
             .have
             .get_or_insert_with(|| Bitmap::new(self.holder_counts.len() as u32));
         if have.insert(piece) {
-            let leased = self.leases.is_leased_excluding(piece, &BTreeSet::new());
-            // A first holder without a lease had the piece in its cache, so the time of an earlier
-            // fetch says nothing about it.
-            if leased || self.holder_counts[piece.0 as usize] == 0 {
-                self.fetched_at[piece.0 as usize] = leased.then_some(now);
+            let is_leased = self.leases.is_leased_excluding(piece, &BTreeSet::new());
+            // If the first holder of a piece has no lease for it, the piece was in that holder's
+            // cache, so the time of any earlier fetch is forgotten.
+            if is_leased || self.holder_counts[piece.0 as usize] == 0 {
+                self.fetched_at[piece.0 as usize] = is_leased.then_some(now);
             }
             self.holder_counts[piece.0 as usize] += 1;
             self.zones.add_holder(member.zone, piece);
@@ -680,10 +704,11 @@ impl Swarm {
         self.fetched_at.get(piece.0 as usize).copied().flatten()
     }
 
-    /// The time after which a piece counts as withheld, if a reader waits for it and only its
-    /// fetcher holds it. A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. That
-    /// number is halved, because such a piece spreads sooner than others: the fetcher names it in
-    /// every turn (offer to upload) that it gives a peer.
+    /// The time after which a piece counts as deliberately withheld by its fetcher, if a reader
+    /// waits for it and only its fetcher holds it. An honest sender may serve
+    /// `PIECES_SERVED_AHEAD_MAX` other pieces first, each of which takes about `spread_time`. That
+    /// number is halved, because such a piece spreads sooner than others: the fetcher suggests it
+    /// with every turn that it gives a peer.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withhold_timeout_min
@@ -704,7 +729,8 @@ impl Swarm {
             .is_some_and(|have| have.contains(piece))
     }
 
-    /// Returns whether `node` announces the task by gossip. The first [`ADVERTISERS`] members do.
+    /// Returns whether `node` announces the task by gossip. It becomes an advertiser if there are
+    /// fewer than [`ADVERTISERS`].
     fn choose_advertiser(&mut self, node: NodeId) -> bool {
         if self.advertisers.len() < ADVERTISERS {
             self.advertisers.insert(node);

@@ -1,10 +1,10 @@
 //! Anti-entropy: two members compare summaries of their views and exchange the differences. A
-//! *view* is the list of members that one member knows. A *summary* is a list of checksums over a
-//! view.
+//! *view* is the list of members that one member knows. A *summary* divides a view into *buckets*
+//! by the members' ids, and has one checksum, or *sum*, for each bucket.
 //!
 //! SWIM sends each update to random members a fixed number of times. A member that misses all of
-//! them stays out of date, especially when many start at once. A comparison finds any difference,
-//! and costs one datagram if there is none.
+//! them stays out of date, especially when many start at once. A comparison finds such differences,
+//! and costs one datagram if there are none.
 //!
 //! ```text
 //! A: Summary, 16 to 128 sums, one per bucket of identities
@@ -14,8 +14,8 @@
 //!
 //! B also sends nothing if it knows no member in the differing buckets.
 //!
-//! The sums cover only live members. The lists include dead ones too, since a death may be the
-//! difference. Received lists are merged by SWIM's usual rules.
+//! The sums cover only live members. The member lists that are sent include dead ones too, since a
+//! death may be the difference. Received lists are merged by SWIM's usual rules.
 
 use std::collections::BTreeMap;
 
@@ -32,27 +32,28 @@ pub(super) enum Comparison {
     Summary {
         /// One sum per bucket. The count is a power of two.
         sums: Vec<u32>,
-        /// Whether this summary is a response, which is answered with lists only.
+        /// Whether this summary is the response to another. It is then answered only with
+        /// `Members`, and not with a third summary.
         is_response: bool,
     },
     /// A list of members in foca's encoding.
     Members(Vec<u8>),
 }
 
-/// Bounds on buckets per summary. A differing bucket is sent whole, so buckets are kept at about 16
-/// members until 128 sums fill the datagram.
+/// Bounds on buckets per summary. A differing bucket is sent whole, so the number of buckets grows
+/// with the cluster, to keep each at about `MEMBERS_PER_BUCKET` members. The size of a datagram
+/// sets the upper bound.
 const BUCKETS_MIN: usize = 16;
 const BUCKETS_MAX: usize = 128;
 const MEMBERS_PER_BUCKET: usize = 16;
 
-/// Limit on the member lists that are sent in response to one summary, each in its own datagram and
-/// at about 28 members each. It bounds the cost of a small request. The next comparison sends the
-/// rest.
+/// Limit on the member lists that are sent in response to one summary. Each has about 28 members,
+/// and a datagram of its own. The limit bounds the traffic that one small datagram can cause. Later
+/// comparisons send the rest.
 pub(super) const LISTS_MAX: usize = 3;
 
-/// The number of buckets for a cluster of this size.
-fn buckets(members: usize) -> usize {
-    (members / MEMBERS_PER_BUCKET)
+fn bucket_count_for(member_count: usize) -> usize {
+    (member_count / MEMBERS_PER_BUCKET)
         .next_power_of_two()
         .clamp(BUCKETS_MIN, BUCKETS_MAX)
 }
@@ -60,73 +61,75 @@ fn buckets(members: usize) -> usize {
 /// Returns the summary of the live members in `known`.
 pub(super) fn summary(known: &[foca::Member<SwimIdentity>], is_response: bool) -> Comparison {
     Comparison::Summary {
-        sums: sums(known, buckets(live(known).count())),
+        sums: sums(known, bucket_count_for(live_identities(known).count())),
         is_response,
     }
 }
 
-fn sums(known: &[foca::Member<SwimIdentity>], buckets: usize) -> Vec<u32> {
-    let mut sums = vec![0; buckets];
-    for identity in live(known) {
-        sums[bucket(identity, buckets)] ^= fingerprint(identity);
+fn sums(known: &[foca::Member<SwimIdentity>], bucket_count: usize) -> Vec<u32> {
+    let mut sums = vec![0; bucket_count];
+    for identity in live_identities(known) {
+        sums[bucket(identity, bucket_count)] ^= fingerprint(identity);
     }
     sums
 }
 
-fn live(known: &[foca::Member<SwimIdentity>]) -> impl Iterator<Item = &SwimIdentity> {
+fn live_identities(known: &[foca::Member<SwimIdentity>]) -> impl Iterator<Item = &SwimIdentity> {
     known
         .iter()
         .filter(|member| member.state() != State::Down)
         .map(foca::Member::id)
 }
 
-/// The bucket of an identity. Ids are already hashes.
-fn bucket(identity: &SwimIdentity, buckets: usize) -> usize {
-    usize::from(identity.node.as_bytes()[0]) % buckets
+/// The bucket of an identity. Ids are already hashes, so their first byte spreads them evenly.
+fn bucket(identity: &SwimIdentity, bucket_count: usize) -> usize {
+    usize::from(identity.node.as_bytes()[0]) % bucket_count
 }
 
-/// An identity's contribution to a sum. The epoch is mixed in with SplitMix64, because a member
-/// keeps its id when it rejoins. A member that crafts a collision hides only itself.
+/// An identity's contribution to a sum. It includes the epoch, because a member keeps its id when
+/// it rejoins. The mixing function is SplitMix64, which is not cryptographic. That suffices,
+/// because a member that crafts a collision hides only itself.
 fn fingerprint(identity: &SwimIdentity) -> u32 {
     let id = identity.node.as_bytes();
-    let half = |at: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[at + byte]));
-    let mut mixed = (half(0) ^ half(8).rotate_left(29))
+    let id_half = |offset: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[offset + byte]));
+    let mut mixed = (id_half(0) ^ id_half(8).rotate_left(29))
         .wrapping_add(identity.epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     (mixed ^ (mixed >> 31)) as u32
 }
 
-/// Returns the `known` members in the buckets that differ from `theirs`, in messages of at most
-/// `bytes` each. The list starts at a random bucket, since not all may fit. It is empty if no
-/// `known` member is in such a bucket, and `None` if the summary is malformed.
+/// Returns the `known` members in the buckets whose sums differ from `their_sums`, in lists of at
+/// most `list_bytes_max` each. The lists start at a random bucket, since not all members may fit.
+/// The result is empty if no `known` member is in such a bucket, and `None` if the number of sums
+/// is invalid.
 pub(super) fn differing_member_lists(
-    theirs: &[u32],
+    their_sums: &[u32],
     known: &[foca::Member<SwimIdentity>],
-    bytes: usize,
+    list_bytes_max: usize,
     rng: &mut impl RngExt,
 ) -> Option<Vec<Comparison>> {
-    if !theirs.len().is_power_of_two() || !(BUCKETS_MIN..=BUCKETS_MAX).contains(&theirs.len()) {
+    if !their_sums.len().is_power_of_two() || !(BUCKETS_MIN..=BUCKETS_MAX).contains(&their_sums.len()) {
         return None;
     }
-    let ours = sums(known, theirs.len());
-    let mut differ: Vec<usize> = (0..theirs.len())
-        .filter(|bucket| ours[*bucket] != theirs[*bucket])
+    let own_sums = sums(known, their_sums.len());
+    let mut differing_buckets: Vec<usize> = (0..their_sums.len())
+        .filter(|bucket| own_sums[*bucket] != their_sums[*bucket])
         .collect();
-    if differ.is_empty() {
+    if differing_buckets.is_empty() {
         return Some(Vec::new());
     }
-    let first = rng.random_range(0..differ.len());
-    differ.rotate_left(first);
+    let first = rng.random_range(0..differing_buckets.len());
+    differing_buckets.rotate_left(first);
     let mut by_bucket: BTreeMap<usize, Vec<&foca::Member<SwimIdentity>>> = BTreeMap::new();
     for member in known {
         by_bucket
-            .entry(bucket(member.id(), theirs.len()))
+            .entry(bucket(member.id(), their_sums.len()))
             .or_default()
             .push(member);
     }
     let mut lists = vec![Vec::new()];
-    for member in differ
+    for member in differing_buckets
         .iter()
         .filter_map(|bucket| by_bucket.get(bucket))
         .flatten()
@@ -135,7 +138,7 @@ pub(super) fn differing_member_lists(
         PostcardCodec.encode_member(member, &mut encoded).ok()?;
         if lists
             .last()
-            .is_some_and(|last: &Vec<u8>| last.len() + encoded.len() > bytes)
+            .is_some_and(|last: &Vec<u8>| last.len() + encoded.len() > list_bytes_max)
         {
             if lists.len() >= LISTS_MAX {
                 break;
@@ -183,9 +186,14 @@ mod tests {
     use crate::membership::identity::Member;
     use crate::membership::limits::MESSAGE_BYTES_MAX;
 
-    const BYTES: usize = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
+    const LIST_BYTES_MAX: usize = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
 
-    fn identity(rng: &mut StdRng) -> SwimIdentity {
+    fn request_summary(known: &[foca::Member<SwimIdentity>]) -> Comparison {
+        let is_response = false;
+        summary(known, is_response)
+    }
+
+    fn random_identity(rng: &mut StdRng) -> SwimIdentity {
         let [b, c, d] = rng.random();
         let gossip_address = SocketAddr::from(([10, b, c, d], 8002));
         let id = NodeId::from_bytes(rng.random());
@@ -199,11 +207,11 @@ mod tests {
         })
     }
 
-    /// One member's view. Deaths are final.
+    /// One member's view. A member that is dead in it stays dead.
     #[derive(Default)]
-    struct MemberList(Vec<foca::Member<SwimIdentity>>);
+    struct View(Vec<foca::Member<SwimIdentity>>);
 
-    impl MemberList {
+    impl View {
         fn learn(&mut self, encoded: &[u8]) {
             for member in decode(encoded).unwrap() {
                 match self.0.iter_mut().find(|known| known.id() == member.id()) {
@@ -214,47 +222,40 @@ mod tests {
             }
         }
 
-        fn live(&self) -> Vec<NodeId> {
-            let mut live: Vec<NodeId> = live(&self.0).map(|identity| identity.node).collect();
+        fn live_ids(&self) -> Vec<NodeId> {
+            let mut live: Vec<NodeId> = live_identities(&self.0).map(|identity| identity.node).collect();
             live.sort_unstable();
             live
         }
     }
 
     /// Compares `a` with `b` and returns the number of messages.
-    fn compare(a: &mut MemberList, b: &mut MemberList, rng: &mut StdRng) -> usize {
+    fn compare(a: &mut View, b: &mut View, rng: &mut StdRng) -> usize {
         let mut messages = 1;
-        let Comparison::Summary { sums, .. } = summary(&a.0, false) else {
+        let Comparison::Summary { sums, .. } = request_summary(&a.0) else {
             return 0;
         };
-        let differing = differing_member_lists(&sums, &b.0, BYTES, rng).unwrap();
-        if differing.is_empty() {
+        let lists_for_a = differing_member_lists(&sums, &b.0, LIST_BYTES_MAX, rng).unwrap();
+        if lists_for_a.is_empty() {
             return messages;
         }
-        let Comparison::Summary { sums, .. } = summary(&b.0, true) else {
+        let is_response = true;
+        let Comparison::Summary { sums, .. } = summary(&b.0, is_response) else {
             return 0;
         };
-        for (to, encoded) in [
-            (0, differing),
-            (
-                1,
-                super::differing_member_lists(&sums, &a.0, BYTES, rng).unwrap(),
-            ),
-        ] {
-            assert!(encoded.len() <= LISTS_MAX);
-            for comparison in encoded {
+        let lists_for_b = differing_member_lists(&sums, &a.0, LIST_BYTES_MAX, rng).unwrap();
+        for (receiver, lists) in [(a, lists_for_a), (b, lists_for_b)] {
+            assert!(lists.len() <= LISTS_MAX);
+            for comparison in lists {
                 messages += 1;
                 assert!(postcard::to_allocvec(&comparison).unwrap().len() <= MESSAGE_BYTES_MAX);
                 let Comparison::Members(encoded) = comparison else {
                     continue;
                 };
-                if to == 0 {
-                    a.learn(&encoded)
-                } else {
-                    b.learn(&encoded)
-                }
+                receiver.learn(&encoded);
             }
         }
+        // The further message is `b`'s summary.
         messages + 1
     }
 
@@ -262,30 +263,30 @@ mod tests {
     fn two_views_converge() {
         for (members, seed) in [(3, 1), (40, 2), (200, 3), (3000, 4)] {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut a = MemberList::default();
-            let mut b = MemberList::default();
+            let mut a = View::default();
+            let mut b = View::default();
             for number in 0..members {
-                let one = identity(&mut rng);
+                let member_identity = random_identity(&mut rng);
                 // A few members are missing from one view, or dead in only one.
-                let (ours, theirs) = match number % 50 {
-                    0 => (Some(foca::Member::alive(one)), None),
-                    1 => (None, Some(foca::Member::alive(one))),
+                let (in_a, in_b) = match number % 50 {
+                    0 => (Some(foca::Member::alive(member_identity)), None),
+                    1 => (None, Some(foca::Member::alive(member_identity))),
                     2 => (
-                        Some(foca::Member::down(one)),
-                        Some(foca::Member::alive(one)),
+                        Some(foca::Member::down(member_identity)),
+                        Some(foca::Member::alive(member_identity)),
                     ),
                     _ => (
-                        Some(foca::Member::alive(one)),
-                        Some(foca::Member::alive(one)),
+                        Some(foca::Member::alive(member_identity)),
+                        Some(foca::Member::alive(member_identity)),
                     ),
                 };
-                a.0.extend(ours);
-                b.0.extend(theirs);
+                a.0.extend(in_a);
+                b.0.extend(in_b);
             }
             let rounds = (0..)
                 .take_while(|_| compare(&mut a, &mut b, &mut rng) > 1)
                 .count();
-            assert_eq!(a.live(), b.live());
+            assert_eq!(a.live_ids(), b.live_ids());
             assert!(rounds <= members / 100 + 2, "{rounds} rounds for {members}");
             assert_eq!(
                 compare(&mut b, &mut a, &mut rng),
@@ -298,17 +299,17 @@ mod tests {
     #[test]
     fn a_new_epoch_is_a_difference() {
         let mut rng = StdRng::seed_from_u64(5);
-        let before = identity(&mut rng);
+        let before = random_identity(&mut rng);
         let after = SwimIdentity::from_member(&Member {
             epoch: before.epoch.wrapping_add(1),
             ..before.member()
         });
-        let Comparison::Summary { sums, .. } = summary(&[foca::Member::alive(before)], false)
+        let Comparison::Summary { sums, .. } = request_summary(&[foca::Member::alive(before)])
         else {
             return;
         };
         assert_eq!(
-            differing_member_lists(&sums, &[foca::Member::alive(after)], BYTES, &mut rng)
+            differing_member_lists(&sums, &[foca::Member::alive(after)], LIST_BYTES_MAX, &mut rng)
                 .unwrap()
                 .len(),
             1
@@ -325,7 +326,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(6);
         for sums in [0, 1, 8, 15, 17, 100, 129, 256] {
             assert_eq!(
-                differing_member_lists(&vec![1; sums], &[], BYTES, &mut rng),
+                differing_member_lists(&vec![1; sums], &[], LIST_BYTES_MAX, &mut rng),
                 None,
                 "{sums}"
             );

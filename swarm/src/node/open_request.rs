@@ -1,6 +1,6 @@
-//! A call to a home, or an offer of a session to a peer, that awaits its response. A *call* is a
-//! request such as `Register` or `ReportPiece`. A *session* is the stream on which two members tell
-//! each other which pieces they have.
+//! A call to a home, or a request to open a session with a peer, that awaits its response. A *call*
+//! is a request such as `Register` or `ReportPiece`. A *session* is the stream on which two members
+//! tell each other which pieces they have.
 
 use std::time::Instant;
 
@@ -24,16 +24,17 @@ pub(super) struct OpenRequest {
 /// The purpose of a request, which decides where its response goes.
 #[derive(Debug)]
 pub(super) enum RequestKind {
-    /// A pull's call. If it is a `ReportPiece` that names a lease, this has the lease.
+    /// A pull's call. The lease is set if the call is a `ReportPiece` that names one.
     Pull(TaskId, Option<LeaseId>),
-    /// A pull's offer of a session.
+    /// A pull's request to open a session.
     Session(TaskId),
-    /// The state of a task, which this node as the task's home sends to another home of the same
+    /// A call in which this node, as a task's home, sends the task's state to another home of that
     /// task. A task has several homes while members disagree about which member is its home.
     HomeUpdate,
-    /// A call for whose reply no pull waits. The reply only shows that the home responds.
+    /// A call for whose reply no pull waits: a `ReportError`, or a call of a pull that has ended.
+    /// The reply only shows that the home responds.
     UnawaitedCall,
-    /// A call that the node's caller sends to a home, outside any pull
+    /// A call to a home that the code which drives the `Node` sends by itself, outside any pull
     /// (`Node::track_call_outside_pull`).
     CallOutsidePull,
 }

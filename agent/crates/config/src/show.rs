@@ -1,7 +1,8 @@
-//! Prints the effective configuration as an equivalent file, with the source of each value.
+//! Prints the effective configuration as an equivalent file, with the place where each value was
+//! set.
 //!
-//! No value is a secret: the configuration only has their file names, and URLs with a password are
-//! rejected.
+//! No value is a secret: the configuration only names the files that contain secrets, and URLs with
+//! a password are rejected.
 
 use std::fmt::Write as _;
 
@@ -10,19 +11,20 @@ use super::defaults::{self, KEYS};
 use super::problems::ConfigLocation;
 use super::tree::YamlValue;
 
-/// The column of the comments, unless a value is longer.
+/// The width to which each line is padded before its comment.
 const COMMENT_COLUMN: usize = 40;
 
 impl Config {
     /// Renders every key and value, with a comment that says where the value was set.
     #[must_use]
     pub fn show(&self) -> String {
-        self.render(false)
+        let is_for_other_machine = false;
+        self.render(is_for_other_machine)
     }
 
-    /// Renders the configuration. With `is_offline`, it is meant for another machine, so values
-    /// that depend on the machine are not resolved.
-    pub(super) fn render(&self, is_offline: bool) -> String {
+    /// Renders the configuration. With `is_for_other_machine`, values that depend on the machine
+    /// are not resolved.
+    pub(super) fn render(&self, is_for_other_machine: bool) -> String {
         let mut out = String::new();
         let mut current_section = None;
         for key in KEYS {
@@ -36,7 +38,7 @@ impl Config {
             let indent = if section.is_some() { "  " } else { "" };
             let line = format!(
                 "{indent}{name}: {}",
-                self.effective_value(key.path, key.default, is_offline)
+                self.effective_value(key.path, key.default, is_for_other_machine)
             );
             let set_in = match self.location(key.path) {
                 ConfigLocation::File { line, column } => {
@@ -50,31 +52,31 @@ impl Config {
         out
     }
 
-    /// Renders a value as YAML. Where the agent has chosen the value, such as the host name for a
-    /// null `node.name`, that choice is shown.
-    fn effective_value(&self, path: &str, default: &str, is_offline: bool) -> String {
-        let node = self.document.root.at_path(path);
-        let given = node.is_some();
-        let text = match node {
-            Some(node) => to_flow_style(&node.value),
+    /// Renders the value of the key at `path` as YAML. Where the agent has chosen the value, such
+    /// as the host name for a null `node.name`, that choice is shown.
+    fn effective_value(&self, path: &str, default: &str, is_for_other_machine: bool) -> String {
+        let yaml_node = self.document.root.at_path(path);
+        let is_set = yaml_node.is_some();
+        let text = match yaml_node {
+            Some(yaml_node) => to_flow_style(&yaml_node.value),
             None => default.to_owned(),
         };
         match path {
-            _ if is_offline => text,
+            _ if is_for_other_machine => text,
             "node.name" if text == "null" => {
                 to_flow_style(&YamlValue::Scalar(self.node.name.clone()))
             }
-            // A detected address is left as null, because it may still change with the members
-            // that discovery finds.
+            // A detected address is left as null, because the agent may still choose another one
+            // once discovery has found members.
             "node.advertise" if text == "null" && !self.node.is_advertise_detected => {
                 to_flow_style(&YamlValue::Scalar(self.node.advertise.to_string()))
             }
             // On a host that is IPv6-only or advertises an IPv6 address, the default differs from
             // the one in `KEYS`.
-            "peer.listen" if !given => {
+            "peer.listen" if !is_set => {
                 to_flow_style(&YamlValue::Scalar(self.peer.listen.to_string()))
             }
-            "gossip.listen" if !given => {
+            "gossip.listen" if !is_set => {
                 to_flow_style(&YamlValue::Scalar(self.gossip.listen.to_string()))
             }
             _ => text,
@@ -112,12 +114,12 @@ fn to_flow_style(value: &YamlValue) -> String {
 
 /// Quotes a text if YAML requires it.
 fn quoted(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._/%-".contains(c);
-    let is_bare = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
-        && text.chars().all(plain)
+    let needs_no_quotes = |c: char| c.is_ascii_alphanumeric() || "._/%-".contains(c);
+    let may_stay_unquoted = text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
+        && text.chars().all(needs_no_quotes)
         && !text.eq_ignore_ascii_case("null");
     // JSON strings are valid YAML, and serializing a string cannot fail.
-    if is_bare {
+    if may_stay_unquoted {
         text.to_owned()
     } else {
         serde_json::to_string(text).unwrap_or_default()

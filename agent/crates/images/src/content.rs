@@ -20,41 +20,42 @@ use tokio::time::{Instant, sleep};
 use crate::image::{CONTENTS_MAX, ImageContent, ManifestEntries};
 use crate::manifest::{self, ImageManifest};
 
-/// The longest name of a platform that is listed.
+/// The longest name of a platform, such as `linux/arm64/v8`. A longer name counts as absent.
 const PLATFORM_BYTES_MAX: usize = 64;
 
-/// How long a client waits for a blob that only a node's runtime has. That node must *import* the
-/// blob, which means hashing it once, before it can share it. containerd gives up after 30 s
-/// without a response's headers.
+/// How long `open_without_upstream` retries a blob that only another node's runtime may have. That
+/// node must *import* the blob, which means hashing it once, before it can share it. This must be
+/// shorter than the 30 s after which containerd gives up on a response's headers.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The pause between two requests for such a blob.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The delay between two attempts to open such a blob.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The blobs of this node.
 pub(crate) struct ContentStore {
     store: Arc<Store>,
-    runtime_blobs: Option<PathBuf>,
+    runtime_blob_dir: Option<PathBuf>,
 }
 
 impl ContentStore {
-    pub(crate) fn new(store: Arc<Store>, runtime_blobs: Option<PathBuf>) -> Self {
+    pub(crate) fn new(store: Arc<Store>, runtime_blob_dir: Option<PathBuf>) -> Self {
         Self {
             store,
-            runtime_blobs,
+            runtime_blob_dir,
         }
     }
 
     /// Returns the manifests and blobs of each platform that is complete on this node, or `None` if
-    /// no platform is or if the image reaches [`CONTENTS_MAX`]. `root` is the manifest or index
-    /// that the image's name points to, and comes first.
+    /// no platform is or if the image has [`CONTENTS_MAX`] or more manifests and blobs. `root` is
+    /// the manifest or index that the image's name points to. It is the first item of the result.
     ///
     /// Whoever pushes an index can list any digest as any type, and an artifact can list any blob,
-    /// even one of another repository. Such an entry counts only if `in_repository` accepts it.
+    /// even one of another repository. So an entry of an index or an artifact counts only if
+    /// `is_in_repository` accepts it.
     pub(crate) async fn contents_of_complete_platforms(
         &self,
         root: ImageContent,
-        in_repository: impl Fn(ImageContent) -> bool,
+        is_in_repository: impl Fn(ImageContent) -> bool,
     ) -> Option<Vec<ImageContent>> {
         let mut contents = Vec::new();
         let mut seen = BTreeSet::new();
@@ -71,9 +72,9 @@ impl ContentStore {
                 manifests.extend(
                     index_entries(&bytes)
                         .map(|(child, _)| child)
-                        .filter(|child| in_repository(*child) && seen.insert(child.digest)),
+                        .filter(|child| is_in_repository(*child) && seen.insert(child.digest)),
                 );
-            } else if let Some(blobs) = listed_blobs(kind, &bytes, &in_repository)
+            } else if let Some(blobs) = listed_blobs(kind, &bytes, &is_in_repository)
                 && self.has_all(&blobs).await
             {
                 contents.push(item);
@@ -91,7 +92,8 @@ impl ContentStore {
             .then_some(contents)
     }
 
-    /// Returns the manifests of an index that are for a platform, each with the platform's name.
+    /// Returns those manifests of the index `root` that are for a platform, each with the
+    /// platform's name.
     pub(crate) async fn platform_manifests(
         &self,
         root: ImageContent,
@@ -101,8 +103,8 @@ impl ContentStore {
         named.take(CONTENTS_MAX).collect()
     }
 
-    /// Returns those entries of a manifest that a pull needs, if this node has the manifest under
-    /// `task`.
+    /// Returns those entries of a manifest that a client needs in order to pull the image, if this
+    /// node has the manifest under `task`.
     pub(crate) async fn manifest_entries(
         &self,
         task: TaskId,
@@ -115,16 +117,16 @@ impl ContentStore {
         }
         let parsed = ImageManifest::parse(manifest::media_type(kind), &bytes)?;
         // `oras pull` never requests the empty configuration of an artifact.
-        let unneeded = parsed.is_artifact.then(|| sha256("{}"));
+        let unneeded_digest = parsed.is_artifact.then(|| sha256("{}"));
         let blobs = parsed.blobs.into_iter();
-        let needed = blobs.filter(|blob| Some(blob.digest) != unneeded);
+        let needed = blobs.filter(|blob| Some(blob.digest) != unneeded_digest);
         Some(needed.map(|blob| (blob.into(), None)).collect())
     }
 
     /// Returns the tasks that are complete in the cache, except files that have no digest.
     pub(crate) fn complete_tasks(&self) -> Vec<TaskId> {
         let tasks = self.store.tasks().into_iter();
-        let complete = tasks.filter(|(task, _, held)| held.is_full() && task.content().is_some());
+        let complete = tasks.filter(|(task, _, stored_pieces)| stored_pieces.is_full() && task.content().is_some());
         complete.map(|(task, ..)| task).collect()
     }
 
@@ -135,8 +137,8 @@ impl ContentStore {
         manifest.subject?.digest.parse().ok()
     }
 
-    /// Returns the digests of all content in the cache, including the runtime's blobs that the
-    /// cache has imported.
+    /// Returns the digests of all content of which the cache has any piece, including the runtime's
+    /// blobs that the cache has imported.
     pub(crate) fn digests(&self) -> BTreeSet<Digest> {
         let tasks = self.store.tasks().into_iter();
         tasks.filter_map(|(task, ..)| task.content()).collect()
@@ -153,19 +155,19 @@ impl ContentStore {
     }
 
     /// Returns the digests of the complete blobs that the cache has for one repository alone, as it
-    /// does for an untrusted registry. Their task IDs differ from the plain one for their digest.
+    /// does for an untrusted registry. The ID of such a task is not just the blob's digest.
     pub(crate) fn repository_scoped_digests(&self) -> BTreeSet<Digest> {
-        let unshared = |task: TaskId| {
+        let digest_if_scoped = |task: TaskId| {
             task.content()
                 .filter(|digest| task != TaskId::blob(*digest))
         };
         self.complete_tasks()
             .into_iter()
-            .filter_map(unshared)
+            .filter_map(digest_if_scoped)
             .collect()
     }
 
-    /// Reads a manifest or a configuration, and verifies it.
+    /// Reads a manifest or an image's configuration blob, and verifies it.
     pub(crate) async fn read_manifest_or_config(&self, item: ImageContent) -> Option<Vec<u8>> {
         if item.length > MANIFEST_BYTES_MAX as u64 {
             return None;
@@ -181,7 +183,7 @@ impl ContentStore {
             .then_some(bytes)
     }
 
-    /// Reads a task that is complete in the cache, and no longer than a manifest may be.
+    /// Reads a task, if it is complete in the cache and no longer than `MANIFEST_BYTES_MAX`.
     pub(crate) async fn read_cached(&self, task: TaskId, length: u64) -> Option<Vec<u8>> {
         if length > MANIFEST_BYTES_MAX as u64 || !self.is_complete(task, length) {
             return None;
@@ -198,14 +200,14 @@ impl ContentStore {
     /// runtime's other blobs, so that peers can get them. Returns `true` if nothing is left to
     /// import. Content that this node lacks is ignored.
     pub(crate) async fn is_imported_else_request(&self, contents: &[ImageContent]) -> bool {
-        let mut is_shared = true;
+        let mut is_all_imported = true;
         for item in contents {
             if !self.is_cached(*item) && self.runtime_file(*item).await.is_some() {
                 self.store.request_import(item.digest_only_task());
-                is_shared = false;
+                is_all_imported = false;
             }
         }
-        is_shared
+        is_all_imported
     }
 
     /// Returns when the runtime stored a manifest or blob.
@@ -215,8 +217,9 @@ impl ContentStore {
     }
 
     fn is_cached(&self, item: ImageContent) -> bool {
-        // The task IDs of files look like digests, but a manifest that lists such an ID must not
-        // give access to the file.
+        // The task ID of a file that is named by its version looks like a digest. A manifest that
+        // lists such an ID must not give access to that file, so the task must really be that of a
+        // blob with this digest.
         item.digest_only_task().content() == Some(item.digest)
             && self.is_complete(item.digest_only_task(), item.length)
     }
@@ -224,7 +227,7 @@ impl ContentStore {
     /// Returns whether the cache has all of a task.
     pub(crate) fn is_complete(&self, task: TaskId, length: u64) -> bool {
         let stored = self.store.peek(&task);
-        stored.is_some_and(|(geometry, held)| geometry.length() == length && held.is_full())
+        stored.is_some_and(|(geometry, stored_pieces)| geometry.length() == length && stored_pieces.is_full())
     }
 
     /// Returns whether the cache has all of a task, and has checked its digest.
@@ -236,14 +239,14 @@ impl ContentStore {
     /// Returns whether the cache has any piece of a task.
     pub(crate) fn has_any_piece(&self, task: TaskId) -> bool {
         let stored = self.store.peek(&task);
-        stored.is_some_and(|(_, held)| !held.is_empty())
+        stored.is_some_and(|(_, stored_pieces)| !stored_pieces.is_empty())
     }
 
     /// Returns the path of `item` among the runtime's blobs, if a regular file of its length is
     /// there.
     async fn runtime_file(&self, item: ImageContent) -> Option<PathBuf> {
         let path = self
-            .runtime_blobs
+            .runtime_blob_dir
             .as_ref()?
             .join(item.digest.algorithm())
             .join(item.digest.hex());
@@ -252,19 +255,20 @@ impl ContentStore {
     }
 }
 
-/// Returns the blobs of one platform, unless one may belong to another repository.
+/// Returns the blobs that a manifest lists. Returns `None` if it is invalid, or if it is an
+/// artifact with a blob that `is_in_repository` rejects.
 fn listed_blobs(
     kind: ManifestType,
     manifest: &[u8],
-    in_repository: impl Fn(ImageContent) -> bool,
+    is_in_repository: impl Fn(ImageContent) -> bool,
 ) -> Option<Vec<ImageContent>> {
     let manifest = ImageManifest::parse(manifest::media_type(kind), manifest)?;
     let blobs = manifest.blobs.iter().copied().map(ImageContent::from);
-    (!manifest.is_artifact || blobs.clone().all(in_repository)).then(|| blobs.collect())
+    (!manifest.is_artifact || blobs.clone().all(is_in_repository)).then(|| blobs.collect())
 }
 
-/// Opens a blob without its registry, and waits for the first bytes. It tries again for as long as
-/// a node may need to import the blob from its runtime.
+/// Opens a blob without contacting its registry, and waits for the first bytes. It retries for
+/// `IMPORT_TIMEOUT`, because a peer may first need to import the blob from its runtime.
 pub(crate) async fn open_without_upstream(
     pulls: &Arc<Pulls>,
     task: TaskId,
@@ -279,7 +283,7 @@ pub(crate) async fn open_without_upstream(
                 if Instant::now() < deadline => {}
             result => return result,
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -304,11 +308,11 @@ pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option
         .into_iter()
         .filter(|entry| entry.urls.is_empty())
         .filter_map(|entry| {
-            let manifest = Some(manifest::type_from_media_type(&entry.media_type?)?);
+            let manifest_type = Some(manifest::type_from_media_type(&entry.media_type?)?);
             let item = ImageContent {
                 digest: entry.digest.parse().ok()?,
                 length: entry.size,
-                manifest_type: manifest,
+                manifest_type,
             };
             // Attestations have the platform `unknown/unknown`.
             let platform = entry
@@ -342,6 +346,7 @@ pub(crate) mod tests {
 
     use super::*;
 
+    /// Returns an empty `ContentStore` that uses `folder` as the runtime's blob directory.
     pub(crate) fn content(folder: &Path) -> ContentStore {
         std::fs::create_dir(folder.join("sha256")).unwrap();
         let settings = StoreSettings {
@@ -367,13 +372,15 @@ pub(crate) mod tests {
         move_to_task(content, item, item.digest_only_task()).await;
     }
 
+    /// Moves `item` from the runtime's blobs into the cache, under `task`.
     pub(crate) async fn move_to_task(content: &ContentStore, item: ImageContent, task: TaskId) {
         let file = content.runtime_file(item).await.unwrap();
         let bytes = HashedBytes::hash_inline(std::fs::read(&file).unwrap().into());
         std::fs::remove_file(file).unwrap();
         let geometry = Geometry::new(item.length, PieceSize::new(1 << 20).unwrap()).unwrap();
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
-        let key = NodeKey::new(&keys, &[1; 32], 1).unwrap();
+        let epoch = 1;
+        let key = NodeKey::new(&keys, &[1; 32], epoch).unwrap();
         let proof = key.sign_piece(&task, &geometry, PieceIndex(0), bytes.digest());
         let blob = content.store.create(&task, geometry).unwrap();
         let write = blob.write(PieceIndex(0), &proof, bytes, PieceOrigin::Registry);
@@ -403,6 +410,7 @@ pub(crate) mod tests {
         json!({"config": config, "layers": [entry(layer)]})
     }
 
+    /// Returns the descriptor with which a manifest or an index lists `item`.
     pub(crate) fn entry(item: ImageContent) -> Value {
         json!({"mediaType": OCI_MANIFEST, "digest": item.digest.to_string(), "size": item.length})
     }
@@ -412,7 +420,7 @@ pub(crate) mod tests {
         let folder = tempfile::tempdir().unwrap();
         let content = content(folder.path());
         let file = |digest: Digest| folder.path().join("sha256").join(digest.hex());
-        let put = |value: Value, manifest| store(folder.path(), &value, manifest);
+        let put = |value: Value, manifest_type| store(folder.path(), &value, manifest_type);
         let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));
         let [amd, arm] = layers.map(|layer| put(image(layer), Some(ManifestType::OciImage)));
         let index = put(

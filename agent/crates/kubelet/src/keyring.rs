@@ -1,5 +1,5 @@
-//! Passwords by the repositories that they cover, in the order in which the kubelet tries them. A
-//! password's *key* is the pattern for those repositories, such as `registry.example.org/team`.
+//! Finds the passwords for a repository, in the order in which the kubelet tries them. A password's
+//! *key* is the pattern for the repositories that it covers, such as `registry.example.org/team`.
 
 use std::cmp::Reverse;
 
@@ -12,10 +12,12 @@ use crate::pattern::ImagePattern;
 /// The start of the names of Docker Hub's repositories.
 const DOCKER_HUB_PREFIX: &str = "docker.io/";
 
-/// The key that docker writes for Docker Hub. It counts only if no other key matches.
+/// The key that docker writes for Docker Hub, without its scheme and `/v1/`. It applies to a
+/// repository on Docker Hub only if no other key matches.
 const DOCKER_HUB_KEY: &str = "index.docker.io";
 
-/// A set of passwords, each as a sensitive Basic `Authorization`.
+/// A set of passwords, each as the value of a Basic `Authorization` header that is marked as
+/// sensitive.
 #[derive(Debug, Default)]
 pub(crate) struct Keyring {
     entries: Vec<(ImagePattern, HeaderValue)>,
@@ -45,7 +47,8 @@ impl Keyring {
         self.entries.iter().map(|(_, password)| password)
     }
 
-    /// Returns the passwords for `repository`, that of the most specific key first.
+    /// Returns the passwords for `repository`, which includes its registry. The password with the
+    /// most specific key comes first.
     pub(crate) fn lookup(&self, repository: &str) -> impl Iterator<Item = &HeaderValue> {
         let entries = self.entries.iter();
         let mut found: Vec<_> = entries
@@ -66,16 +69,17 @@ mod tests {
 
     #[test]
     fn the_most_specific_key_comes_first() {
-        let hub = "https://index.docker.io/v1/";
+        let docker_hub_key = "https://index.docker.io/v1/";
         let keys = [
             "r.example/a",
             "*.example",
             "https://r.example/v2/a/b",
             "r.example",
             "docker.io/team",
-            hub,
+            docker_hub_key,
         ];
         let mut keyring = Keyring::default();
+        // Each key serves as its own `USER:PASSWORD`, so a result shows which key has matched.
         for key in keys {
             keyring.add(key, key.as_bytes());
         }
@@ -84,7 +88,7 @@ mod tests {
             ("r.example/a/b/c", &[keys[2], keys[0], keys[3], keys[1]][..]),
             ("s.example/a", &[keys[1]]),
             ("docker.io/team/a", &[keys[4]]),
-            ("docker.io/library/a", &[hub]),
+            ("docker.io/library/a", &[docker_hub_key]),
             ("other.test/a", &[]),
         ] {
             let basic = |key| format!("Basic {}", STANDARD.encode(key));

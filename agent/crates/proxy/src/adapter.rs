@@ -28,25 +28,25 @@ const REDIRECTS_MAX: usize = 1024;
 
 /// The protocol of one kind of upstream.
 ///
-/// The methods box their futures without `async_trait`. Its lifetime bounds would keep the compiler
-/// from caching that these futures are `Send`, which doubles this crate's build time.
+/// The methods box their futures without `async_trait`. That macro's lifetime bounds would keep the
+/// compiler from caching that these futures are `Send`, and so double this crate's build time.
 pub(crate) trait Adapter: Send + Sync {
     /// Asks the upstream, or the cache of grants, what the requested item is and whether the client
-    /// may have it. Content is only described here, and opened later.
+    /// may have it. A blob or file is only described here, and the pipeline's next step opens it.
     fn describe<'a>(
         &'a self,
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>>;
 
     /// Describes the request's route for `outage::failover`. Returns `None` if the request must not
-    /// be repeated, or if the cluster has no stale responses of its kind.
+    /// be repeated, or if this kind of request never gets a stale response.
     fn route_info(&self) -> Option<RouteInfo> {
         None
     }
 
     /// Returns the stale response that this value of `when_registry_down` allows the client, if the
     /// cluster has one. A *stale response* is built from facts and cached content, in place of the
-    /// upstream's. The verdict says whether the upstream is down, or may only be limiting this
+    /// upstream's. The verdict says whether the upstream is down, or may only be rate-limiting this
     /// client. This method may be called several times for one request, so it must neither serve
     /// nor record anything.
     fn stale_response(
@@ -62,8 +62,9 @@ pub(crate) trait Adapter: Send + Sync {
         Box::pin(async move {})
     }
 
-    /// Returns a reply that replaces the failure of the client's own request, or else that failure.
-    /// This is not called for a failed request to a pull-through cache.
+    /// Returns a reply that replaces the failure of the request as the client has sent it, or else
+    /// that failure. This is not called if the request that failed was the agent's rewrite of it
+    /// for a pull-through cache.
     fn recover<'a>(&'a self, _: &'a ClientRequest, failure: Failure) -> BoxFuture<'a, Outcome> {
         Box::pin(async move { Err(failure) })
     }
@@ -81,7 +82,7 @@ pub(crate) trait Adapter: Send + Sync {
     }
 }
 
-/// The parts that all adapters share.
+/// The components that all adapters share.
 pub(crate) struct Services {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) forwarder: Arc<Forwarder>,
@@ -89,9 +90,11 @@ pub(crate) struct Services {
     pub(crate) monitor: UpstreamMonitor,
     /// The keys with which the agent signs and seals URLs, tokens and passwords.
     pub(crate) realm_keys: Arc<RealmKeys>,
+    /// Seals credentials into the URLs that the agent gives to clients, and unseals them.
     pub(crate) sealed_urls: SealedUrls,
-    /// The hashed targets of redirects from files that are served through the swarm. Such a target
-    /// is served in the same way, whatever the rules say about its URL.
+    /// The hashes of the URLs to which upstreams have redirected requests for files that are served
+    /// through the swarm. Such a URL is served through the swarm too, whatever the operator's rules
+    /// say about it.
     pub(crate) swarm_redirect_targets: LruTable<blake3::Hash, (), REDIRECTS_MAX>,
     /// This node's pulls, through which content is read from the swarm.
     pub(crate) blobs: Arc<dyn BlobProvider>,
@@ -139,17 +142,18 @@ pub(crate) struct Content {
 /// The kinds of [`Content`] that are opened differently.
 pub(crate) enum ContentKind {
     Blob {
-        /// The client, whose next layers may be prefetched. `None` if the URL has a query, which
-        /// may contain further credentials.
+        /// The client, whose next layers may be prefetched. `None` if the URL has a query, because
+        /// the query may contain credentials that `ClientIdentity` does not cover.
         client: Option<ClientIdentity>,
         /// Whether the registry has confirmed that this client gets the blob. If it has not, wrong
-        /// bytes may be a sign-in page, which some registries send for any digest, and not a
-        /// damaged blob.
+        /// bytes need not mean a damaged blob. They may be a sign-in page, which some registries
+        /// send for any digest.
         is_confirmed: bool,
     },
     File,
     /// A hub's file. The agent describes it to clients as if it had no redirect. So if the upstream
-    /// must serve it, the agent follows the redirects itself, and adds the grant's headers.
+    /// must serve it, the agent follows the redirects itself, and adds `Grant::headers` to the
+    /// response.
     HubFile,
 }
 
@@ -161,12 +165,14 @@ pub(crate) struct Grant {
     pub(crate) headers: HeaderMap,
 }
 
-/// Keeps a client from joining two versions of a file. After the agent has aborted a download, it
-/// refuses a request without a validator that would resume within the bytes already sent.
+/// Keeps a client from splicing two versions of a file together. After the agent has aborted a
+/// download, it refuses a request that would resume within the bytes already sent, unless the
+/// request has an HTTP validator such as `If-Range`.
 pub(crate) struct VersionGuard {
-    /// The name that all versions of the file have in common (`file::name::for_any_version`).
+    /// An ID that all versions of the file have in common (`file::name::for_any_version`). It
+    /// serves only as a key, and no pull has it.
     pub(crate) any_version_name: TaskId,
-    /// Returns whether an error counts as such an abort, after which the rest could be of another
-    /// version.
+    /// Returns whether the rest of the file could be of another version after this error has
+    /// aborted the download. Only then are resumptions refused.
     pub(crate) risks_version_change: fn(&PullError) -> bool,
 }

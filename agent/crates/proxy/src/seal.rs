@@ -16,8 +16,9 @@ use http::{HeaderMap, HeaderName};
 pub(crate) struct SealKey(pub(crate) [u8; 32]);
 
 impl SealKey {
-    /// Returns `headers` in sealed form. They open only for the same `audience`, which is a URL or
-    /// a server, and only within `lifetime`.
+    /// Returns `headers` in sealed form. They can be unsealed only with the same `audience`, and
+    /// only within `lifetime`. The audience names what the headers are meant for, such as a URL or
+    /// a server.
     pub(crate) fn seal(
         &self,
         headers: &HeaderMap,
@@ -25,29 +26,29 @@ impl SealKey {
         lifetime: Duration,
     ) -> Option<String> {
         // The default `WallTime` is the Unix epoch.
-        let expiry = WallTime::now().plus(lifetime).since(WallTime::default());
+        let expiry_since_epoch = WallTime::now().plus(lifetime).since(WallTime::default());
         self.encrypt(
-            plain_text(headers, expiry.as_secs()),
+            encode_plaintext(headers, expiry_since_epoch.as_secs()),
             audience,
             rand::random(),
         )
     }
 
-    /// Like [`Self::seal`], without an expiry. The same input gives the same text.
+    /// Like [`Self::seal`], without an expiry. The same input gives the same sealed form.
     pub(crate) fn seal_without_expiry(
         &self,
         headers: &HeaderMap,
         audience: &str,
     ) -> Option<String> {
-        let text = plain_text(headers, u64::MAX);
+        let plaintext = encode_plaintext(headers, u64::MAX);
         // The nonce is a keyed hash of the input, so no two inputs share one.
         let mut hasher = blake3::Hasher::new_keyed(&blake3::derive_key("darter nonce v1", &self.0));
         hasher.update(blake3::hash(audience.as_bytes()).as_bytes());
-        let nonce = *hasher.update(&text).finalize().as_bytes().first_chunk()?;
-        self.encrypt(text, audience, nonce)
+        let nonce = *hasher.update(&plaintext).finalize().as_bytes().first_chunk()?;
+        self.encrypt(plaintext, audience, nonce)
     }
 
-    /// Returns the nonce, the ciphertext and its tag in base64.
+    /// Encrypts `text`, and returns the nonce, the ciphertext and its tag in base64.
     fn encrypt(
         &self,
         mut text: Vec<u8>,
@@ -55,25 +56,28 @@ impl SealKey {
         nonce_bytes: [u8; NONCE_LEN],
     ) -> Option<String> {
         let nonce = Nonce::assume_unique_for_key(nonce_bytes);
-        let sealed = self
+        let result = self
             .key()?
             .seal_in_place_append_tag(nonce, Aad::from(audience), &mut text);
-        sealed.ok()?;
+        result.ok()?;
         Some(URL_SAFE_NO_PAD.encode([&nonce_bytes[..], &text].concat()))
     }
 
     /// Returns the headers that were sealed for `audience`, unless they have expired.
     pub(crate) fn unseal(&self, sealed: &str, audience: &str) -> Option<HeaderMap> {
         let mut sealed = URL_SAFE_NO_PAD.decode(sealed).ok()?;
-        let (nonce, text) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
+        let (nonce, ciphertext) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let text = self.key()?.open_in_place(nonce, Aad::from(audience), text);
-        let (expiry, text) = text.ok()?.split_first_chunk()?;
-        let mut lines = text.split(|byte| *byte == b'\n');
+        let plaintext = self
+            .key()?
+            .open_in_place(nonce, Aad::from(audience), ciphertext);
+        let (expiry, header_lines) = plaintext.ok()?.split_first_chunk()?;
+        let mut lines = header_lines.split(|byte| *byte == b'\n');
         let mut headers = HeaderMap::new();
         while let Some((name, value)) = lines.next().zip(lines.next()) {
             headers.append(HeaderName::try_from(name).ok()?, value.try_into().ok()?);
         }
+        // The default `WallTime` is the Unix epoch.
         let unix_now = WallTime::default().age().as_secs();
         (unix_now < u64::from_le_bytes(*expiry)).then_some(headers)
     }
@@ -86,8 +90,8 @@ impl SealKey {
 
 /// Returns the expiry in Unix seconds, followed by each name and each value on a line of its own.
 /// A header's name and value cannot contain a line break.
-fn plain_text(headers: &HeaderMap, expiry: u64) -> Vec<u8> {
-    let mut text = expiry.to_le_bytes().to_vec();
+fn encode_plaintext(headers: &HeaderMap, expiry_unix_seconds: u64) -> Vec<u8> {
+    let mut text = expiry_unix_seconds.to_le_bytes().to_vec();
     for (name, value) in headers {
         text.extend([name.as_str().as_bytes(), b"\n", value.as_bytes(), b"\n"].concat());
     }

@@ -3,9 +3,9 @@
 //! checks read them. Agents of release 0.4.0 read the same file, and ignore each problem's
 //! condition.
 //!
-//! A registry is *connected* if the runtime pulls its images through the agent. *The test* is that
-//! of `crate::connection`: it has the runtime request an image, and checks that the request arrives
-//! at the agent.
+//! A registry is *connected* if the runtime pulls its images through the agent. *The test* is the
+//! connection test in `crate::connection`. It makes the runtime request an image, and checks that
+//! the request arrives at the agent.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -26,18 +26,18 @@ pub(crate) const PROBLEMS_FILE: &str = "node-problems.json";
 /// A longer file is ignored.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// The registry that the test uses for all those that the configuration does not name. No host has
-/// this name (RFC 6761, section 6.4).
+/// The registry name with which the test stands in for all registries that the agent's
+/// configuration does not name. No host has this name (RFC 6761, section 6.4).
 pub(crate) const UNNAMED_TEST_REGISTRY: &str = "unnamed.darter.invalid";
 
 /// A reason why pulls bypass the agent. It contains no secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub(crate) cause: String,
-    /// An instruction. It may end in lines to copy.
+    /// An instruction. It may end in lines for the operator to copy into a configuration.
     #[serde(rename = "cure")]
     pub(crate) remedy: String,
-    /// When the agent reports the problem.
+    /// The circumstances in which the agent reports the problem.
     #[serde(default, skip_serializing_if = "Condition::is_always")]
     pub condition: Condition,
 }
@@ -68,7 +68,7 @@ pub enum Condition {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConnectionEvidence {
-    /// Any request of the runtime for that registry.
+    /// Any request for that registry that the runtime sends to the agent.
     #[default]
     Request,
     /// A request after containerd's next start. containerd's CRI plugin reads its settings only at
@@ -78,11 +78,12 @@ pub enum ConnectionEvidence {
         /// containerd's socket, which each start creates anew. If the agent cannot see it, any
         /// request counts.
         socket: PathBuf,
-        /// When the containerd that has failed the test created its socket.
+        /// The socket's modification time when the test failed. Another time shows that containerd
+        /// has restarted since.
         created_at: SystemTime,
     },
-    /// Only the test. The runtime asks another host first, so the agent gets just the requests that
-    /// fail there.
+    /// Only passing the test counts. The runtime asks another host before the agent, so a request
+    /// that reaches the agent may just have failed at that host.
     Test,
 }
 
@@ -95,7 +96,7 @@ pub(crate) struct LikelyCause {
     pub(crate) problem: Problem,
 }
 
-/// The contents of the file.
+/// The contents of `PROBLEMS_FILE`.
 #[derive(Clone, Debug)]
 pub struct SavedProblems {
     /// The problems, most important first.
@@ -111,8 +112,8 @@ impl Condition {
 }
 
 impl ConnectionEvidence {
-    /// Asks for a request after a restart of the containerd that listens at `socket` now. If the
-    /// socket cannot be seen, any request counts.
+    /// Returns the evidence that consists of a request after the containerd that now listens at
+    /// `socket` has restarted. If the socket cannot be seen, any request counts.
     pub(crate) fn after_restart(socket: PathBuf) -> Self {
         match modified_at(&socket) {
             Some(created_at) => Self::RequestAfterRestart { socket, created_at },
@@ -161,26 +162,27 @@ impl LikelyCause {
 }
 
 impl SavedProblems {
-    /// Removes the registries for which their runtime has sent a request since the file was
-    /// written, if the problem's `proof` accepts that request. Returns whether there were any.
-    /// `named` are the registries in the agent's configuration.
-    pub fn drop_connected(&mut self, requests: &[RuntimeRequest], named: &[HostPort]) -> bool {
+    /// Removes from the problems each registry that has turned out to be connected, and returns
+    /// whether there were any. That takes a request of the runtime for the registry since the file
+    /// was written, which the problem's `ConnectionEvidence` accepts. `trusted_registries` are
+    /// those that the agent's configuration names.
+    pub fn drop_connected(&mut self, requests: &[RuntimeRequest], trusted_registries: &[HostPort]) -> bool {
         let saved_at = self.saved_at;
-        let is_unnamed = |name: &str| named.iter().all(|host| host.image_name_host() != name);
-        self.drop_registries(|runtime, registry, proof| {
+        let is_unnamed = |name: &str| trusted_registries.iter().all(|host| host.image_name_host() != name);
+        self.drop_registries(|runtime, registry, evidence| {
             requests.iter().any(|request| {
                 let is_for_registry = request.registry == registry
                     || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
                 is_for_registry
                     && request.runtime == runtime
                     && request.has_arrived_since(saved_at)
-                    && proof.accepts(request)
+                    && evidence.accepts(request)
             })
         })
     }
 
-    /// Removes the matching registries from those that are not connected, and each problem that is
-    /// left without any. Returns whether any has matched.
+    /// Removes the matching registries from each `NotConnected` problem, and drops a problem that
+    /// is left without registries. Returns whether any registry has matched.
     pub(crate) fn drop_registries(
         &mut self,
         is_match: impl Fn(Runtime, &str, &ConnectionEvidence) -> bool,
@@ -195,9 +197,9 @@ impl SavedProblems {
             else {
                 return true;
             };
-            let count = registries.len();
+            let count_before = registries.len();
             registries.retain(|registry| !is_match(*runtime, registry, proof));
-            has_matched |= registries.len() < count;
+            has_matched |= registries.len() < count_before;
             !registries.is_empty()
         });
         has_matched
@@ -230,8 +232,8 @@ impl Problem {
         }
     }
 
-    /// Converts an error into a problem. `registries` names the registries whose pulls bypass the
-    /// agent because of it.
+    /// Converts an error into a problem. `registries` is a phrase for the message, which names the
+    /// registries whose pulls bypass the agent because of the error.
     pub(crate) fn from_error(error: &anyhow::Error, registries: &str) -> Self {
         let bypass = format!("images of {registries} bypass this node's agent");
         if let Some(problem) = error.downcast_ref::<Self>() {
@@ -255,7 +257,8 @@ impl Problem {
     /// Appends a step to the remedy. Callers append the step that configures the node again,
     /// because that clears a saved problem.
     pub(crate) fn with_remedy_step(mut self, step: &str) -> Self {
-        // This problem stops applying once the agent has an HTTP proxy, so nothing has to clear it.
+        // This problem needs no such step, because it stops applying once the agent has an outbound
+        // HTTP proxy.
         if self.condition == Condition::AgentLacksProxy {
             return self;
         }
@@ -286,12 +289,13 @@ pub fn registry_label(registry: &str) -> &str {
     }
 }
 
-/// Reads the saved problems in `cache`. Returns `None` if the file is missing or invalid. Blocking.
+/// Reads the saved problems in `cache_dir`. Returns `None` if the file is missing or invalid.
+/// Blocking.
 #[must_use]
-pub fn load(cache: &Path) -> Option<SavedProblems> {
-    let path = cache.join(PROBLEMS_FILE);
-    // The user root reads this file in a directory of the agent's user, who could put a link or a
-    // pipe there.
+pub fn load(cache_dir: &Path) -> Option<SavedProblems> {
+    let path = cache_dir.join(PROBLEMS_FILE);
+    // `darter node configure` reads this file as root. The directory belongs to the agent's user,
+    // who could put a link or a pipe in the file's place.
     let metadata = fs::symlink_metadata(&path).ok()?;
     if !metadata.is_file() {
         return None;
@@ -305,27 +309,27 @@ pub fn load(cache: &Path) -> Option<SavedProblems> {
     })
 }
 
-/// Replaces the saved problems in `cache`, if that directory exists. Blocking.
+/// Replaces the saved problems in `cache_dir`, if that directory exists. Blocking.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn save(cache: &Path, problems: &[Problem]) -> anyhow::Result<()> {
-    if !cache.is_dir() {
+pub fn save(cache_dir: &Path, problems: &[Problem]) -> anyhow::Result<()> {
+    if !cache_dir.is_dir() {
         return Ok(());
     }
-    let path = cache.join(PROBLEMS_FILE);
+    let path = cache_dir.join(PROBLEMS_FILE);
     let text = serde_json::to_string(problems)?;
     let overwrite = true;
     atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, overwrite)
         .with_context(|| path.display().to_string())
 }
 
-/// Removes the saved problems from `cache`.
+/// Removes the saved problems from `cache_dir`.
 ///
 /// # Errors
 /// Fails if the file exists and cannot be removed.
-pub fn forget_problems(cache: &Path) -> io::Result<()> {
-    match fs::remove_file(cache.join(PROBLEMS_FILE)) {
+pub fn forget_problems(cache_dir: &Path) -> io::Result<()> {
+    match fs::remove_file(cache_dir.join(PROBLEMS_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }

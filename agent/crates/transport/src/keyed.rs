@@ -29,7 +29,7 @@ impl<K, T: Send + 'static> KeyedTasks<K, T> {
     /// is empty. Cancel safe.
     pub(super) async fn next(&mut self) -> (K, Result<T, JoinError>) {
         poll_fn(|cx| {
-            // The loop only skips tasks without a key, which never occur.
+            // The loop repeats only for a task without a key, and `spawn` gives every task one.
             while let Poll::Ready(Some(ended)) = self.running.poll_join_next_with_id(cx) {
                 let id = match &ended {
                     Ok((id, _)) => *id,

@@ -1,4 +1,4 @@
-//! The bounded cache in which the adapters for registries, files and the hub keep their grants.
+//! The bounded cache in which the adapters for registries, files and the hub store their grants.
 //!
 //! It reads no clock and takes no lock: its owner passes in the time.
 
@@ -12,11 +12,12 @@ use tokio::time::Instant;
 /// cache is full, it evicts the least recently used entry, and that client is checked again.
 pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedGrant<V>>);
 
-/// One response, which may also be a refusal, and the time for which it is valid.
+/// The upstream's response to one check, and the time until which it is valid. Despite the name,
+/// the response may be a refusal.
 pub(crate) struct CachedGrant<V> {
     pub(crate) value: V,
-    /// The time at which the upstream is taken to have decided. It shows whether a refusal is newer
-    /// than this response.
+    /// The time at which the upstream is taken to have decided. Callers compare it with the time of
+    /// a refusal, to see which of the two is newer.
     pub(crate) decided_at: Instant,
     pub(crate) expires_at: Instant,
 }
@@ -26,12 +27,14 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
         Self(LruCache::sparse(capacity))
     }
 
-    /// Returns an entry, unless it has expired. Only this result authorizes a client.
+    /// Returns an entry, unless it has expired. Only an entry from this method may authorize a
+    /// client.
     pub(crate) fn get(&mut self, key: &K, now: Instant) -> Option<&CachedGrant<V>> {
         self.0.get(key).filter(|grant| now < grant.expires_at)
     }
 
-    /// Returns an entry even if it has expired, for what it says about the content.
+    /// Returns an entry even if it has expired, for a caller that only needs its description of the
+    /// content.
     pub(crate) fn get_even_if_expired(&mut self, key: &K) -> Option<&CachedGrant<V>> {
         self.0.get(key)
     }
@@ -50,7 +53,7 @@ impl<K: Hash + Eq + Clone, V> GrantCache<K, V> {
     }
 
     /// Removes every entry that `is_revoked` selects. This scans the whole cache, so it suits only
-    /// the rare case that an upstream takes something back.
+    /// the rare case that an upstream withdraws content or access.
     pub(crate) fn revoke(&mut self, is_revoked: impl Fn(&K, &V) -> bool) {
         let revoked = self
             .0
@@ -74,10 +77,11 @@ mod tests {
     use super::*;
 
     const LIFETIME: Duration = Duration::from_secs(60);
-    const TWO: NonZeroUsize = NonZeroUsize::new(2).unwrap();
+    const CAPACITY: NonZeroUsize = NonZeroUsize::new(2).unwrap();
 
+    /// Returns a cache into which each character of `keys` has been inserted as a key.
     fn cache_with(keys: &str, now: Instant) -> GrantCache<char, ()> {
-        let mut cache = GrantCache::new(TWO);
+        let mut cache = GrantCache::new(CAPACITY);
         for key in keys.chars() {
             let grant = CachedGrant {
                 value: (),

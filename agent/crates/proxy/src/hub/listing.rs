@@ -1,8 +1,9 @@
 //! Rewrites the responses of the hub's API that would lead a client away from the agent.
 //!
 //! Each entry of a repository's listing of files has a hint that points to Xet, the hub's
-//! chunk-based protocol, which bypasses the agent. The response to a write names its result by a
-//! URL, which clients accept only if it lies below their `HF_ENDPOINT`.
+//! chunk-based protocol, which bypasses the agent. The response to a request that changes something
+//! on the hub names its result by a URL. Clients accept that URL only if it lies below their
+//! `HF_ENDPOINT`, which is the agent.
 
 use http::{HeaderMap, Uri};
 use serde_json::Value;
@@ -16,8 +17,9 @@ use crate::rewrite;
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/hf_api.py>
 const XET_HINT: &str = "xetHash";
 
-/// Points the `Link` headers for further pages of `url` at `url`'s own server. If that server is a
-/// proxy for another hub, its links may name that hub, which would then get the client's token.
+/// Points the `Link` headers for further pages of the listing at `url` to the server of `url`. If
+/// that server is a proxy for another hub, its links may name the other hub, which would then get
+/// the client's token.
 pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut HeaderMap) {
     let Some(path) = hub.relative_path(url) else {
         return;
@@ -33,11 +35,12 @@ pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut
     });
 }
 
-/// Returns a JSON object in which each top-level field with a URL on the hub points to the agent,
-/// or `None` if it has no such URL.
+/// Rewrites each top-level field of the JSON `object` that has a URL on the hub, so that it points
+/// to the agent. Returns `None` if there is no such field.
 pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) -> Option<Vec<u8>> {
-    let mapped = |value: &Value| {
+    let to_agent_url = |value: &Value| {
         let url: Uri = value.as_str()?.parse().ok()?;
+        // This leaves out the URLs that are not on the hub.
         hub.relative_path(&url)?;
         Some(format!(
             "{}{}",
@@ -51,7 +54,7 @@ pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) ->
         };
         let mut has_changed = false;
         for value in fields.values_mut() {
-            if let Some(url) = mapped(value) {
+            if let Some(url) = to_agent_url(value) {
                 *value = url.into();
                 has_changed = true;
             }
@@ -60,8 +63,8 @@ pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) ->
     })
 }
 
-/// Returns an entry without its hint, or `None` if it is unchanged. A file keeps its hint if it is
-/// so large that huggingface_hub downloads it only with Xet.
+/// Returns a listing's entry without its Xet hint, or `None` if the entry needs no change. A file
+/// keeps its hint if it is so large that huggingface_hub downloads it only with Xet.
 pub(super) fn without_xet_hint(entry: &[u8]) -> Option<Vec<u8>> {
     rewrite::json_entry(entry, |entry| {
         let size = entry.get("size").and_then(Value::as_u64);
@@ -84,19 +87,19 @@ mod tests {
 
     #[test]
     fn hints_are_removed_except_for_huge_files() {
-        let plain = |entry: Value| {
-            let plain = without_xet_hint(entry.to_string().as_bytes())?;
-            serde_json::from_slice::<Value>(&plain).ok()
+        let strip_hint = |entry: Value| {
+            let stripped = without_xet_hint(entry.to_string().as_bytes())?;
+            serde_json::from_slice::<Value>(&stripped).ok()
         };
         assert_eq!(
-            plain(json!({"path": "a", "size": 5, "xetHash": "1", "lfs": {"oid": "2"}})),
+            strip_hint(json!({"path": "a", "size": 5, "xetHash": "1", "lfs": {"oid": "2"}})),
             Some(json!({"path": "a", "size": 5, "lfs": {"oid": "2"}}))
         );
         for unchanged in [
             json!({"path": "b", "size": WITHOUT_XET_BYTES_MAX + 1, "xetHash": "3"}),
             json!({"path": "c", "type": "directory"}),
         ] {
-            assert_eq!(plain(unchanged), None);
+            assert_eq!(strip_hint(unchanged), None);
         }
     }
 }

@@ -1,8 +1,11 @@
-//! Points containerd at the agent for the *unnamed* registries, which neither the arguments nor the
-//! agent's configuration name.
+//! Points containerd at the agent for the *unnamed* registries, which are named neither in the
+//! arguments of `darter node configure` nor in the agent's configuration.
 //!
-//! containerd's directory `_default` covers most of them. A registry with its own directory or its
-//! own credentials needs its own `hosts.toml`.
+//! containerd's setting `config_path` lists directories, each of which can have a subdirectory with
+//! a `hosts.toml` for each registry. containerd uses only the first subdirectory that it finds,
+//! which so *shadows* those in later directories. The subdirectory `_default` matches any registry,
+//! and covers most unnamed ones. A registry with its own subdirectory or its own credentials needs
+//! its own `hosts.toml`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -44,11 +47,11 @@ pub(super) fn plan(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let root = &setup.root;
-    let url = setup.agent_url();
-    let mut hosts = default_hosts(setup, lookup)?;
-    let path = hosts.folder.join(HOSTS_FILE);
-    rancher::check_no_embedded_mirror(&hosts)?;
-    if let Some(problem) = default_problem(&hosts, &url) {
+    let agent_url = setup.agent_url();
+    let mut default_settings = find_default_settings(setup, lookup)?;
+    let default_hosts_file = default_settings.folder.join(HOSTS_FILE);
+    rancher::check_no_embedded_mirror(&default_settings)?;
+    if let Some(problem) = problem_with_default(&default_settings, &agent_url) {
         // Without named registries, nothing at all would use the agent.
         if setup.registries.is_empty() {
             return Err(problem.into());
@@ -59,12 +62,13 @@ pub(super) fn plan(
         return Ok(());
     }
     let is_default_in_last_folder =
-        hosts.folder.parent() == lookup.folders.last().map(PathBuf::as_path);
+        default_settings.folder.parent() == lookup.folders.last().map(PathBuf::as_path);
     for (name, host) in registries_with_own_settings(setup, lookup)? {
-        let hosts = match lookup.find(root, &name) {
-            Ok(hosts) => hosts,
+        let settings = match lookup.find(root, &name) {
+            Ok(settings) => settings,
             // `_default` is in the last directory of `config_path`, so it cannot shadow this
-            // registry's settings. Only this registry has to be refused.
+            // registry's settings. So only this registry is left unconfigured, and reported as an
+            // error.
             Err(error) if is_default_in_last_folder => {
                 plan.refused.push((name, error));
                 continue;
@@ -72,17 +76,17 @@ pub(super) fn plan(
             // `_default` could shadow the unreadable settings, so it must not be written.
             Err(error) => return Err(error),
         };
-        if let Err(problem) = rancher::check_no_embedded_mirror(&hosts) {
+        if let Err(problem) = rancher::check_no_embedded_mirror(&settings) {
             plan.add_problem(problem);
             continue;
         }
-        let added = match reason_to_skip(setup, &host, &hosts) {
+        let planned = match reason_to_skip(setup, &host, &settings) {
             Some(reason_to_skip) => Err(anyhow::anyhow!("{reason_to_skip}. {HOW_TO_SHARE}")),
             None => plan.all_or_nothing(setup, |plan| {
                 plan_registry_files(setup, lookup, &host, plan)
             }),
         };
-        let Err(error) = added else { continue };
+        let Err(error) = planned else { continue };
         // An error that is a `Problem` says that the agent would bypass the registry's mirror.
         let cause = error
             .downcast_ref::<Problem>()
@@ -91,63 +95,65 @@ pub(super) fn plan(
         plan.notes.push(format!("left out: {name}. {cause}"));
         // `_default` would shadow the registry's directory, which lies in a later directory of
         // `config_path`. A link beside `_default` keeps the registry's settings in effect.
-        if let Some(from) = hosts
+        if let Some(source_folder) = settings
             .inherited_from()
-            .filter(|from| !is_default_in_last_folder && !from.ends_with(DEFAULT_FOLDER))
+            .filter(|source_folder| !is_default_in_last_folder && !source_folder.ends_with(DEFAULT_FOLDER))
         {
             plan.files
-                .push(DesiredFile::link(hosts.folder.clone(), from));
+                .push(DesiredFile::link(settings.folder.clone(), source_folder));
         }
     }
-    let agent = agent_entry(
-        &upstream::for_default_folder(&hosts.document),
+    let entry = agent_entry(
+        &upstream::for_default_folder(&default_settings.document),
         setup.tls_cert(),
     );
-    insert_agent_entry_first(&path, &mut hosts.document, &url, agent)?;
-    let text = hosts.document.to_string();
-    plan.files.push(DesiredFile::merged(path, text, hosts.mode));
+    insert_agent_entry_first(&default_hosts_file, &mut default_settings.document, &agent_url, entry)?;
+    let text = default_settings.document.to_string();
+    plan.files.push(DesiredFile::merged(default_hosts_file, text, default_settings.mode));
     // Some versions of containerd take the whole list in `config_path` for one path, so `_default`
-    // gets a link below that path too.
-    link_below_unsplit_config_path(setup, lookup, &hosts.folder, None, plan)
+    // gets a link below that path too. It belongs to no single registry.
+    let registry = None;
+    link_below_unsplit_config_path(setup, lookup, &default_settings.folder, registry, plan)
 }
 
-/// Returns the settings of `_default`.
+/// Returns the settings of `_default`, with the directory into which to write them.
 ///
 /// `_default` shadows all later directories of `config_path`, so it belongs in the last one. It
 /// goes into the first one instead if the operator has yet to set `config_path`, because containerd
-/// may then read only that one. The same applies on a host with dockerd, which would read
-/// `_default` in /etc/docker/certs.d too, and then ignore its own mirrors. It also applies if an
-/// earlier directory has a `_default` already.
-fn default_hosts(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Result<HostsConfig> {
+/// may then read only that one. It also goes into the first one on a host with dockerd. The last
+/// directory may be /etc/docker/certs.d, where dockerd would read `_default` too, and then ignore
+/// its own mirrors. Finally, it goes into the first one if any directory before the last has a
+/// `_default` already.
+fn find_default_settings(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Result<HostsConfig> {
     let root = &setup.root;
-    let hosts = lookup.find(root, DEFAULT_FOLDER)?;
+    let settings = lookup.find(root, DEFAULT_FOLDER)?;
     let has_docker = DOCKER_PATHS
         .iter()
         .any(|path| root.locate(Path::new(path)).exists());
-    let is_usable = |last: &Path| {
-        // `from` is the directory that the settings were read from. `next_steps` is set if the
-        // operator must act before containerd reads the directories in `lookup`.
-        let from = hosts.source_folder.as_deref();
+    let may_use_last = |last_folder: &Path| {
+        // `next_steps` is set if the operator must act before containerd reads the directories in
+        // `lookup`.
+        let source_folder = settings.source_folder.as_deref();
         lookup.next_steps.is_none()
             && !has_docker
-            && from.is_none_or(|from| from.parent() == Some(last))
+            && source_folder.is_none_or(|source_folder| source_folder.parent() == Some(last_folder))
     };
     match lookup.folders.last() {
-        Some(last) if is_usable(last) => HostsConfig::find(root, last, &[], DEFAULT_FOLDER),
-        _ => Ok(hosts),
+        Some(last_folder) if may_use_last(last_folder) => HostsConfig::find(root, last_folder, &[], DEFAULT_FOLDER),
+        _ => Ok(settings),
     }
 }
 
-/// Returns why the agent cannot be added to `_default`.
-fn default_problem(hosts: &HostsConfig, agent_url: &str) -> Option<Problem> {
-    let from = hosts.source_folder.as_deref()?;
-    let file = from.join(HOSTS_FILE);
-    if !hosts.is_from_toml && !hosts.document.is_empty() {
+/// Returns why the agent cannot be added to `_default`, if there is a reason.
+fn problem_with_default(settings: &HostsConfig, agent_url: &str) -> Option<Problem> {
+    let source_folder = settings.source_folder.as_deref()?;
+    let file = source_folder.join(HOSTS_FILE);
+    if !settings.is_from_toml && !settings.document.is_empty() {
         return Some(Problem::new(
             format!(
                 "{} has certificates that no {HOSTS_FILE} lists, and with one containerd would \
                  miss their changes",
-                from.display()
+                source_folder.display()
             ),
             format!(
                 "list them as ca and client in {}, or name each registry in the agent's \
@@ -156,7 +162,7 @@ fn default_problem(hosts: &HostsConfig, agent_url: &str) -> Option<Problem> {
             ),
         ));
     }
-    let (url, table) = first_host(&hosts.document, agent_url).filter(|(url, _)| !url.is_empty())?;
+    let (url, table) = first_host(&settings.document, agent_url).filter(|(url, _)| !url.is_empty())?;
     Some(Problem::new(
         format!(
             "{} uses {} for all registries, and the agent would bypass it",
@@ -183,8 +189,8 @@ fn registries_with_own_settings(
             .filter(|entry| !entry.ends_with(DEFAULT_FOLDER) && setup.root.locate(entry).is_dir());
         hosts.extend(folders.filter_map(|folder| registry_of_folder(&folder)));
     }
-    let agent = setup.proxy_address().to_string();
-    hosts.retain(|host| !setup.is_selected_registry(host) && host.to_string() != agent);
+    let agent_address = setup.proxy_address().to_string();
+    hosts.retain(|host| !setup.is_selected_registry(host) && host.to_string() != agent_address);
     Ok(hosts
         .into_iter()
         .map(|host| (registry_name(&host), host))
@@ -195,32 +201,32 @@ fn registries_with_own_settings(
 /// reason.
 fn reason_to_skip(
     setup: &RuntimeSetup<'_>,
-    host: &HostPort,
-    hosts: &HostsConfig,
+    registry: &HostPort,
+    settings: &HostsConfig,
 ) -> Option<&'static str> {
-    if host.host == "localhost" || host.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+    if registry.host == "localhost" || registry.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
         return Some("It is on this host");
     }
-    let paths = [hosts.folder.clone(), hosts.folder.join(HOSTS_FILE)];
+    let paths = [settings.folder.clone(), settings.folder.join(HOSTS_FILE)];
     if paths
         .iter()
         .any(|path| setup.root.locate(path).is_symlink())
     {
         return Some("Its settings are behind a link");
     }
-    if !hosts.is_from_toml
-        && hosts
+    if !settings.is_from_toml
+        && settings
             .source_folder
             .as_ref()
-            .is_some_and(|from| !from.ends_with(DEFAULT_FOLDER))
+            .is_some_and(|source_folder| !source_folder.ends_with(DEFAULT_FOLDER))
     {
         return Some("With a hosts.toml, containerd would miss changes of its certificates");
     }
-    let (url, table) = first_host(&hosts.document, &setup.agent_url())?;
+    let (url, table) = first_host(&settings.document, &setup.agent_url())?;
     // If the first host is a mirror, no reason is returned here. Adding the agent then calls
     // `upstream::find`, which fails with its own reason if the agent would bypass that mirror.
     if !url.is_empty()
-        && !api_base_url(url, table).is_some_and(|base| upstream::is_registry_itself(&base, host))
+        && !api_base_url(url, table).is_some_and(|base| upstream::is_registry_itself(&base, registry))
     {
         return None;
     }
@@ -231,8 +237,8 @@ fn reason_to_skip(
         .then_some("The agent adopts neither client certificates nor skip_verify")
 }
 
-/// Returns the host that is tried first, apart from the agent. An empty URL stands for the registry
-/// itself.
+/// Returns the URL and the table of the host in a `hosts.toml` that containerd tries first, apart
+/// from the agent. An empty URL stands for the registry itself.
 fn first_host<'a>(
     document: &'a DocumentMut,
     agent_url: &str,

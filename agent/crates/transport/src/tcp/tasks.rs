@@ -1,5 +1,6 @@
-//! The TCP pool's tokio tasks: handshakes in both directions, and supervision of connections in
-//! use. A connection carries one stream at a time, in frames that are called *chunks* (see `conn`).
+//! The tokio tasks of the pool of TCP connections: handshakes in both directions, and supervision
+//! of connections in use. A connection carries one stream at a time, in frames that are called
+//! *chunks* (see `conn`).
 
 use std::future::poll_fn;
 use std::io;
@@ -29,30 +30,30 @@ use crate::tls::{ALPN, TlsConfigs};
 /// The server name that TLS requires. It is neither sent nor checked, because a peer is identified
 /// by its key.
 const SERVER_NAME: &str = "darter";
-/// How many times a connection is checked for a silent peer within the first-byte timeout.
+/// The least number of times that a connection is checked for a silent peer within the
+/// `first_byte_timeout` of `supervise`.
 const CHECKS_PER_TIMEOUT: u32 = 3;
 /// How long the peer may take to end a stream. After that, the connection is closed instead of
 /// reused.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Dials `peer`, and waits until it has accepted this agent. `listen` is this agent's own address.
-/// `read_count` counts the reads on all TCP connections with `peer`, as its signs of life.
+/// Dials `peer`, and waits until it has accepted this agent. `read_count` counts the reads on all
+/// TCP connections with `peer`. Each read shows that the peer is alive.
 pub(super) async fn dial(
-    listen: SocketAddr,
+    own_listen_address: SocketAddr,
     peer: Peer,
     tls: Arc<TlsConfigs>,
     read_count: Arc<AtomicU64>,
     timing: Timing,
 ) -> Result<Conn, TcpOpenError> {
+    // If the TLS verifier refuses the peer's certificate, it stores its reason in `refusal_slot`.
     let (config, refusal_slot) = tls
         .client_config(peer.id)
         .map_err(|_| TcpOpenError::Broken)?;
     let handshake = async {
-        let stream = super::socket::connect(listen, peer.addr, &timing)
+        let stream = super::socket::connect(own_listen_address, peer.addr, &timing)
             .await
             .map_err(|error| match error.kind() {
-                // The peer's port is closed. `PeerCertificateRefused` is only for a rejected
-                // identity.
                 io::ErrorKind::ConnectionRefused => TcpOpenError::PortClosed,
                 _ => TcpOpenError::Silent,
             })?;
@@ -72,9 +73,9 @@ pub(super) async fn dial(
             return Err(TcpOpenError::IdentityRejected(NetError::Protocol));
         }
         let mut conn = Conn::new(stream.into(), read_count);
-        // In TLS 1.3, this side's handshake completes before the peer has checked the certificate.
-        // The peer's first chunk shows whether it has accepted this agent. It replies `Full` at its
-        // limit on connections.
+        // In TLS 1.3, this side's handshake completes before the peer has checked this agent's
+        // certificate. The peer's first chunk shows whether it has accepted this agent. A peer at
+        // its limit on connections sends the chunk `Full`, which arrives here as `LimitReached`.
         match poll_fn(|cx| conn.poll_chunk_header(cx)).await {
             Ok(_) => Ok(conn),
             Err(NetError::LimitReached) => Err(TcpOpenError::Full),
@@ -118,10 +119,10 @@ pub(super) async fn handshake(
     timing: Timing,
 ) -> io::Result<Accepted> {
     let handshake_future = async {
-        // A tunnel begins with a byte with which no TLS handshake begins.
-        let mut first = [0];
-        stream.peek(&mut first).await?;
-        if first == [GREETING] {
+        // A tunnel begins with the byte `GREETING`, and no TLS handshake does.
+        let mut first_byte = [0];
+        stream.peek(&mut first_byte).await?;
+        if first_byte == [GREETING] {
             return Ok(Accepted::Tunnel(stream));
         }
         super::socket::configure_socket(&stream, &timing)?;
@@ -139,9 +140,9 @@ pub(super) async fn handshake(
     timeout(timing.handshake_timeout, handshake_future).await?
 }
 
-/// Forwards the streams that the peer opens on an accepted connection, one at a time. Returns the
-/// reason when the connection ends, stays idle too long, or the transport closes. While the channel
-/// `streams` is full, the stream waits here.
+/// Sends the streams that the peer opens on an accepted connection into the channel `streams`, one
+/// at a time. While that channel is full, the stream waits here. Returns when the connection ends,
+/// when it stays idle too long, or when the transport closes. The result says why.
 pub(super) async fn serve(
     mut conn: Conn,
     peer: NodeId,
@@ -160,6 +161,7 @@ pub(super) async fn serve(
             Some(Ok(Err(error))) => return error,
             Some(Err(_)) | None => return NetError::TransportClosed,
         }
+        // The connection is lent to the stream's two halves. `checked_out` gets it back.
         let (send, receive, checked_out) = open_halves(conn);
         let incoming = IncomingStream {
             peer,
@@ -178,16 +180,16 @@ pub(super) async fn serve(
     }
 }
 
-/// Waits until a stream is dropped and has also ended at the peer, and returns the connection for
-/// reuse. Meanwhile it sends keep-alives. It aborts the stream if the peer falls silent, or sends
-/// nothing at all within `first_byte_timeout`.
+/// Waits until the user of a connection's stream has dropped that stream, and the peer has ended it
+/// too, and returns the connection for reuse. Meanwhile it sends keep-alives. It aborts the stream
+/// if the peer falls silent, or sends nothing at all within `first_byte_timeout`.
 pub(super) async fn supervise(
     mut checked_out: CheckedOutConn,
     timing: Timing,
     first_byte_timeout: Duration,
     closing: CancellationToken,
 ) -> Result<Conn, NetError> {
-    // Silence between two streams does not count.
+    // This restarts the timer for silence, because silence between two streams does not count.
     checked_out.with(Conn::begin_stream);
     let period = timing
         .keep_alive
