@@ -1,8 +1,8 @@
 //! Sets the number of a node's concurrent runs from one upstream.
 //!
-//! A *run* is one range request for consecutive pieces. A node tries a few more runs, and opens
-//! many at once if they raise the total rate (`probe`). A rate limit reduces their number. The
-//! homes still limit the runs of each task, and with them the cluster's total.
+//! A node tries a few more runs, and opens many at once if those few raise the total rate. The
+//! module `probe` makes that measurement. A rate limit reduces the number of runs. The homes still
+//! limit the runs of each task, and with them the cluster's total.
 
 mod probe;
 
@@ -12,21 +12,22 @@ use self::probe::SpeedupProbe;
 use crate::retry::ErrorClass;
 use crate::times;
 
-/// Limit on a node's runs from one upstream. The model hub's own client uses as many connections.
+/// Limit on a node's runs from one upstream. The model hub's own client uses the same number of
+/// connections.
 pub const RUNS_MAX: usize = 64;
 
-/// After a rate limit, the number of runs stays reduced for this many times the pause that the
-/// upstream has asked for, within the bounds in `back_off`. Trying more runs again may cost another
-/// pause.
+/// After a rate limit, the number of runs stays reduced for a while, because trying more runs again
+/// may cost another pause. That time is the upstream's requested pause multiplied by this, within
+/// the bounds in `back_off`.
 const REDUCED_TIME_IN_PAUSES: u32 = 20;
 
-/// The measurements of one pull's upstream since the node last collected them.
+/// What one pull has measured of its upstream since the node last collected a sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UpstreamSample {
     /// The bytes that have arrived from the upstream.
     pub(crate) bytes: u64,
-    /// The run length that amortises the time to first byte (`run_length`), or `None` if there is
-    /// no new estimate.
+    /// The run length that amortises the time to first byte (see `run_length`), or `None` if there
+    /// is no new estimate.
     pub(crate) desired_run_bytes: Option<u64>,
     /// The longest pause that the upstream has asked for, usually with `Retry-After`.
     pub(crate) pause: Option<Duration>,
@@ -41,10 +42,11 @@ impl UpstreamSample {
 /// What a node has learned about an upstream, for all of its pulls.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UpstreamAdvice {
-    /// The run length that amortises the time to first byte (`run_length`), or 0 if it is unknown.
+    /// The run length that amortises the time to first byte (see `run_length`), or 0 if it is
+    /// unknown.
     pub(crate) desired_run_bytes: u64,
     /// Whether rate limits have brought the number of runs down to one. The node then acts like a
-    /// direct client: its runs are long and do not overlap, and it prefetches nothing.
+    /// client without an agent: its runs are long and do not overlap, and it prefetches nothing.
     pub(crate) is_limited_to_one_run: bool,
 }
 
@@ -53,62 +55,64 @@ pub(crate) struct UpstreamAdvice {
 pub(crate) struct Concurrency {
     /// Measures whether more runs raise the total rate, and so knows how many are useful.
     probe: SpeedupProbe,
-    /// The latest estimate of the run length that amortises the time to first byte.
-    run_bytes: u64,
+    /// The latest estimate of the run length that amortises the time to first byte, or 0.
+    desired_run_bytes: u64,
     /// The number of runs to which rate limits have reduced this node, and the earliest time at
     /// which that number may grow again.
     reduced: Option<(usize, Instant)>,
     /// When a rate limit last halved the runs.
     halved_at: Option<Instant>,
-    /// Until when the upstream counts as rate-limiting.
+    /// Until when the upstream counts as rate-limiting. The number of runs does not grow before
+    /// then either.
     limited_until: Option<Instant>,
-    /// The end of the rate limit for which [`Self::split_off_limited`] was last called.
-    split_off_limited_until: Option<Instant>,
-    used_at: Instant,
+    /// The value that `limited_until` had at the last call of [`Self::split_off_limited`].
+    limited_until_at_last_split: Option<Instant>,
+    last_sample_at: Instant,
 }
 
 impl Concurrency {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             probe: SpeedupProbe::Due(now),
-            run_bytes: 0,
+            desired_run_bytes: 0,
             reduced: None,
             halved_at: None,
             limited_until: None,
-            split_off_limited_until: None,
-            used_at: now,
+            limited_until_at_last_split: None,
+            last_sample_at: now,
         }
     }
 
     /// The number of runs allowed.
     pub(crate) fn allowed_runs(&self, now: Instant) -> usize {
-        let useful = self.probe.useful_runs();
-        let Some((runs, until)) = self.reduced else {
-            return useful;
+        let useful_runs = self.probe.useful_runs();
+        let Some((reduced_runs, reduced_until)) = self.reduced else {
+            return useful_runs;
         };
-        // An upstream that counts connections would refuse the runs beyond its limit again. So the
-        // number of runs grows gradually: it doubles once per `times::TIMEOUT`.
-        let until = until.max(self.limited_until.unwrap_or(until));
+        // An upstream that limits its concurrent connections would refuse the runs beyond its limit
+        // again. So the number of runs grows gradually: it doubles once per `times::TIMEOUT`.
+        let growth_start = reduced_until.max(self.limited_until.unwrap_or(reduced_until));
         let doublings = now
-            .checked_duration_since(until)
+            .checked_duration_since(growth_start)
             .map_or(0, |since| 1 + since.div_duration_f64(times::TIMEOUT) as u32);
-        useful.min(runs << doublings.min(RUNS_MAX.ilog2()))
+        useful_runs.min(reduced_runs << doublings.min(RUNS_MAX.ilog2()))
     }
 
     pub(crate) fn advice(&self, now: Instant) -> UpstreamAdvice {
         let is_limited = self.limited_until.is_some_and(|until| now < until);
         UpstreamAdvice {
-            desired_run_bytes: self.run_bytes,
+            desired_run_bytes: self.desired_run_bytes,
             is_limited_to_one_run: is_limited && self.allowed_runs(now) == 1,
         }
     }
 
-    /// Returns a separate controller for the credentials that have just been rate-limited. This
-    /// controller keeps the halved number of runs, but only for `times::STALE`. Returns `None` if
-    /// other credentials are limited already, since the limit then seems to apply to all.
+    /// Returns a separate controller for the credentials that have just been rate-limited. The new
+    /// controller takes over `limited_until`. `self`, which serves all other credentials, also
+    /// stays at the halved number of runs, but only for `times::STALE`. Returns `None` if other
+    /// credentials are limited already, since the limit then seems to apply to all.
     pub(crate) fn split_off_limited(&mut self, now: Instant) -> Option<Self> {
-        let earlier = std::mem::replace(&mut self.split_off_limited_until, self.limited_until);
-        if earlier.is_some_and(|until| now < until) {
+        let earlier_limit_end = std::mem::replace(&mut self.limited_until_at_last_split, self.limited_until);
+        if earlier_limit_end.is_some_and(|until| now < until) {
             return None;
         }
         Some(Self {
@@ -117,36 +121,36 @@ impl Concurrency {
         })
     }
 
-    /// Whether the measurements are too old to count.
+    /// Whether the measurements are too old to count, and no rate limit is in force.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
-        now >= self.used_at + times::FORGET_AFTER
+        now >= self.last_sample_at + times::FORGET_AFTER
             && self.limited_until.is_none_or(|until| now >= until)
     }
 
     /// Records a sample, and the `rates` in bytes per second of all runs that are open at the
     /// upstream.
     pub(crate) fn record(&mut self, sample: UpstreamSample, rates: &[f64], now: Instant) {
-        self.used_at = now;
-        self.run_bytes = sample.desired_run_bytes.unwrap_or(self.run_bytes);
+        self.last_sample_at = now;
+        self.desired_run_bytes = sample.desired_run_bytes.unwrap_or(self.desired_run_bytes);
         self.probe.record(sample.bytes, rates, now);
         if let Some(pause) = sample.pause {
             self.back_off(pause, rates.len(), now);
         }
     }
 
-    /// Halves the runs after a rate limit. The new limit is also at most `open`, the number of runs
-    /// that the upstream has not refused, but at least one.
-    fn back_off(&mut self, pause: Duration, open: usize, now: Instant) {
+    /// Halves the runs after a rate limit. The new limit is also at most `open_runs`, the number of
+    /// runs that the upstream has not refused, but at least one.
+    fn back_off(&mut self, pause: Duration, open_runs: usize, now: Instant) {
         // Many runs may be refused at once, so refusals within `times::BACKOFF` halve only once.
-        let is_new = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
+        let is_new_limit = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
         let mut runs = self.allowed_runs(now);
-        if is_new {
+        if is_new_limit {
             self.halved_at = Some(now);
             runs = runs.div_ceil(2);
         }
-        self.reduced = Some((runs.min(open.max(1)), now + times::STALE));
-        let time = pause.saturating_mul(REDUCED_TIME_IN_PAUSES);
-        let until = now + time.clamp(times::STALE, times::BACKOFF_MAX);
+        self.reduced = Some((runs.min(open_runs.max(1)), now + times::STALE));
+        let reduced_time = pause.saturating_mul(REDUCED_TIME_IN_PAUSES);
+        let until = now + reduced_time.clamp(times::STALE, times::BACKOFF_MAX);
         self.limited_until = self.limited_until.max(Some(until));
     }
 }
@@ -157,23 +161,24 @@ mod tests {
 
     use super::*;
 
-    const PIECE: UpstreamSample = UpstreamSample {
+    const ONE_PIECE: UpstreamSample = UpstreamSample {
         bytes: 1 << 20,
         desired_run_bytes: None,
         pause: None,
     };
 
-    const REFUSAL: UpstreamSample = UpstreamSample {
+    const RATE_LIMIT: UpstreamSample = UpstreamSample {
         bytes: 0,
         desired_run_bytes: None,
         pause: Some(Duration::ZERO),
     };
 
-    /// Returns a controller that allows all runs.
+    /// Returns a controller that allows `RUNS_MAX` runs, because it has seen each further run add
+    /// to the total rate.
     fn at_full_speed(now: Instant) -> Concurrency {
         let mut concurrency = Concurrency::new(now);
-        for open in [1, RUNS_MAX] {
-            concurrency.record(PIECE, &vec![1.0; open], now);
+        for open_runs in [1, RUNS_MAX] {
+            concurrency.record(ONE_PIECE, &vec![1.0; open_runs], now);
         }
         concurrency
     }
@@ -184,7 +189,7 @@ mod tests {
         let at = |millis| begin + Duration::from_millis(millis);
         let mut concurrency = at_full_speed(begin);
         for (millis, runs) in [(0, 32), (10, 32), (1000, 16), (2500, 8)] {
-            concurrency.record(REFUSAL, &[1.0; RUNS_MAX], at(millis));
+            concurrency.record(RATE_LIMIT, &[1.0; RUNS_MAX], at(millis));
             assert_eq!(concurrency.allowed_runs(at(millis)), runs, "{millis}");
         }
         let later =
@@ -193,15 +198,15 @@ mod tests {
     }
 
     #[test]
-    fn an_upstream_that_counts_connections_gets_no_more_than_it_has_accepted() {
+    fn an_upstream_that_limits_connections_gets_no_more_runs_than_it_has_accepted() {
         let now = Instant::now();
         let mut concurrency = at_full_speed(now);
-        for open in (4..RUNS_MAX).rev() {
-            concurrency.record(REFUSAL, &vec![1.0; open], now);
+        for open_runs in (4..RUNS_MAX).rev() {
+            concurrency.record(RATE_LIMIT, &vec![1.0; open_runs], now);
         }
         assert_eq!(concurrency.allowed_runs(now), 4);
         assert!(!concurrency.advice(now).is_limited_to_one_run);
-        concurrency.record(REFUSAL, &[1.0], now);
+        concurrency.record(RATE_LIMIT, &[1.0], now);
         assert!(concurrency.advice(now).is_limited_to_one_run);
     }
 }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// The digest of a whole blob.
 ///
-/// Digests are parsed once, where they enter the program. A value is always well formed, so it is
-/// safe to use in a file name.
+/// Digests are parsed once, where they enter the program. A `Digest` is always well formed, so it
+/// is safe to use in a file name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Digest {
     /// SHA-256, which registries use today.
@@ -17,7 +17,7 @@ pub enum Digest {
     Sha512([u8; 64]),
 }
 
-/// A malformed digest from the caller. No state changed, and a retry cannot help.
+/// The reason that a text is not a digest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     /// There is no `:` between algorithm and value.
@@ -93,14 +93,14 @@ impl FromStr for Digest {
 
 /// Decodes exactly `N` bytes of lower-case hex; the OCI grammar does not allow upper case.
 pub(crate) fn decode_hex<const N: usize>(text: &str) -> Result<[u8; N], DigestError> {
-    let wrong = DigestError::Value { expected: N * 2 };
+    let malformed = DigestError::Value { expected: N * 2 };
     if text.len() != N * 2 {
-        return Err(wrong);
+        return Err(malformed);
     }
     let mut value = [0; N];
     for (byte, pair) in value.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
         let (Some(high), Some(low)) = (nibble(pair[0]), nibble(pair[1])) else {
-            return Err(wrong);
+            return Err(malformed);
         };
         *byte = high << 4 | low;
     }
@@ -115,8 +115,8 @@ fn nibble(digit: u8) -> Option<u8> {
     }
 }
 
-/// The wire form: the algorithm's number and the raw value, which for SHA-256 take 33 bytes instead
-/// of the 71 of the text.
+/// A digest as it is serialised: the variant's index, and the raw value. For SHA-256, that takes 33
+/// bytes instead of the 71 of the text.
 #[derive(Serialize, Deserialize)]
 enum WireDigest {
     Sha256([u8; 32]),
@@ -196,10 +196,10 @@ mod tests {
     proptest! {
         #[test]
         fn text_and_wire_round_trip(first in any::<[u8; 32]>(), second in any::<[u8; 32]>()) {
-            let mut long = [0; 64];
-            long[..32].copy_from_slice(&first);
-            long[32..].copy_from_slice(&second);
-            for digest in [Digest::Sha256(first), Digest::Sha512(long)] {
+            let mut sha512 = [0; 64];
+            sha512[..32].copy_from_slice(&first);
+            sha512[32..].copy_from_slice(&second);
+            for digest in [Digest::Sha256(first), Digest::Sha512(sha512)] {
                 prop_assert_eq!(digest.to_string().parse::<Digest>().unwrap(), digest);
                 let bytes = postcard::to_stdvec(&digest).unwrap();
                 prop_assert_eq!(postcard::from_bytes::<Digest>(&bytes).unwrap(), digest);

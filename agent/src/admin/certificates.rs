@@ -1,4 +1,4 @@
-//! The health check and the metric for the expiry of the certificates in use.
+//! The health check of the certificates in use, and the metric for their expiry.
 
 use darter_common::metrics::Metrics;
 use darter_common::readable::abbreviated_list;
@@ -12,8 +12,8 @@ use darter_runtimes::possible_ca_copy_paths;
 pub struct Certificates {
     /// The validity period of each certificate in the configuration.
     periods: Vec<CertificateValidity>,
-    /// The validity periods of the container runtimes' copies of the agent's CA, where they differ
-    /// from the current CA. The agent uses that CA (`hijack.cert`) to intercept its clients' TLS.
+    /// The container runtimes have copies of the CA with which the agent intercepts TLS
+    /// (`hijack.cert`). These are the validity periods of the copies that differ from that CA.
     outdated_ca_copies: Vec<CertificateValidity>,
     /// The cause and the remedy, if the agent's CA may not sign for some hosts whose TLS is to be
     /// intercepted.
@@ -21,13 +21,14 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Reads the validity periods, and sets the metrics for their ends.
+    /// Reads the validity periods, and sets the expiry metric of each configured certificate.
     #[must_use]
     pub fn new(config: &Config, metrics: &Metrics) -> Self {
         let periods = config.certificate_validities();
         for period in &periods {
             metrics.set_certificate_expiry(&period.setting, period.expires_at_unix_seconds());
         }
+        // Warnings show this text where they would name a key of the configuration.
         let setting = "the runtime's copy of hijack.cert, from `darter node configure`";
         let outdated = possible_ca_copy_paths(config)
             .into_iter()
@@ -45,8 +46,8 @@ impl Certificates {
         }
     }
 
-    /// Returns the check's result, or `None` if all certificates are in order. `Ok` has a warning,
-    /// with which the check still passes.
+    /// Returns the health check's result, or `None` if all certificates are in order. `Ok` has a
+    /// warning, with which the check still passes. `Err` has the text of a failure.
     pub(super) fn warning_or_failure(&self) -> Option<Result<String, String>> {
         let expiry = self.check_expiry();
         match (&self.unsignable_hosts_problem, expiry) {
@@ -55,14 +56,15 @@ impl Certificates {
         }
     }
 
-    /// Returns `None` if all certificates are valid and none expires soon. Fails if one is not
-    /// valid now, or its replacement is overdue.
+    /// Returns `None` if all certificates are valid and none expires soon. Returns `Err` if one is
+    /// not valid now, or is so close to its expiry that its replacement is overdue. Otherwise
+    /// returns `Ok` with a warning.
     fn check_expiry(&self) -> Option<Result<String, String>> {
         let now = validity::unix_seconds_now();
-        let is_due = |period: &CertificateValidity| period.warning(now).is_some();
+        let has_warning = |period: &CertificateValidity| period.warning(now).is_some();
         // The copies are read again, because `darter node configure` replaces them without a
         // restart of the agent.
-        let copies = self.outdated_ca_copies.iter().filter(|copy| is_due(copy));
+        let copies = self.outdated_ca_copies.iter().filter(|copy| has_warning(copy));
         let copies = copies.filter_map(|copy| {
             CertificateValidity::of_bundle(
                 &copy.setting,
@@ -70,24 +72,24 @@ impl Certificates {
                 &read_ca_certificates(&copy.file).ok()?,
             )
         });
-        let mut due: Vec<_> = self
+        let mut most_urgent_first: Vec<_> = self
             .periods
             .iter()
             .cloned()
             .chain(copies)
-            .filter(is_due)
+            .filter(has_warning)
             .collect();
-        due.sort_by_key(|period| {
+        most_urgent_first.sort_by_key(|period| {
             (
                 !period.is_invalid_or_overdue(now),
                 period.expires_at_unix_seconds(),
             )
         });
-        let warnings: Vec<_> = due
+        let warnings: Vec<_> = most_urgent_first
             .iter()
             .filter_map(|period| period.warning(now))
             .collect();
-        Some(if due.first()?.is_invalid_or_overdue(now) {
+        Some(if most_urgent_first.first()?.is_invalid_or_overdue(now) {
             Err(abbreviated_list(&warnings))
         } else {
             Ok(format!("warning: {}", abbreviated_list(&warnings)))
@@ -103,56 +105,57 @@ mod tests {
 
     #[test]
     fn a_host_that_the_ca_excludes_is_tunnelled_and_fails_the_check() -> anyhow::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let [cert, key, file] =
-            ["ca.crt", "ca.key", "config.yaml"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir()?;
+        let [cert, key, config_file] =
+            ["ca.crt", "ca.key", "config.yaml"].map(|name| directory.path().join(name));
         let mut params = rcgen::CertificateParams::default();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         params.name_constraints = Some(rcgen::NameConstraints {
             permitted_subtrees: vec![rcgen::GeneralSubtree::DnsName("a.example".to_owned())],
             excluded_subtrees: Vec::new(),
         });
-        let pair = rcgen::KeyPair::generate()?;
-        std::fs::write(&cert, params.self_signed(&pair)?.pem())?;
-        std::fs::write(&key, pair.serialize_pem())?;
+        let key_pair = rcgen::KeyPair::generate()?;
+        std::fs::write(&cert, params.self_signed(&key_pair)?.pem())?;
+        std::fs::write(&key, key_pair.serialize_pem())?;
         std::fs::set_permissions(&key, PermissionsExt::from_mode(0o600))?;
         let settings = serde_json::json!({
-            "cache": {"dir": folder.path().join("cache")},
+            "cache": {"dir": directory.path().join("cache")},
             "hijack": {"cert": cert, "key": key, "hosts": ["a.example", "b.example"]},
         });
-        std::fs::write(&file, settings.to_string())?;
-        let config = Config::load(&file, std::iter::empty())?;
+        std::fs::write(&config_file, settings.to_string())?;
+        let config = Config::load(&config_file, std::iter::empty())?;
         let intercepted =
             Vec::from_iter(config.intercepted_hosts().iter().map(ToString::to_string));
         assert_eq!(intercepted, ["a.example"]);
         let check = Certificates::new(&config, &Metrics::default()).warning_or_failure();
-        let says = check.and_then(Result::err).unwrap_or_default();
+        let failure = check.and_then(Result::err).unwrap_or_default();
         assert!(
-            says.contains("b.example") && says.contains("gen-ca"),
-            "{says}"
+            failure.contains("b.example") && failure.contains("gen-ca"),
+            "{failure}"
         );
         Ok(())
     }
 
     #[test]
     fn an_expired_ca_shows_in_the_warnings_the_check_and_the_metric() -> anyhow::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let [ca, file] = ["ca.crt", "config.yaml"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir()?;
+        let [ca, config_file] = ["ca.crt", "config.yaml"].map(|name| directory.path().join(name));
         let mut params = rcgen::CertificateParams::default();
         params.not_after = rcgen::date_time_ymd(2001, 1, 1);
         std::fs::write(&ca, params.self_signed(&rcgen::KeyPair::generate()?)?.pem())?;
         let settings = serde_json::json!({
-            "cache": {"dir": folder.path().join("cache")},
+            "cache": {"dir": directory.path().join("cache")},
             "registries": {"a.example": {"ca_file": ca}},
         });
-        std::fs::write(&file, settings.to_string())?;
-        let config = Config::load(&file, std::iter::empty())?;
+        std::fs::write(&config_file, settings.to_string())?;
+        let config = Config::load(&config_file, std::iter::empty())?;
         let metrics = Metrics::default();
         let check = Certificates::new(&config, &metrics).warning_or_failure();
-        let says = check.and_then(Result::err).unwrap_or_default();
-        assert!(says.contains("expired") && config.warnings.contains(&says));
+        let failure = check.and_then(Result::err).unwrap_or_default();
+        assert!(failure.contains("expired") && config.warnings.contains(&failure));
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition())?;
+        // The value is 2001-01-01 in Unix seconds.
         assert!(text.contains("a.example.ca_file\"} 978307200"), "{text}");
         Ok(())
     }

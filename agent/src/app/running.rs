@@ -1,7 +1,6 @@
-//! A running agent: how it serves, hands over to a successor, and stops. The *successor* is the
-//! agent that replaces this one. The replaced agent is then *retired*, and only finishes its
-//! clients' transfers. It reaches the current agent through the *back channel*, a socket pair. Each
-//! successor gets that channel and the listening sockets in its `Inheritance`.
+//! A running agent: how it serves, hands over to a successor, and stops. A retired agent reaches
+//! the current agent through the *back channel*, a socket pair. Each successor gets that channel
+//! and the listening sockets in its `Inheritance`.
 //!
 //! | tokio task | owner |
 //! |---|---|
@@ -11,8 +10,8 @@
 //! | uploads, the repair of corrupt pieces, images, the admin server | `AgentTasks::peer_tasks` |
 //! | gossip and the node's loop, which end last | `RunningAgent` |
 //!
-//! Locks guard look-ups, and are not held across an `await`. The exceptions are tokio's own locks,
-//! which serialise work such as starting a pull.
+//! The agent's locks guard only brief accesses to shared state, and are not held across an `await`.
+//! The exceptions are tokio's own locks, which serialise work such as starting a pull.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -60,19 +59,20 @@ pub(super) const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 /// this limit.
 pub(super) const STOP_MAX_WITH_SHORTEST_DRAIN: Duration = Duration::from_secs(10);
 
-/// A reserve for the steps without a timeout: ending loops and closing files.
+/// The time reserved for the steps of a shutdown that have no timeout: ending loops and closing
+/// files.
 const STOP_RESERVE: Duration = Duration::from_millis(500);
 
-/// How long new clients are left waiting in the kernel's backlog, before this agent accepts them
-/// again. They wait there for a successor, or while a stopping agent looks for a moment without
-/// transfers. huggingface_hub gives up after ten seconds.
-const QUEUE_TIME_MAX: Duration = Duration::from_secs(4);
+/// How long new clients are left waiting in the kernel's backlog, before this agent resumes
+/// accepting connections. They wait there for a successor, or while a stopping agent looks for a
+/// moment without transfers. huggingface_hub gives up after ten seconds.
+const BACKLOG_TIME_MAX: Duration = Duration::from_secs(4);
 
-/// The length of the last phase of `drain`. In that phase, the agent waits only for single
+/// The maximum length of the last phase of a drain. In that phase, the agent waits only for single
 /// transfers, and no longer for whole image pulls.
 const FINAL_PHASE_MAX: Duration = Duration::from_secs(60);
 
-/// How long a new agent waits to learn the members, before it accepts clients anyway.
+/// How long a new agent waits to learn who the other members are, before it accepts clients anyway.
 const JOIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 // Leaving the cluster overlaps with draining clients. All other steps are sequential.
@@ -107,15 +107,15 @@ pub(super) struct AgentSetup {
     pub(super) is_pass_through_mode: bool,
     /// The failed reloads and hot restarts, which the health checks report.
     pub(super) degradations: Degradations,
-    /// The earlier agents of this process that still have clients.
+    /// The retired agents in this process that still have clients.
     pub(super) retired_agents: TaskTracker,
+    /// What the agent knows of its own Kubernetes pod, if it runs in one.
     pub(super) pod: PodEnvironment,
-    /// The hash of the mounted file that the entries of `hold` come from. `hold` is the
-    /// configuration's list of images and models that nodes must always have. The hash is `None`
-    /// until `HoldWatch` has loaded a file.
+    /// The hash of the mounted file from which the configuration's section `hold` was taken. It is
+    /// `None` until `HoldWatch`, which watches that file for changes, has loaded it.
     pub(super) hold_hash: Option<blake3::Hash>,
-    /// Whether those entries are used without their credentials. This is set if Kubernetes has
-    /// already updated the file for the next agent pod. That pod's environment may name another
+    /// Whether the entries of `hold` are used without their credentials. This is set if Kubernetes
+    /// has already updated the file for the next agent pod. That pod's environment may name another
     /// model hub, and this agent's hub must not get the credentials that are meant for the other
     /// hub.
     pub(super) omits_hold_credentials: bool,
@@ -134,7 +134,7 @@ impl AgentSetup {
         }
     }
 
-    /// Takes the entries of `hold` from a changed file.
+    /// Switches to the configuration that has a changed file's entries of `hold`.
     pub(super) fn adopt_hold_entries(&mut self, file: ChangedFile) {
         self.config = file.config.into();
         self.hold_hash = Some(file.hash);
@@ -205,17 +205,17 @@ impl AgentTasks {
         self.client_tasks.close();
     }
 
-    /// Waits until the connections have closed, or carry no transfer any more. The check for
-    /// transfers begins after `REQUEST_GAP_MAX`, the longest gap between two requests of an image's
-    /// pull or push.
-    async fn finish_clients(&self, proxy: &Proxy) {
-        let ended = async {
+    /// Waits until the clients' connections have closed, or carry no transfer any more. The check
+    /// for transfers begins after `REQUEST_GAP_MAX`, the longest gap between two requests of an
+    /// image's pull or push.
+    async fn wait_for_clients(&self, proxy: &Proxy) {
+        let idle = async {
             sleep(REQUEST_GAP_MAX).await;
             proxy.transfers.wait_until_idle().await;
         };
         tokio::select! {
             () = self.client_tasks.wait() => {}
-            () = ended => {}
+            () = idle => {}
         }
     }
 }
@@ -271,7 +271,7 @@ impl RunningAgent {
             tasks.peer_tasks.spawn(serve);
         }
         let back_channel = self.inheritance.back_channel.clone();
-        let predecessors = back_channel.serve(
+        let serve_retired_agents = back_channel.serve(
             pulls.clone(),
             self.backend.images.facts().clone(),
             self.proxy.transfers.clone(),
@@ -280,7 +280,7 @@ impl RunningAgent {
             tasks
                 .stop_clients
                 .clone()
-                .run_until_cancelled_owned(predecessors),
+                .run_until_cancelled_owned(serve_retired_agents),
         );
     }
 
@@ -300,7 +300,8 @@ impl RunningAgent {
             .collect()
     }
 
-    /// Returns the future that serves the admin port, whose listener follows those for clients.
+    /// Returns the future that serves the admin port. In `inheritance`, its listener follows those
+    /// for clients.
     fn admin_server(&self, stop: &CancellationToken) -> Option<BoxFuture<'static, ()>> {
         let listener = self.listener(self.listener_kinds.len())?;
         Some(Box::pin(self.admin.clone().run(listener, stop.clone())))
@@ -349,12 +350,12 @@ impl RunningAgent {
         &mut self,
         start: impl Future<Output = anyhow::Result<Self>>,
     ) -> anyhow::Result<()> {
-        let joined = Box::pin(async {
+        let start_and_join = Box::pin(async {
             let successor = start.await?;
             successor.wait_briefly_for_members().await;
             anyhow::Ok(successor)
         });
-        let successor = self.release_cache_and_start(joined).await?;
+        let successor = self.release_cache_and_start(start_and_join).await?;
         successor.serve();
         let retired = std::mem::replace(self, successor);
         self.setup.retired_agents.spawn(retired.retire());
@@ -366,28 +367,30 @@ impl RunningAgent {
         self.backend.tasks.stop_peers.is_cancelled()
     }
 
-    /// Gives up the cache and the place in the cluster, and then runs `start`. New clients and the
-    /// kubelet's probes wait in the kernel for the successor. If it takes longer than
-    /// [`QUEUE_TIME_MAX`], this agent accepts them again until `start` has finished.
+    /// Gives up the cache and this agent's place in the cluster, and then runs `start`, which
+    /// starts the successor. New clients and the kubelet's probes meanwhile wait in the kernel's
+    /// backlog. If all this takes longer than [`BACKLOG_TIME_MAX`], this agent accepts connections
+    /// again until `start` has finished.
     pub(super) async fn release_cache_and_start<T>(&mut self, start: impl Future<Output = T>) -> T {
-        // A stop that was under way may have paused the listeners.
+        // `wait_for_drain` may have paused the listeners, if the agent was about to stop.
         self.proxy.transfers.resume_accepting();
-        let started = CancellationToken::new();
+        let start_finished = CancellationToken::new();
         for serve in self
-            .client_servers(&started)
+            .client_servers(&start_finished)
             .into_iter()
-            .chain(self.admin_server(&started))
+            .chain(self.admin_server(&start_finished))
         {
-            let is_slow = started
+            let backlog_timeout = start_finished
                 .clone()
-                .run_until_cancelled_owned(sleep(QUEUE_TIME_MAX));
+                .run_until_cancelled_owned(sleep(BACKLOG_TIME_MAX));
             self.backend.tasks.client_tasks.spawn(async move {
-                if is_slow.await.is_some() {
+                // The result is `None` if `start` has finished in time.
+                if backlog_timeout.await.is_some() {
                     serve.await;
                 }
             });
         }
-        let _started = started.drop_guard();
+        let _cancel_on_return = start_finished.drop_guard();
         if !self.has_released_cache() {
             tracing::info!("handing over to a successor");
             let backend = &mut self.backend;
@@ -400,16 +403,16 @@ impl RunningAgent {
             self.proxy.save_outages();
             // From here on, this agent sends new facts to the successor, and reads the rest of each
             // running response from the successor's cache.
-            let sender = self.inheritance.back_channel.sender.clone();
+            let back_channel_sender = self.inheritance.back_channel.sender.clone();
             tokio::spawn(
-                sender
+                back_channel_sender
                     .clone()
                     .send_facts(backend.images.facts().start_forwarding_to_successor()),
             );
             backend
                 .pulls
                 .successor
-                .set(move || Box::pin(sender.clone().connect_for_read()));
+                .set(move || Box::pin(back_channel_sender.clone().connect_for_read()));
             backend.stop_pulls().await;
             backend.close().await;
         }
@@ -418,47 +421,49 @@ impl RunningAgent {
 
     /// Finishes the transfers of an agent that has been replaced.
     pub(super) async fn retire(self) {
-        let sender = self.inheritance.back_channel.sender.clone();
+        let back_channel_sender = self.inheritance.back_channel.sender.clone();
         // This closes the agent's copies of the listeners, and of the back channel's receiving end.
         drop(self.inheritance);
         let tasks = &self.backend.tasks;
         let finished = async {
             loop {
-                tasks.finish_clients(&self.proxy).await;
-                // The connections get a few more seconds to flush their buffers. A new one may send
-                // its first request in that time, and the loop then waits for that transfer too.
+                tasks.wait_for_clients(&self.proxy).await;
+                // The connections get a few more seconds to flush their buffers. A connection that
+                // has just been accepted may send its first request in that time, and the loop then
+                // waits for that transfer too.
                 let _ = timeout(DRAIN_MIN, tasks.client_tasks.wait()).await;
                 if self.proxy.transfers.running_count() == 0 {
                     break;
                 }
             }
         };
-        // `keep_successor_waiting` never returns. While it runs, the current agent waits for these
-        // transfers before it stops.
+        // `keep_successor_waiting` never returns. While it runs, the current agent, if told to
+        // stop, first waits for this retired agent's transfers.
         tokio::select! {
             () = finished => {}
-            () = sender.keep_successor_waiting(&self.proxy.transfers) => {}
+            () = back_channel_sender.keep_successor_waiting(&self.proxy.transfers) => {}
         }
         tracing::info!("the replaced agent has ended");
     }
 
-    /// Returns a future that completes at a good moment to stop, and early enough to stop by
-    /// `deadline`.
+    /// Returns a future that completes when a stop would interrupt no client, or else early enough
+    /// to stop by `deadline`.
     ///
     /// It first waits for the running image pulls and pushes (*jobs*), and then for a moment
-    /// without any transfer. If systemd holds all client listeners (socket activation), the first
-    /// wait is skipped, because the remaining requests of a pull can queue there for the next
-    /// agent.
+    /// without any transfer. If systemd owns all client listeners (socket activation), the first
+    /// wait is skipped, because the remaining requests of a pull can wait in those listeners'
+    /// backlogs for the next agent.
     pub(super) fn wait_for_drain(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
         let can_clients_queue =
             self.inheritance.socket_activated_addresses().len() == self.listener_kinds.len();
         let final_phase_start = deadline - FINAL_PHASE_MAX.min(self.setup.config.drain_timeout / 2);
-        // This announces the stop, so that idle tunnels are closed. It cancels no transfer.
+        // This tells the proxy that the agent is stopping, so that it closes idle tunnels. It
+        // cancels no transfer.
         transfers.stopping.cancel();
         // The future of an earlier call may have been dropped while it had the listeners paused.
         transfers.resume_accepting();
-        let ended = async move {
+        let drained = async move {
             // The last `DRAIN_MIN` before the deadline is reserved for `stop_by`, which leaves the
             // cluster in that time.
             if Instant::now() + DRAIN_MIN >= deadline {
@@ -467,9 +472,9 @@ impl RunningAgent {
             if !can_clients_queue {
                 let _ = timeout_at(final_phase_start, transfers.wait_for_current_jobs()).await;
             }
-            transfers.pause_until_idle(QUEUE_TIME_MAX).await;
+            transfers.pause_until_idle(BACKLOG_TIME_MAX).await;
         };
-        timeout_at(deadline - DRAIN_MIN, ended).map(drop)
+        timeout_at(deadline - DRAIN_MIN, drained).map(drop)
     }
 
     /// Stops without announcing it, so the other members cannot tell this from a crash.
@@ -482,7 +487,7 @@ impl RunningAgent {
     }
 
     /// Serves until the clients' running image pulls and pushes have ended, for at most the time
-    /// `drain`. Then leaves the cluster, and closes everything.
+    /// that the setting `drain` allows. Then leaves the cluster, and closes everything.
     pub async fn stop(self) {
         let deadline = Instant::now() + self.setup.config.drain_timeout;
         self.wait_for_drain(deadline).await;
@@ -514,10 +519,11 @@ impl Backend {
         let mut finished = pin!(maybe_done(async {
             proxy.transfers.wait_until_idle().await;
             self.tasks.stop_accepting();
-            self.tasks.finish_clients(proxy).await;
+            self.tasks.wait_for_clients(proxy).await;
         }));
         let _ = timeout_at(deadline - DRAIN_MIN, &mut finished).await;
-        // Leave now, so that peers stop sending requests while the last clients finish.
+        // The agent leaves the cluster now, so that peers stop sending requests while the last
+        // clients finish.
         let closed = timeout(DRAIN_MIN, join(finished, self.tasks.client_tasks.wait()));
         if let (Err(_), ()) = tokio::join!(closed, self.leave()) {
             tracing::warn!("disconnecting clients that did not finish in time");

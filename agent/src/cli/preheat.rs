@@ -34,18 +34,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many restarts of the agent may interrupt a preheat before the command fails.
 const RESTARTS_MAX: usize = 32;
 
-/// How long the command waits for a stopped agent's successor, which is the agent that replaces it.
+/// How long the command waits for a stopped agent's successor.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the command waits for an agent that says it is stopping. This exceeds the default of
-/// the setting `drain`, for which a stopping agent waits for its clients' transfers.
+/// the setting `drain`, the longest time that a stopping agent waits for its clients' transfers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// The local port in the ssh example. Any free port would do.
+/// The local port of the ssh tunnel that `ensure_secrets_stay_local` suggests. Any free port would
+/// do.
 const TUNNEL_PORT: u16 = 15004;
 
 /// How messages refer to the credentials that docker or podman has stored.
-const STORED_CREDENTIALS: &str = "the stored password for the registry";
+const STORED_CREDENTIALS_LABEL: &str = "the stored password for the registry";
 
 /// The header for a password or a token.
 const AUTHORIZATION: &str = "Authorization";
@@ -104,9 +105,9 @@ pub struct PreheatArgs {
 pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let request = build_request(args).await?;
     let status = run_to_completion(&args.agent, &request).await?;
-    let (failed_unpacks, others): (Vec<_>, Vec<_>) =
+    let (failed_unpacks, other_unpacks): (Vec<_>, Vec<_>) =
         status.unpack.iter().partition(|node| node.has_failed());
-    let mut lines = NodeUnpack::summary(others);
+    let mut lines = NodeUnpack::summary(other_unpacks);
     if let Some(notice) = &status.notice {
         print_error(&format!(
             "{}: {}",
@@ -122,10 +123,11 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         let kept = args
             .keep
             .map(|copies| format!(", and kept on {copies} of the nodes"));
-        let what = shown_name(&args.what);
         let kept = kept.unwrap_or_default();
+        let what = shown_name(&args.what);
         let size = ByteSize(status.done);
         lines.insert(0, format!("{what} is in the {location}{kept}: {size}"));
+        // This node is always preheated, so a count of one means that no other node has matched.
         match args.nodes.as_ref().filter(|_| status.nodes <= 1) {
             Some(NodeSelector::Zone(zone)) => {
                 print_error(&format!("no other node is in the zone {zone}"))
@@ -142,7 +144,7 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         }
     }
     for line in lines {
-        // The result stands even if stdout is closed.
+        // A closed stdout must not change the exit status.
         let _ = print(&line);
     }
     if status.status == PreheatPhase::Success {
@@ -169,42 +171,41 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
 
 /// Builds the request, with the credentials that it needs.
 async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
-    // `secrets` describes each secret that the request would carry, for the error about an
-    // unencrypted connection.
-    let mut secrets = Vec::new();
-    let mut hub = None;
+    // The error about an unencrypted connection names each secret that the request would carry.
+    let mut secret_labels = Vec::new();
+    let mut hub_settings = None;
     let mut authorization = None;
     let (kind, url) = if args.what.starts_with("http://") || args.what.starts_with("https://") {
         if has_credentials_in_url(&args.what) {
-            secrets.push("the credentials in the URL");
+            secret_labels.push("the credentials in the URL");
         }
         (PreheatKind::File, args.what.clone())
     } else if args.what.starts_with(model::SCHEME) {
         args.what.parse::<Model>().map_err(anyhow::Error::msg)?;
-        let mut user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
-        // The user has not chosen a saved token for this command. Such a token is left out if it
-        // would go to another host unencrypted, because the refusal to send it would stop the
-        // preheat of a public model.
-        if user.is_saved_token && !args.unencrypted && !is_local(args.agent.admin) {
-            user.authorization = None;
+        let mut settings = UserHub::from_environment().map_err(anyhow::Error::msg)?;
+        // A token that `hf auth login` has saved was not chosen for this command. It is left out if
+        // it would go to another host unencrypted. Otherwise `ensure_secrets_stay_local` would fail
+        // even the preheat of a public model.
+        if settings.is_saved_token && !args.unencrypted && !is_local(args.agent.admin) {
+            settings.authorization = None;
         }
-        if user.authorization.is_some() {
-            secrets.push("the token in HF_TOKEN");
+        if settings.authorization.is_some() {
+            secret_labels.push("the token in HF_TOKEN");
         }
-        hub = Some(user);
+        hub_settings = Some(settings);
         (PreheatKind::Model, args.what.clone())
     } else {
         let image = image_reference(&args.what)?;
-        let secret;
-        (authorization, secret) = match &args.username {
+        let secret_label;
+        (authorization, secret_label) = match &args.username {
             Some(user) => (Some(read_credentials(user, io::stdin())?), "the password"),
             None => (
                 docker_credentials::authorization_for(&image).await,
-                STORED_CREDENTIALS,
+                STORED_CREDENTIALS_LABEL,
             ),
         };
         if authorization.is_some() {
-            secrets.push(secret);
+            secret_labels.push(secret_label);
         }
         (PreheatKind::Image, image.full_name().manifest_url())
     };
@@ -221,16 +222,17 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         .map_err(anyhow::Error::msg)?
         .to_include_and_exclude();
     if args.agent.token_file.is_some() {
-        secrets.push("the admin token");
+        secret_labels.push("the admin token");
     }
     if !args.unencrypted {
-        ensure_secrets_stay_local(args.agent.admin, &secrets)?;
+        ensure_secrets_stay_local(args.agent.admin, &secret_labels)?;
     }
-    if let Some(hub) = hub {
-        authorization = hub_authorization(hub, &args.agent).await?;
+    if let Some(settings) = hub_settings {
+        authorization = hub_authorization(settings, &args.agent).await?;
     }
     if args.keep.is_some() {
-        // An older agent lacks this route and would silently ignore `keep`.
+        // An agent of an earlier release would silently ignore `keep`. It also lacks this path, so
+        // the request fails there.
         args.agent.get("/api/v1/images").await?;
     }
     let header = authorization.map(|value| (AUTHORIZATION.to_owned(), value.into()));
@@ -256,6 +258,7 @@ async fn run_to_completion(
     request: &PreheatRequest,
 ) -> anyhow::Result<PreheatStatus> {
     let mut id = match start(agent, request).await {
+        // A `PreheatError` means that the agent is stopping.
         Err(error) if error.is::<PreheatError>() => start_at_successor(agent, request).await?,
         started => started?,
     };
@@ -269,8 +272,8 @@ async fn run_to_completion(
     bail!("the agent has lost this preheat {RESTARTS_MAX} times")
 }
 
-/// Retries starting a preheat until a new agent accepts it. It waits for as long as the old agent
-/// says that it is draining, and then for [`RESTART_TIMEOUT`].
+/// Retries starting a preheat until a new agent accepts it. It waits while the old agent says that
+/// it is stopping, for at most `DRAIN_TIMEOUT`, and then for [`RESTART_TIMEOUT`].
 async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<String> {
     let began = Instant::now();
     let mut last_draining_at = began;
@@ -281,7 +284,7 @@ async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyh
                 last_draining_at = Instant::now()
             }
             Err(_) if last_draining_at.elapsed() < RESTART_TIMEOUT => {}
-            ended => return ended,
+            result => return result,
         }
     }
 }
@@ -298,8 +301,8 @@ async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<St
         anyhow::Ok((status, reply))
     };
     let (mut status, mut reply) = post().await?;
-    // The same preheat has just finished, but its tag may have moved since. So it is deleted and
-    // started again.
+    // This status means that the same preheat has already finished. The image's tag may have moved
+    // since, so that preheat is deleted, and a new one is started.
     if let (StatusCode::ALREADY_REPORTED, Some(id)) = (status, &reply.id) {
         let path = format!("/preheats/{id}");
         agent
@@ -315,8 +318,8 @@ async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<St
     }
 }
 
-/// Shows a preheat's progress, and returns its last status. Returns `None` if it was lost because
-/// its agent stopped.
+/// Shows a preheat's progress, and returns its last status. Returns `None` if the preheat was lost
+/// because its agent stopped.
 async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<PreheatStatus>> {
     let bar = ProgressBar::new(0);
     let path = format!("/preheats/{id}");
@@ -336,7 +339,8 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
         {
             bail!("the agent no longer has this preheat: {CANCELLED_MESSAGE_SUFFIX}");
         }
-        // Either a new agent does not know the ID, or the old one has ended the preheat to stop.
+        // Either a new agent does not know the ID, or the old one is stopping and has ended the
+        // preheat.
         if !code.is_success() || status["errorMsg"] == AGENT_STOPPED_MESSAGE {
             return Ok(None);
         }
@@ -344,7 +348,7 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
             serde_json::from_value(status).context("the agent's answer is not a preheat")?;
         bar.set_length(status.bytes);
         bar.set_position(status.done);
-        bar.set_message(progress(&status));
+        bar.set_message(progress_message(&status));
         match status.status {
             PreheatPhase::Running => sleep(POLL_INTERVAL).await,
             PreheatPhase::Success => {
@@ -359,9 +363,9 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
     }
 }
 
-/// Describes the nodes' progress, with a line for each state of those that are still unpacking the
-/// image's layers into containerd's snapshots.
-fn progress(status: &PreheatStatus) -> String {
+/// Returns the text that follows the progress bar. If nodes are still unpacking the image, it has a
+/// line for each state that they are in.
+fn progress_message(status: &PreheatStatus) -> String {
     let PreheatStatus {
         nodes,
         nodes_done,
@@ -427,28 +431,30 @@ fn read_credentials(user: &str, input: impl io::Read) -> anyhow::Result<String> 
 
 /// Returns the user's token as an `Authorization` header, if the token is for the model hub that
 /// the agent uses.
-async fn hub_authorization(mut user: UserHub, agent: &AdminArgs) -> anyhow::Result<Option<String>> {
-    let (_, hub) = agent
+async fn hub_authorization(mut settings: UserHub, agent: &AdminArgs) -> anyhow::Result<Option<String>> {
+    let (_, agent_hub) = agent
         .request_json(Method::GET, "/api/v1/hub", &Value::Null)
         .await?;
-    let warning = user.prepare_for_preheat(hub["url"].as_str()).await;
+    let warning = settings.prepare_for_preheat(agent_hub["url"].as_str()).await;
     if let Some(warning) = warning.map_err(anyhow::Error::msg)? {
         print_error(&warning);
     }
-    Ok(user.authorization)
+    Ok(settings.authorization)
 }
 
+/// Returns whether the address of an admin port belongs to this host.
 fn is_local(admin: SocketAddr) -> bool {
     host::has_address(admin.ip().to_canonical())
 }
 
-/// Refuses to send secrets to another host, because the admin port uses plain HTTP.
-fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
-    if secrets.is_empty() || is_local(admin) {
+/// Fails if there are secrets and `admin` is on another host, because the admin port uses plain
+/// HTTP.
+fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyhow::Result<()> {
+    if secret_labels.is_empty() || is_local(admin) {
         return Ok(());
     }
     let host = admin.ip();
-    let anonymous = if secrets.contains(&STORED_CREDENTIALS) {
+    let anonymous = if secret_labels.contains(&STORED_CREDENTIALS_LABEL) {
         ". For a public image, set DOCKER_CONFIG=/nonexistent"
     } else {
         ""
@@ -457,11 +463,11 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Res
         "{} would go to {host} unencrypted, so nothing was sent. Use the local agent with --nodes \
          to preheat other nodes; or tunnel through ssh (ssh -N -L {TUNNEL_PORT}:{admin} {host}) \
          and use --admin 127.0.0.1:{TUNNEL_PORT}; or pass --unencrypted{anonymous}",
-        secrets.join(" and ")
+        secret_labels.join(" and ")
     )
 }
 
-/// Returns whether a URL has user info or a signature.
+/// Returns whether a URL has user info, or is presigned.
 fn has_credentials_in_url(url: &str) -> bool {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // The scheme and the empty text between its two slashes come first.
@@ -469,8 +475,9 @@ fn has_credentials_in_url(url: &str) -> bool {
     authority.contains('@') || darter_proxy::has_signature(query)
 }
 
-/// Hides the secrets in a command's argument. An image's name has no secrets, but without a tag or
-/// a digest it cannot be distinguished from a URL without a scheme.
+/// Hides the secrets in a command's argument. An image's name has no secrets, and is returned whole
+/// if it has a tag or a digest. Without either, it looks like a URL without a scheme, and is
+/// redacted like one.
 fn shown_name(text: &str) -> String {
     match text.parse::<ImageReference>() {
         Ok(image) if image.tag.is_some() || image.digest.is_some() => text.to_owned(),
@@ -499,14 +506,14 @@ mod tests {
     #[test]
     fn given_credentials_are_checked() {
         assert_eq!(read_credentials("a", &b"b\r\n"[..]).unwrap(), "Basic YTpi");
-        let long = "x".repeat(16 * 1024 + 1);
-        for (user, password, told) in [
+        let too_long = "x".repeat(16 * 1024 + 1);
+        for (user, password, expected_text) in [
             ("a", "\n", "exec needs -i"),
-            ("a", &long, "longer than"),
+            ("a", &too_long, "longer than"),
             ("a:b", "c", "colon"),
         ] {
             let error = read_credentials(user, password.as_bytes()).unwrap_err();
-            assert!(error.to_string().contains(told), "{error}");
+            assert!(error.to_string().contains(expected_text), "{error}");
         }
     }
 
@@ -525,7 +532,7 @@ mod tests {
 
     #[test]
     fn no_secret_goes_to_another_host_unencrypted() {
-        // A documentation address. Nothing is sent to it.
+        // This address is reserved for documentation (RFC 5737). Nothing is sent to it.
         let elsewhere = "192.0.2.1:15003".parse().unwrap();
         let refused = ensure_secrets_stay_local(elsewhere, &["the password", "the admin token"])
             .unwrap_err()
@@ -535,12 +542,12 @@ mod tests {
                 .starts_with("the password and the admin token would go to 192.0.2.1 unencrypted"),
             "{refused}"
         );
-        for way in [
+        for remedy in [
             "--nodes",
             "ssh -N -L 15004:192.0.2.1:15003 192.0.2.1",
             "--unencrypted",
         ] {
-            assert!(refused.contains(way), "{refused}");
+            assert!(refused.contains(remedy), "{refused}");
         }
         assert!(ensure_secrets_stay_local(elsewhere, &[]).is_ok());
         for here in [

@@ -15,8 +15,8 @@ use http::Uri;
 use super::read::{TreeReader, join_key_path};
 use super::{quantity, scalar};
 
-/// The maximum number of entries, chosen so that a node's states of all entries fit into one
-/// message between members.
+/// The maximum number of entries, chosen so that a node can report the state of every entry in one
+/// message to another member.
 pub const ENTRIES_MAX: usize = 64;
 
 /// The maximum length of an entry's name. The Helm chart names the entry's volume claim
@@ -29,10 +29,9 @@ const NAMESPACE_BYTES_MAX: usize = 63;
 /// The longest value of `source` or `nodes`, enough for a signed URL.
 const SOURCE_BYTES_MAX: usize = 8192;
 
-/// The default interval at which a node looks for a new *revision*: another version of an entry's
-/// content, such as a model's commit or an image's digest.
+/// The default interval at which a node looks for a new revision of an entry's content.
 const REFRESH_DEFAULT: Duration = Duration::from_secs(600);
-/// The shortest interval that an entry may set.
+/// The shortest `refresh` that an entry may set.
 const REFRESH_MIN: Duration = Duration::from_secs(10);
 
 /// The keys of an entry.
@@ -52,15 +51,15 @@ const KEYS: [&str; 10] = [
 /// An image, a model or a file that the selected nodes must always have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HoldEntry {
-    /// The entry's name, and that of its folder.
+    /// The entry's name, which is also the name of its held folder.
     pub name: String,
-    /// The source as written. It may contain a secret.
+    /// The image's name, the model's name or the file's URL, as written. It may contain a secret.
     pub source: String,
     /// Selects the files of a model that the nodes must have.
     pub patterns: FilePatterns,
     /// The label selector for the nodes, as written.
     pub node_selector: String,
-    /// The file with the credentials for the source.
+    /// The file with the credentials for the source's upstream.
     pub login_file: Option<PathBuf>,
     /// Whether a model or a file is also provided as a held folder: a directory that pods can
     /// mount.
@@ -72,12 +71,13 @@ pub struct HoldEntry {
     /// How often the upstream is asked for a new revision.
     pub refresh_interval: Duration,
     /// How long an old revision of the folder stays if no pod is known to have it mounted. With
-    /// `None`, that is 2 minutes if the entry has `namespaces`, and `cache.mount_table` shows the
-    /// agent the mounts of their claims. Otherwise it is until the node reboots.
+    /// `None`, it stays until the node reboots. It stays for only 2 minutes if the agent can see
+    /// that it is unused: the entry has `namespaces`, and the setting `cache.mount_table` shows the
+    /// agent the mounts of their volume claims.
     pub keep_old: Option<Duration>,
 }
 
-/// The source of an entry.
+/// An entry's parsed `source`: the content that the nodes must have.
 #[derive(Clone, Debug)]
 pub enum HoldSource {
     /// An image.
@@ -89,7 +89,7 @@ pub enum HoldSource {
 }
 
 impl HoldEntry {
-    /// Parses the source, and checks that the entry's other settings suit its kind.
+    /// Parses the source, and checks that the entry's other settings suit that kind of source.
     ///
     /// # Errors
     /// Returns a message for the operator.
@@ -139,33 +139,33 @@ impl HoldEntry {
 
 /// Reads the section, and warns of the entries that cannot work.
 pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Vec<HoldEntry> {
-    const PATH: &str = "hold";
-    let items = reader.named_entries(PATH);
-    if items.len() > ENTRIES_MAX {
-        reader.report_problem(PATH, format!("has more than {ENTRIES_MAX} entries"));
+    const SECTION: &str = "hold";
+    let raw_entries = reader.named_entries(SECTION);
+    if raw_entries.len() > ENTRIES_MAX {
+        reader.report_problem(SECTION, format!("has more than {ENTRIES_MAX} entries"));
     }
     let mut entries = Vec::new();
-    for item in items {
-        let path = join_key_path(PATH, &item.key);
-        if !is_name(&item.key, NAME_BYTES_MAX) {
+    for raw_entry in raw_entries {
+        let path = join_key_path(SECTION, &raw_entry.key);
+        if !is_kubernetes_name(&raw_entry.key, NAME_BYTES_MAX) {
             let message = format!(
                 "a name has up to {NAME_BYTES_MAX} lowercase letters, digits and inner dashes"
             );
-            reader.report_problem_at(&item.location, path.as_str(), message);
+            reader.report_problem_at(&raw_entry.location, path.as_str(), message);
         }
-        let Some(map) = reader.mapping_with_known_keys(&item.node, &path, &KEYS) else {
+        let Some(map) = reader.mapping_with_known_keys(&raw_entry.node, &path, &KEYS) else {
             continue;
         };
-        let text = |text: &str| match text.len() {
+        let bounded_text = |text: &str| match text.len() {
             ..=SOURCE_BYTES_MAX => Ok(text.to_owned()),
             _ => Err(format!("is longer than {SOURCE_BYTES_MAX} bytes")),
         };
-        let refresh = |text: &str| match quantity::duration(text)? {
+        let parse_refresh = |text: &str| match quantity::duration(text)? {
             refresh if refresh >= REFRESH_MIN => Ok(refresh),
             _ => Err("must be at least 10s".to_owned()),
         };
-        let missing = "an image, hf://ORG/MODEL or a file's URL";
-        let source = reader.required(map, &item.location, &path, "source", missing, text);
+        let expected_source = "an image, hf://ORG/MODEL or a file's URL";
+        let source = reader.required(map, &raw_entry.location, &path, "source", expected_source, bounded_text);
         let [include, exclude] = ["include", "exclude"].map(|key| {
             reader.scalars(
                 map.non_null_at_path(key),
@@ -174,27 +174,27 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             )
         });
         let patterns = FilePatterns::new(include, exclude).unwrap_or_else(|message| {
-            reader.report_problem_at(&item.location, path.as_str(), message);
+            reader.report_problem_at(&raw_entry.location, path.as_str(), message);
             FilePatterns::default()
         });
         let entry = HoldEntry {
             patterns,
-            name: item.key.clone(),
+            name: raw_entry.key.clone(),
             // Without a source, a problem has been reported, and no configuration is built.
             source: source.unwrap_or_default(),
             node_selector: reader
-                .field(map, &path, "nodes", text)
+                .field(map, &path, "nodes", bounded_text)
                 .unwrap_or_else(|| "all".to_owned()),
             login_file: reader.field(map, &path, "login_file", scalar::absolute_path),
             wants_held_folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
             namespaces: reader.scalars(
                 map.non_null_at_path("namespaces"),
                 &join_key_path(&path, "namespaces"),
-                namespace,
+                parse_namespace,
             ),
             unpack: reader.field(map, &path, "unpack", scalar::boolean) == Some(true),
             refresh_interval: reader
-                .field(map, &path, "refresh", refresh)
+                .field(map, &path, "refresh", parse_refresh)
                 .unwrap_or(REFRESH_DEFAULT),
             keep_old: reader.field(map, &path, "keep_old", quantity::duration),
         };
@@ -206,8 +206,8 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
     entries
 }
 
-fn namespace(text: &str) -> Result<String, String> {
-    if is_name(text, NAMESPACE_BYTES_MAX) {
+fn parse_namespace(text: &str) -> Result<String, String> {
+    if is_kubernetes_name(text, NAMESPACE_BYTES_MAX) {
         Ok(text.to_owned())
     } else {
         Err("is not the name of a namespace".to_owned())
@@ -216,7 +216,7 @@ fn namespace(text: &str) -> Result<String, String> {
 
 /// Returns whether a text is a name as Kubernetes allows it: lower-case letters, digits and inner
 /// dashes.
-fn is_name(text: &str, bytes_max: usize) -> bool {
+fn is_kubernetes_name(text: &str, bytes_max: usize) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=bytes_max).contains(&text.len())
         && text.bytes().all(is_allowed)
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_plain_segment() {
+    fn a_name_must_be_valid_in_kubernetes() {
         for name in ["'..'", "a/b", "A", "-a", "''", ".darter", &"a".repeat(57)] {
             let error = parse(&format!("{name}: {{source: alpine}}")).unwrap_err();
             assert!(error.contains("lowercase"), "{error}");

@@ -36,13 +36,15 @@ pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct StalledRequest;
 
 impl StalledRequest {
-    /// Returns whether a stalled client caused the upstream error.
+    /// Returns whether a stalled client has caused `error`, the failure of a request to an
+    /// upstream.
     pub(crate) fn is_cause_of(error: &(dyn std::error::Error + 'static)) -> bool {
         std::iter::successors(Some(error), |error| error.source()).any(|error| error.is::<Self>())
     }
 }
 
-/// Wraps a request body for streaming upstream. Returns `None` if there is none.
+/// Wraps the body of a client's request, to stream it to the upstream. Returns `None` if the
+/// request has no body.
 pub(crate) fn request_body(body: Incoming) -> Option<UpstreamRequestBody> {
     if body.is_end_stream() {
         return None;
@@ -96,19 +98,20 @@ pub(crate) fn full(bytes: impl Into<Bytes>) -> ResponseBody {
         .boxed_unsync()
 }
 
-/// Creates a response body that yields exactly `length` bytes, if that is known, or else an error.
+/// Creates a response body from `chunks`. If `length` is known, the body fails unless it can yield
+/// exactly that many bytes.
 pub(crate) fn streamed(
     chunks: impl Stream<Item = Result<Bytes, BoxError>> + Send + 'static,
     length: Option<u64>,
 ) -> ResponseBody {
     let body = ChunkBody {
         chunks: chunks.fuse().boxed(),
-        remaining: length,
+        remaining_bytes: length,
     };
     body.boxed_unsync()
 }
 
-/// Splits a body into its bytes and its length. Trailers are dropped.
+/// Splits a body into its bytes and, if it is known, its length. Trailers are dropped.
 pub(crate) fn into_chunks<B>(body: B) -> (Chunks, Option<u64>)
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -133,20 +136,20 @@ where
     )
 }
 
-/// Creates the body for bytes of `task` from the swarm, and counts them in `sent`.
+/// Creates the body for bytes of `task` from the swarm, and counts them in `sent_bytes`.
 pub(crate) fn from_swarm(
     bytes: impl Stream<Item = Result<Bytes, PullError>> + Send + 'static,
     length: Option<u64>,
     task: TaskId,
-    sent: Counter,
+    sent_bytes: Counter,
 ) -> ResponseBody {
     let counted = bytes.inspect_ok(move |chunk| {
-        sent.inc_by(chunk.len() as u64);
+        sent_bytes.inc_by(chunk.len() as u64);
     });
     streamed_with_abort_log(counted, length, task)
 }
 
-/// Creates the body for bytes of `task`, and logs the error that aborts it.
+/// Creates the body for bytes of `task`, and logs any error that aborts it.
 pub(crate) fn streamed_with_abort_log(
     chunks: impl Stream<Item = Result<Bytes, PullError>> + Send + 'static,
     length: Option<u64>,
@@ -162,21 +165,22 @@ pub(crate) fn streamed_with_abort_log(
         .boxed_unsync()
 }
 
-/// Withholds the last chunk until all have matched `digest`, so that corrupt data never looks like
-/// a success. `length` is what the client was promised, and where it stops reading.
+/// Withholds the last chunk until the whole stream has matched `digest`, so that corrupt data never
+/// looks like a success. `length` is the number of bytes that the client was promised. It stops
+/// reading after that many.
 pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> Chunks {
-    // Excess bytes must fail the stream here. A chunk is withheld only until the next one arrives.
-    // So excess bytes would otherwise release the chunk that completes the promised length, before
-    // any check.
-    let mut remaining = length.unwrap_or(u64::MAX);
-    let limited = chunks.map(move |chunk| {
+    // Excess bytes must fail the stream here. `verify_digest` withholds a chunk only until the next
+    // one arrives. An excess chunk would thus release the chunk that completes the promised length,
+    // before the digest is checked.
+    let mut remaining_bytes = length.unwrap_or(u64::MAX);
+    let length_checked = chunks.map(move |chunk| {
         let chunk = chunk?;
-        remaining = remaining
+        remaining_bytes = remaining_bytes
             .checked_sub(chunk.len() as u64)
-            .ok_or(AbortError::Long)?;
+            .ok_or(AbortError::ExcessBytes)?;
         Ok(chunk)
     });
-    verify_digest(limited.boxed(), digest, || {
+    verify_digest(length_checked.boxed(), digest, || {
         AbortError::DigestMismatch.into()
     })
 }
@@ -190,14 +194,14 @@ pub(crate) fn reporting_errors(
     let (chunks, length) = into_chunks(body);
     let mut sent_bytes = 0;
     let chunks = chunks.then(move |next| {
-        let report = match &next {
+        let reporting = match &next {
             Ok(chunk) => {
                 sent_bytes += chunk.len() as u64;
                 None
             }
             Err(error) => report(error, sent_bytes),
         };
-        OptionFuture::from(report).map(|_| next)
+        OptionFuture::from(reporting).map(|_| next)
     });
     streamed(chunks, length)
 }
@@ -212,14 +216,14 @@ pub(crate) enum AbortError {
     #[error("the registry's bytes do not match the digest")]
     DigestMismatch,
     #[error("the blob is longer than its registry reported")]
-    Long,
+    ExcessBytes,
 }
 
 /// A body that fails unless its stream has the promised length.
 struct ChunkBody {
     chunks: Chunks,
     /// The bytes that are still due, if the length is known.
-    remaining: Option<u64>,
+    remaining_bytes: Option<u64>,
 }
 
 impl Body for ChunkBody {
@@ -234,26 +238,26 @@ impl Body for ChunkBody {
             return Poll::Ready(None);
         }
         let Some(bytes) = ready!(self.chunks.poll_next_unpin(cx)?) else {
-            if let Some(missing) = self.remaining {
+            if let Some(missing) = self.remaining_bytes {
                 return Poll::Ready(Some(Err(AbortError::MissingBytes(missing).into())));
             }
-            self.remaining = Some(0);
+            self.remaining_bytes = Some(0);
             return Poll::Ready(None);
         };
-        if let Some(left) = &mut self.remaining {
+        if let Some(left) = &mut self.remaining_bytes {
             *left = left
                 .checked_sub(bytes.len() as u64)
-                .ok_or(AbortError::Long)?;
+                .ok_or(AbortError::ExcessBytes)?;
         }
         Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.remaining == Some(0)
+        self.remaining_bytes == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.remaining.map(SizeHint::with_exact).unwrap_or_default()
+        self.remaining_bytes.map(SizeHint::with_exact).unwrap_or_default()
     }
 }
 
@@ -264,7 +268,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the bytes before the end or the first error.
+    /// Reads a body up to its end or its first error. Returns the bytes so far, and that error.
     fn read(mut body: ResponseBody) -> (Vec<u8>, Option<BoxError>) {
         let mut received = Vec::new();
         while let Some(frame) = body.frame().now_or_never().unwrap() {
@@ -292,8 +296,9 @@ mod tests {
             (None, "abcde", None),
             (Some(5), "abcde", None),
             (Some(7), "abcde", Some(AbortError::MissingBytes(2))),
-            (Some(4), "abc", Some(AbortError::Long)),
+            (Some(4), "abc", Some(AbortError::ExcessBytes)),
         ] {
+            // `counted` must pass on the length and the error. `drop` discards the counts.
             let body = counted(streamed(chunks(&["ab", "c", "", "de"]), length), drop);
             assert_eq!(body.size_hint().exact(), length);
             assert_eq!(read_until_abort(body), (received.into(), error));
@@ -302,24 +307,25 @@ mod tests {
 
     #[test]
     fn a_failed_pull_aborts_its_body() {
-        let sent = Counter::default();
+        let sent_bytes = Counter::default();
         let task = TaskId::blob(Digest::Sha256([0; 32]));
         let bytes = stream::iter([Ok(Bytes::from("abc")), Err(PullError::Stopping)]);
-        let (received, error) = read(from_swarm(bytes, Some(5), task, sent.clone()));
+        let (received, error) = read(from_swarm(bytes, Some(5), task, sent_bytes.clone()));
         assert_eq!(error.unwrap().downcast_ref(), Some(&PullError::Stopping));
-        assert_eq!((received.len(), sent.get()), (3, 3));
+        assert_eq!((received.len(), sent_bytes.get()), (3, 3));
     }
 
     #[test]
     fn a_digest_mismatch_withholds_the_last_chunk() {
+        // This is the digest of "abcd".
         let digest = "sha256:88d4266fd4e6338d13b845fcf289579d209c897823b9217da3e161936f031589";
         let check = |texts, length| {
             let checked = verified(chunks(texts), digest.parse().unwrap(), length);
             read_until_abort(streamed(checked, length))
         };
         assert_eq!(check(&["ab", "", "cd", ""], None), ("abcd".into(), None));
-        let long = check(&["ab", "cx", "e", "f"], Some(4));
-        assert_eq!(long, ("ab".into(), Some(AbortError::Long)));
+        let too_long = check(&["ab", "cx", "e", "f"], Some(4));
+        assert_eq!(too_long, ("ab".into(), Some(AbortError::ExcessBytes)));
         let wrong = check(&["ab", "", "cx", ""], None);
         assert_eq!(wrong, ("ab".into(), Some(AbortError::DigestMismatch)));
     }

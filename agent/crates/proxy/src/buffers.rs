@@ -1,37 +1,38 @@
-//! The memory for responses that are held whole: manifests, tokens, and the responses that
-//! `documents` saves for outages.
+//! The memory for responses that are buffered whole: manifests, tokens, and the responses that the
+//! module `documents` saves for outages.
 //!
-//! Each request may hold a small response, and the limit on connections bounds the sum of those.
-//! Larger responses share one budget. Once it is used up, they are streamed from the upstream, and
-//! the agent does not parse them. Slow clients thus cannot exhaust the memory, or keep others
-//! waiting.
+//! Each request may buffer a small response, and the limit on client connections bounds the memory
+//! for all of those. Larger responses share one budget. Once it is used up, they are streamed from
+//! the upstream, and the agent does not parse them. Slow clients thus cannot exhaust the memory, or
+//! keep others waiting.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The bytes that each request may hold. An image with 127 layers has a manifest of 30 KiB.
+/// The bytes that each request may buffer without taking any from the budget. An image with 127
+/// layers has a manifest of 30 KiB.
 pub(crate) const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 
 /// The budget for larger responses, on all ports together: sixteen of the largest manifests.
 const BUDGET_BYTES: usize = 64 << 20;
 
-/// The free part of the budget.
+/// The budget for larger responses. Clones share it.
 #[derive(Clone)]
 pub(crate) struct BufferBudget {
     /// One permit per byte.
     free_bytes: Arc<Semaphore>,
 }
 
-/// The permission to hold one response in memory.
+/// The permission to buffer one response in memory.
 pub(crate) struct BufferReservation {
     /// `None` for a response within [`UNRESERVED_BYTES_MAX`].
     permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Bytes that return their share of the budget when they are dropped.
-struct HeldBytes {
+struct ReservedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
@@ -43,7 +44,8 @@ impl BufferBudget {
         }
     }
 
-    /// Reserves memory for a response, unless the budget is used up.
+    /// Reserves memory for a response. Returns `None` if it is a larger one, and too little of the
+    /// budget is free.
     pub(crate) fn reserve(&self, bytes: usize) -> Option<BufferReservation> {
         if bytes <= UNRESERVED_BYTES_MAX {
             return Some(BufferReservation { permit: None });
@@ -57,16 +59,17 @@ impl BufferBudget {
 }
 
 impl BufferReservation {
-    /// Ties the reservation to `bytes`, until the last client has read them.
+    /// Ties the reservation to `bytes`. It then lasts until all their clones and slices are
+    /// dropped.
     pub(crate) fn attach_to(self, bytes: Bytes) -> Bytes {
         match self.permit {
-            Some(_permit) => Bytes::from_owner(HeldBytes { bytes, _permit }),
+            Some(_permit) => Bytes::from_owner(ReservedBytes { bytes, _permit }),
             None => bytes,
         }
     }
 }
 
-impl AsRef<[u8]> for HeldBytes {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -80,9 +83,9 @@ mod tests {
     #[test]
     fn large_responses_share_the_budget_until_they_are_read() {
         let budget = BufferBudget::new();
-        let held = budget.reserve(BUDGET_BYTES).unwrap().attach_to("ab".into());
-        let unread = held.slice(1..);
-        drop(held);
+        let buffered = budget.reserve(BUDGET_BYTES).unwrap().attach_to("ab".into());
+        let unread = buffered.slice(1..);
+        drop(buffered);
         assert!(budget.reserve(UNRESERVED_BYTES_MAX + 1).is_none());
         assert!(budget.reserve(UNRESERVED_BYTES_MAX).is_some());
         drop(unread);

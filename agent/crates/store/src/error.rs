@@ -1,8 +1,6 @@
 //! Cache errors. Each tells the caller whether to try another peer, fetch again, or continue
 //! without the disk.
-//!
-//! A piece's *proof* has the piece's digest, signed by the member that fetched it from the
-//! upstream.
+//! The imperative sentences on the variants, such as "Fetch it", address that caller.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,8 +11,8 @@ use darter_tracker::{Geometry, PieceIndex};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The cache directory or a subdirectory is unsafe, or is in use by another process. The
-    /// operator has to fix it. Nothing was changed.
+    /// The cache directory or a subdirectory is unsafe, for example because of its owner or its
+    /// mode, or is in use by another process. The operator has to fix it. Nothing was changed.
     #[error("the cache directory {path:?} {reason}")]
     UnusableDirectory {
         /// The directory.
@@ -22,8 +20,8 @@ pub enum StoreError {
         /// The problem and its fix, as the end of a sentence.
         reason: String,
     },
-    /// The blob does not fit within the limits, or the disk is full. Stored blobs are not affected.
-    /// Stream without the cache. A later retry may succeed.
+    /// The blob does not fit within the cache's size limits, or the disk is full. Stored blobs are
+    /// not affected. Stream without the cache. A later retry may succeed.
     #[error("no space in the cache for {bytes} bytes: {reason}")]
     Full {
         /// The number of bytes that did not fit.
@@ -31,8 +29,9 @@ pub enum StoreError {
         /// The limit that was reached, and the remedy.
         reason: String,
     },
-    /// The disk failed to write, create or rename a file, or it hangs. The affected piece or blob
-    /// is not stored, and everything else stays. Stream without the cache. A retry may succeed.
+    /// The disk failed to write, create or rename a file, or the disk hangs. The affected piece or
+    /// blob is not stored, and everything else stays. Stream without the cache. A retry may
+    /// succeed.
     #[error(
         "the cache {path:?} cannot be written: {operation}: {error}{}",
         advice(error)
@@ -73,36 +72,37 @@ pub enum StoreError {
         /// The piece.
         piece: PieceIndex,
     },
-    /// A piece that was stored when the reader was created was corrupt on disk and has been
-    /// dropped. All bytes returned so far are correct. Check
+    /// A piece that was stored when the reader was created has since turned out to be corrupt on
+    /// disk, and has been dropped. All bytes returned so far are correct. Check
     /// [`Blob::stored_pieces`](crate::blob::Blob::stored_pieces) again, fetch the missing pieces,
     /// and resume from [`BlobReader::offset`](crate::read::BlobReader::offset) with a new reader.
     #[error("a piece was lost on the disk")]
     PieceLost,
-    /// The bytes that a reader passed on straight from the upstream, before their piece was stored,
-    /// differ from that piece. The upstream or the sender of the stored piece is at fault. Nothing
-    /// changed. The reader's bytes are unusable, so start again from the beginning.
+    /// A reader has passed on bytes straight from the upstream, before their piece was stored. The
+    /// piece that was then stored has other bytes. The upstream or the sender of the stored piece
+    /// is at fault. Nothing changed. The reader's bytes are unusable, so start again from the
+    /// beginning.
     #[error("a stored piece differs from the bytes already streamed")]
     StreamedBytesDiffer,
     /// Every piece matched its proof, but the blob does not match its digest. The upstream, or a
     /// member that has signed one of the proofs, is at fault. The blob is not served. Discard it
-    /// and fetch it again. A container runtime's file with the wrong bytes gives this error too. So
-    /// does a *forged* piece, for which a member has vouched although it does not match its proof
-    /// (see `publish`).
+    /// and fetch it again. A runtime blob with the wrong bytes gives this error too. So does a
+    /// *forged* piece, for which a member has vouched although it does not match its proof (see the
+    /// module `publish`).
     #[error("the blob does not match its digest")]
     Poisoned,
     /// The blob was discarded, or its files were deleted externally. Create it again.
     #[error("the blob is gone from the cache")]
     Gone,
-    /// The disk is too slow, so the blob is streamed to one reader without being kept (see
-    /// `stream_only`). Stream without the cache.
+    /// The disk is too slow, so the blob is transient: it passes to one reader without being stored
+    /// (see the module `stream_only`). Stream without the cache.
     #[error("the cache's disk is too slow to keep the blob")]
     BlobIsTransient,
     /// The store has the blob with a different length or piece size, and cannot replace it. The
     /// caller or a peer is at fault. Nothing changed.
     #[error("the blob is held with another length or piece size, as {} bytes", held.length())]
     GeometryConflict {
-        /// The stored piece layout.
+        /// The geometry with which the store has the blob.
         held: Geometry,
     },
     /// The agent is shutting down. The operation may or may not have taken effect.
@@ -122,7 +122,7 @@ impl StoreError {
     }
 
     /// Converts a write error: a full disk or quota becomes [`Self::Full`], anything else
-    /// [`Self::Unwritable`].
+    /// [`Self::Unwritable`]. `bytes` is the amount that was to be written.
     pub(super) fn from_write(
         path: &Path,
         operation: &'static str,

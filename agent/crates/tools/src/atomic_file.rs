@@ -11,8 +11,8 @@ use tempfile::NamedTempFile;
 /// The mode of files without secrets.
 pub const PUBLIC_MODE: u32 = 0o644;
 
-/// Writes to a temporary file, syncs it and renames it. The file is never more widely readable than
-/// `mode` allows.
+/// Writes to a temporary file, syncs it and renames it to `path`. The file is never more widely
+/// readable than `mode` allows.
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::AlreadyExists`] if the file exists and `overwrite` is false, or any
@@ -24,8 +24,9 @@ pub fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> io::Result<
 
 /// Writes the contents for `path` to a temporary file beside it.
 pub(crate) fn stage(path: &Path, text: &str, mode: u32) -> io::Result<NamedTempFile> {
-    // `tempfile` creates it with mode 0600.
-    let mut file = NamedTempFile::new_in(directory(path))?;
+    // `tempfile` creates the file with mode 0600, so no other user can read it before it gets
+    // `mode`.
+    let mut file = NamedTempFile::new_in(parent_directory(path))?;
     file.write_all(text.as_bytes())?;
     file.as_file()
         .set_permissions(Permissions::from_mode(mode))?;
@@ -33,7 +34,7 @@ pub(crate) fn stage(path: &Path, text: &str, mode: u32) -> io::Result<NamedTempF
     Ok(file)
 }
 
-/// Renames a staged file to `path`.
+/// Renames a temporary file from `stage` to `path`.
 pub(crate) fn persist(file: NamedTempFile, path: &Path, overwrite: bool) -> io::Result<()> {
     if overwrite {
         file.persist(path)
@@ -42,10 +43,10 @@ pub(crate) fn persist(file: NamedTempFile, path: &Path, overwrite: bool) -> io::
     }
     .map_err(|error| error.error)?;
     // The rename is only durable once the directory is synced.
-    File::open(directory(path))?.sync_all()
+    File::open(parent_directory(path))?.sync_all()
 }
 
-fn directory(path: &Path) -> &Path {
+fn parent_directory(path: &Path) -> &Path {
     let parent = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty());

@@ -2,8 +2,12 @@
 //!
 //! The dialler resolves a name once, checks each address with [`filter`] and connects to the
 //! checked address. A DNS rebinding attack therefore cannot change the address between the check
-//! and the connection. Every redirect is checked again. A proxy ([`egress`]) resolves names itself,
-//! so for a connection through a proxy only the text of the name can be checked.
+//! and the connection. Every redirect is checked again. An outbound HTTP proxy (see [`egress`])
+//! resolves names itself, so for a connection through a proxy only the text of the name can be
+//! checked.
+//!
+//! `proxies` selects such a proxy, and `tunnel` sends it the `CONNECT`. `link` has the type of an
+//! open connection, and `trust` verifies a server's certificate for `tls`.
 //!
 //! Connections to other members do not use this module. Their addresses come from authenticated
 //! gossip, never from a request.
@@ -60,8 +64,8 @@ pub enum DialError {
         #[source]
         source: Arc<io::Error>,
     },
-    /// The name may be a Kubernetes Service, but neither the cluster nor the node resolves it. May
-    /// be retried.
+    /// The name may be a Kubernetes Service, but neither the cluster's DNS nor the node's resolves
+    /// it. May be retried.
     #[error("{host} does not resolve")]
     ServiceUnresolved {
         /// The name.
@@ -76,12 +80,12 @@ pub enum DialError {
         /// The name.
         host: String,
     },
-    /// The filter rejected all of its addresses. Never retried.
+    /// The filter rejected the name, or all of its addresses. Never retried.
     #[error("{host} is {reason}, which the agent refuses to connect to")]
     AddressForbidden {
         /// The requested name.
         host: String,
-        /// The reason its last address was rejected.
+        /// Why the name, or its last address, was rejected.
         reason: RefusedAddress,
     },
     /// No address accepted the connection. May be retried.
@@ -121,7 +125,7 @@ pub enum DialError {
         host: String,
         /// The port.
         port: u16,
-        /// The host's TLS alert in words, as the predicate of the message.
+        /// The host's TLS alert in words, such as "says that the client certificate has expired".
         reason: &'static str,
     },
     /// The host answered the TLS handshake with another protocol, usually HTTP. The operator must
@@ -136,7 +140,7 @@ pub enum DialError {
         /// The port.
         port: u16,
     },
-    /// The proxy from the environment did not connect to the host.
+    /// The outbound proxy that the agent's environment variables name did not connect to the host.
     #[error(
         "cannot reach {host} through the proxy {proxy}, which is set in the agent's environment"
     )]
@@ -221,8 +225,8 @@ pub(crate) fn authority(host: &str, port: u16) -> String {
     }
 }
 
-/// Returns the canonical form of a host: lower case, without brackets or a final dot, and with
-/// addresses in the standard library's format.
+/// Returns the canonical spelling of a host: lower case, and without brackets or a final dot. An IP
+/// address is written as the standard library prints it.
 pub fn canonical_host(host: &str) -> String {
     let host = host
         .strip_prefix('[')
@@ -234,8 +238,8 @@ pub fn canonical_host(host: &str) -> String {
         .unwrap_or(host)
 }
 
-/// Returns whether a URL uses HTTPS, its canonical host and its port. A missing host is returned as
-/// empty.
+/// Returns three things about a URL: whether it uses HTTPS, its canonical host, and its port. A
+/// missing host is returned as empty.
 fn split_url(url: &Uri) -> (bool, String, u16) {
     let https = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if https { 443 } else { 80 });
@@ -245,28 +249,28 @@ fn split_url(url: &Uri) -> (bool, String, u16) {
 /// Opens connections to allowed addresses.
 #[derive(Debug)]
 pub struct Dialer {
-    listeners: Vec<SocketAddr>,
-    local_hosts: Vec<HostPattern>,
+    own_listen_addresses: Vec<SocketAddr>,
+    configured_hosts: Vec<HostPattern>,
     resolver: Resolver,
 }
 
 impl Dialer {
-    /// Creates a dialler. `listeners` are the addresses on which this agent listens. `local_hosts`
-    /// are the configured hosts, which may have loopback or link-local addresses. The addresses of
-    /// a cloud's metadata service are refused even for them.
+    /// Creates a dialler. It refuses to connect to `own_listen_addresses`, on which this agent
+    /// listens. The `configured_hosts` are allowed to have loopback or link-local addresses. The
+    /// addresses of a cloud's metadata service are refused even for them.
     pub fn new(
-        listeners: &[SocketAddr],
-        local_hosts: impl IntoIterator<Item = HostPattern>,
+        own_listen_addresses: &[SocketAddr],
+        configured_hosts: impl IntoIterator<Item = HostPattern>,
     ) -> Self {
         Self {
-            listeners: listeners.into(),
-            local_hosts: local_hosts.into_iter().collect(),
+            own_listen_addresses: own_listen_addresses.into(),
+            configured_hosts: configured_hosts.into_iter().collect(),
             resolver: Resolver::default(),
         }
     }
 
-    /// Resolves Kubernetes Services with the DNS that a pod's resolv.conf names. Blocks briefly to
-    /// read it.
+    /// Has the dialler resolve Kubernetes Services with the DNS servers that a pod's resolv.conf
+    /// names. Blocks briefly to read that file.
     #[must_use]
     pub fn with_cluster_dns(mut self, resolv_conf: Option<&Path>) -> Self {
         self.resolver = resolv_conf.map(Resolver::with_cluster).unwrap_or_default();
@@ -295,7 +299,7 @@ impl Dialer {
         // Whoever owns a Kubernetes Service can point it at any address, including the node's
         // loopback.
         let may_be_local = may_be_local && !resolved.is_from_cluster_dns;
-        let addresses = self.allowed(host, may_be_local, resolved.addresses)?;
+        let addresses = self.allowed_addresses(host, may_be_local, resolved.addresses)?;
         let connected = race(addresses, connect).await;
         connected.map_err(|source| DialError::Connect {
             host: host.to_owned(),
@@ -303,12 +307,13 @@ impl Dialer {
         })
     }
 
-    /// Checks a canonical host that a proxy will resolve, as far as its text allows.
+    /// Checks a canonical host that a proxy will resolve. An IP address gets the full check, but a
+    /// name is judged by its text alone.
     fn check_host_without_resolving(&self, host: &str, port: u16) -> Result<(), DialError> {
         match host.parse() {
             Ok(address) => {
                 let may_be_local = self.is_configured(host, port);
-                self.allowed(host, may_be_local, vec![SocketAddr::new(address, port)])
+                self.allowed_addresses(host, may_be_local, vec![SocketAddr::new(address, port)])
                     .map(|_| ())
             }
             Err(_) => filter::check_name(host).map_err(|reason| DialError::AddressForbidden {
@@ -318,31 +323,31 @@ impl Dialer {
         }
     }
 
-    /// Returns whether the host is in the configuration, and so may have a loopback or link-local
-    /// address.
+    /// Returns whether the host is in the configuration, and so is allowed to have a loopback or
+    /// link-local address.
     fn is_configured(&self, host: &str, port: u16) -> bool {
-        self.local_hosts
+        self.configured_hosts
             .iter()
             .any(|pattern| pattern.matches(host, port))
     }
 
     /// Returns the allowed `addresses` in the order to try them. `may_be_local` allows loopback and
     /// link-local addresses.
-    fn allowed(
+    fn allowed_addresses(
         &self,
         host: &str,
         may_be_local: bool,
         addresses: Vec<SocketAddr>,
     ) -> Result<Vec<SocketAddr>, DialError> {
-        let mut refused = None;
+        let mut last_refusal = None;
         let mut allowed = Vec::with_capacity(addresses.len());
         for address in addresses {
-            match filter::check_address(address, may_be_local, &self.listeners) {
+            match filter::check_address(address, may_be_local, &self.own_listen_addresses) {
                 Ok(()) => allowed.push(address),
-                Err(reason) => refused = Some(reason),
+                Err(reason) => last_refusal = Some(reason),
             }
         }
-        match refused {
+        match last_refusal {
             _ if !allowed.is_empty() => Ok(interleave_families(allowed)),
             Some(reason) => Err(DialError::AddressForbidden {
                 host: host.to_owned(),
@@ -360,17 +365,17 @@ async fn with_attempt_timeout<T>(step: impl Future<Output = io::Result<T>>) -> i
     timeout(ATTEMPT_TIMEOUT, step).await?
 }
 
-/// Returns the first [`ADDRESSES_MAX`] addresses in the resolver's order, alternating between the
-/// families (RFC 8305, section 4).
+/// Returns up to [`ADDRESSES_MAX`] addresses, alternating between IPv4 and IPv6 (RFC 8305, section
+/// 4). Each family stays in the resolver's order.
 fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let (first, second): (Vec<_>, Vec<_>) = addresses
+    let (first_family, other_family): (Vec<_>, Vec<_>) = addresses
         .into_iter()
         .partition(|address| address.is_ipv4() == first_is_v4);
-    let mut first = first.into_iter();
-    let mut second = second.into_iter();
+    let mut first_family = first_family.into_iter();
+    let mut other_family = other_family.into_iter();
     let pairs = std::iter::from_fn(|| {
-        Some([first.next(), second.next()]).filter(|pair| *pair != [None, None])
+        Some([first_family.next(), other_family.next()]).filter(|pair| *pair != [None, None])
     });
     pairs.flatten().flatten().take(ADDRESSES_MAX).collect()
 }
@@ -385,17 +390,17 @@ where
 {
     let mut attempts = JoinSet::new();
     let mut last_error = io::Error::from(io::ErrorKind::TimedOut);
-    let mut waiting = addresses.into_iter().peekable();
+    let mut untried = addresses.into_iter().peekable();
     loop {
-        if let Some(address) = waiting.next() {
+        if let Some(address) = untried.next() {
             attempts.spawn(with_attempt_timeout(connect(address)));
         }
-        let next_in = if waiting.peek().is_some() {
+        let next_attempt_delay = if untried.peek().is_some() {
             ATTEMPT_DELAY
         } else {
             Duration::MAX
         };
-        match timeout(next_in, attempts.join_next()).await {
+        match timeout(next_attempt_delay, attempts.join_next()).await {
             Ok(Some(Ok(Ok(connection)))) => return Ok(connection),
             Ok(Some(Ok(Err(error)))) => last_error = error,
             Ok(Some(Err(panic))) => last_error = io::Error::other(panic),
@@ -418,10 +423,10 @@ mod tests {
     use super::*;
     use tokio::net::TcpListener;
 
-    fn dialer(listeners: &[SocketAddr], local_hosts: &[&str]) -> Dialer {
+    fn dialer(own_listen_addresses: &[SocketAddr], configured_hosts: &[&str]) -> Dialer {
         Dialer::new(
-            listeners,
-            local_hosts.iter().map(|host| host.parse().unwrap()),
+            own_listen_addresses,
+            configured_hosts.iter().map(|host| host.parse().unwrap()),
         )
     }
 
@@ -465,8 +470,8 @@ mod tests {
         );
     }
 
-    // Security rule S2: any name is judged by its addresses, and may have both allowed and refused
-    // ones.
+    // Security rule S2: a name is judged by its addresses, of which some may be allowed and others
+    // refused.
     #[test]
     fn each_resolved_address_is_checked() {
         let dialer = dialer(&[], &["named.example.org"]);
@@ -475,8 +480,9 @@ mod tests {
                 .iter()
                 .map(|ip| SocketAddr::new(ip.parse().unwrap(), 80))
                 .collect();
-            dialer.allowed(host, dialer.is_configured(host, 80), addresses)
+            dialer.allowed_addresses(host, dialer.is_configured(host, 80), addresses)
         };
+        // These addresses are refused even for a configured host.
         for address in [
             "169.254.169.254",
             "169.254.170.2",
@@ -496,9 +502,9 @@ mod tests {
                     allowed(host, &[address]).unwrap_err().is_refused_by_agent(),
                     "{host} at {address}"
                 );
-                let kept = allowed(host, &[address, "192.0.2.1", address]).unwrap();
+                let remaining = allowed(host, &[address, "192.0.2.1", address]).unwrap();
                 assert_eq!(
-                    kept,
+                    remaining,
                     ["192.0.2.1:80".parse().unwrap()],
                     "{host} at {address} too"
                 );
@@ -585,9 +591,9 @@ mod tests {
     #[tokio::test]
     async fn own_listeners_are_refused_even_if_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let own = listener.local_addr().unwrap();
-        let error = dialer(&[own], &["127.0.0.1"])
-            .dial("127.0.0.1", own.port())
+        let own_address = listener.local_addr().unwrap();
+        let error = dialer(&[own_address], &["127.0.0.1"])
+            .dial("127.0.0.1", own_address.port())
             .await
             .unwrap_err();
         assert!(
@@ -603,7 +609,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_port_is_down_and_no_refusal_by_the_agent() {
+    async fn a_closed_port_counts_as_down_and_not_as_refused_by_the_agent() {
         // A bound socket that is not listening refuses connections and reserves the port.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -1,10 +1,11 @@
-//! Fetches layers before their client requests them, and connects to their homes. The *planner* in
-//! [`darter_swarm::prefetch`] decides which layers are fetched, and when.
+//! Fetches layers before their client requests them, and connects to the layers' homes in advance.
+//! The *planner* in [`darter_swarm::prefetch`] decides which layers are fetched, and when.
 //!
-//! One loop owns the pulls that it starts. Each of them is an ordinary pull without a reader, and
-//! uses few resources ([`darter_swarm::task::Downloader::set_is_prefetch`]) until its client
-//! arrives. A blob that completes before that stays in the cache until the client arrives or is no
-//! longer expected. Requested blobs take priority when space is short.
+//! One loop, `run`, starts and stops all prefetches. Each is an ordinary pull without a reader, and
+//! requests little from peers ([`darter_swarm::task::Downloader::set_is_prefetch`]) until its
+//! client requests the layer. A layer that completes earlier is protected from eviction until the
+//! client requests it or is no longer expected to. Requested blobs take priority when the cache is
+//! short of space.
 
 pub(super) mod state;
 
@@ -32,21 +33,21 @@ use super::pulls::Pulls;
 use super::request::{BlobRequest, ClientIdentity};
 use super::running::{self, Demand, PULLS_MAX, PullHandle};
 
-/// Prefetching starts only below this number of pulls. The other half of `PULLS_MAX` is reserved
-/// for client requests.
+/// A prefetch, or the repair of a corrupt piece, starts only while fewer pulls than this are
+/// running. The other half of `PULLS_MAX` is reserved for client requests.
 pub(super) const PULLS_MAX_FOR_BACKGROUND: usize = PULLS_MAX / 2;
 
 /// The outcome of a prefetch, with the number of bytes fetched.
 enum PrefetchOutcome {
-    /// The blob is complete.
-    Whole(Arc<Blob>, u64),
+    Complete(Arc<Blob>, u64),
     /// The pull failed or did not start, or the cache's disk fell behind.
     Failed(u64),
     /// The prefetch was cancelled.
     Stopped(u64),
 }
 
-/// A client's request for a blob, until its response ends.
+/// Tells the planner about a client's request for a layer. Dropping it records the end of the
+/// request.
 pub(super) struct LayerRequestGuard {
     pulls: Arc<Pulls>,
     layer_request: LayerRequest,
@@ -74,9 +75,9 @@ impl Drop for LayerRequestGuard {
 }
 
 impl Pulls {
-    /// Records that a client received a manifest with these layers. Connects to their homes, so
-    /// that no handshake delays the first byte. Nothing is fetched until the client requests a
-    /// layer.
+    /// Records that a client received a manifest with these `layers`, each a task with its length
+    /// in bytes. Connects to their homes, so that no handshake delays the first byte. Nothing is
+    /// fetched until the client requests a layer.
     pub fn expect_layers(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
@@ -97,13 +98,14 @@ impl Pulls {
 }
 
 /// Records a request for a blob, which may be a layer of a manifest that the client has received.
-/// Returns `None` if it is not, or if the client is unknown. A request for a range counts only if
-/// the client has requested the whole layer before.
+/// Returns `None` if it is no such layer, or if the request does not identify its client. A request
+/// for a range counts only if the client has requested the whole layer before.
 pub(super) fn record_request(
     pulls: &Arc<Pulls>,
     request: &BlobRequest,
 ) -> Option<LayerRequestGuard> {
     let client = request.client.as_ref()?;
+    // The requests for the image's prefetched layers are derived from this one.
     let template = request.upstream_request.clone();
     let layer_request = lock(&pulls.prefetch.planner).record_request(
         client,
@@ -127,8 +129,8 @@ async fn run(pulls: Arc<Pulls>) {
     let mut stop_tokens: BTreeMap<PrefetchId, CancellationToken> = BTreeMap::new();
     loop {
         let (actions, deadline) = poll_actions(&pulls);
-        for next in actions {
-            match next {
+        for action in actions {
+            match action {
                 PrefetchAction::Start {
                     id,
                     task,
@@ -155,16 +157,22 @@ async fn run(pulls: Arc<Pulls>) {
             () = pulls.running.stopping().cancelled() => break,
             () = prefetch.changed.notified() => {}
             () = clock::wait_until(deadline) => {}
-            Some(Ok((id, end))) = jobs.join_next() => {
+            Some(Ok((id, outcome))) = jobs.join_next() => {
                 stop_tokens.remove(&id);
                 let mut planner = lock(&prefetch.planner);
-                match end {
-                    PrefetchOutcome::Whole(blob, bytes) => {
+                match outcome {
+                    PrefetchOutcome::Complete(blob, bytes) => {
                         lock(&prefetch.unread_blobs).insert(id, blob);
-                        planner.record_prefetch_end(id, true, bytes, clock::now());
+                        let is_complete = true;
+                        planner.record_prefetch_end(id, is_complete, bytes, clock::now());
                     }
-                    PrefetchOutcome::Failed(bytes) => planner.record_prefetch_end(id, false, bytes, clock::now()),
-                    PrefetchOutcome::Stopped(bytes) => planner.record_prefetch_stopped(id, bytes, clock::now()),
+                    PrefetchOutcome::Failed(bytes) => {
+                        let is_complete = false;
+                        planner.record_prefetch_end(id, is_complete, bytes, clock::now());
+                    }
+                    PrefetchOutcome::Stopped(bytes) => {
+                        planner.record_prefetch_stopped(id, bytes, clock::now());
+                    }
                 }
             }
         }
@@ -178,7 +186,7 @@ fn poll_actions(pulls: &Pulls) -> (Vec<PrefetchAction<UpstreamRequest>>, Option<
     let now = clock::now();
     let mut planner = lock(&pulls.prefetch.planner);
     // Gossip says how many quarters of a layer each holder has. A holder with only some of them
-    // shows that the cluster is downloading it now.
+    // shows that the cluster is downloading the layer now.
     let is_spreading = |task: &TaskId| {
         let mut holders = pulls.announced_holders(task).into_iter();
         holders.any(|(_, quarters)| quarters < QUARTERS_ALL)
@@ -230,7 +238,7 @@ async fn fetch(
     stop: &CancellationToken,
 ) -> PrefetchOutcome {
     if let Some(blob) = pulls.find_complete(&task) {
-        return PrefetchOutcome::Whole(blob, 0);
+        return PrefetchOutcome::Complete(blob, 0);
     }
     let Some(url) = sibling_url(&template.url, &task) else {
         return PrefetchOutcome::Failed(0);
@@ -251,7 +259,7 @@ async fn fetch(
         Err(error) => {
             // Another client's pull may have completed in the meantime.
             if let Some(blob) = pulls.find_complete(&task) {
-                return PrefetchOutcome::Whole(blob, 0);
+                return PrefetchOutcome::Complete(blob, 0);
             }
             tracing::debug!(%task, %error, "a layer cannot be fetched ahead");
             return PrefetchOutcome::Failed(0);
@@ -260,41 +268,42 @@ async fn fetch(
     pulls.context.metrics.prefetched_layers.inc();
     tracing::debug!(%task, length, "a layer is fetched ahead");
     let blob = guard.handle.blob.clone();
-    let before = blob.stored_pieces();
-    // If the disk falls behind, the prefetch ends and leaves the store's write buffer, the memory
-    // in which pieces wait for the disk, to the layers that clients are reading.
+    let pieces_before = blob.stored_pieces();
+    // If the disk falls behind, the prefetch ends. Pieces wait for the disk in the store's write
+    // buffer, and the layers that clients are reading need that memory.
     let disk_falls_behind = pulls.context.store.wait_until_disk_is_behind();
-    let stopped = tokio::select! {
+    let is_stopped = tokio::select! {
         () = disk_falls_behind => false,
         _ = guard.handle.wait_for_end() => false,
         () = stop.cancelled() => true,
     };
     // The planner counts the returned bytes as wasted if the expected client never comes. They are
-    // not wasted if another client is reading them.
+    // not wasted if any client is reading them, so 0 is returned then.
     let has_readers = !guard.handle.read_positions().is_empty();
     let bytes = if has_readers {
         0
     } else {
-        fetched_bytes(blob.geometry(), &before, &blob.stored_pieces())
+        fetched_bytes(blob.geometry(), &pieces_before, &blob.stored_pieces())
     };
-    if stopped {
+    if is_stopped {
         PrefetchOutcome::Stopped(bytes)
     } else if blob.status() == BlobStatus::Complete {
-        PrefetchOutcome::Whole(blob, bytes)
+        PrefetchOutcome::Complete(blob, bytes)
     } else {
         PrefetchOutcome::Failed(bytes)
     }
 }
 
-/// Returns the size of the pieces that are in `now` but not in `before`.
-fn fetched_bytes(geometry: &Geometry, before: &Bitmap, now: &Bitmap) -> u64 {
-    now.iter()
-        .filter(|piece| !before.contains(*piece))
+/// Returns the total size of the pieces that are in `pieces_now` but not in `pieces_before`.
+fn fetched_bytes(geometry: &Geometry, pieces_before: &Bitmap, pieces_now: &Bitmap) -> u64 {
+    pieces_now.iter()
+        .filter(|piece| !pieces_before.contains(*piece))
         .map(|piece| u64::from(geometry.piece_length(piece)))
         .sum()
 }
 
-/// Returns the URL of another blob in the same repository, if `url` has the standard form.
+/// Returns the URL of the blob `task` in the repository of `url`. Returns `None` if `task` has no
+/// digest, or `url` has no path of the registry API.
 fn sibling_url(url: &Uri, task: &TaskId) -> Option<Uri> {
     registry::sibling_url(url, Resource::Blob(task.content()?))
 }

@@ -1,4 +1,5 @@
-//! [`Pulls`], which holds the state of this node's downloads, and the services that they share.
+//! [`Pulls`], which has the state of this node's downloads, and `PullContext`, which has the
+//! services that they share.
 //!
 //! The state has three main components: [`RunningPulls`], [`Reads`] and [`Integrity`].
 
@@ -42,11 +43,12 @@ pub struct PullContext {
     pub upstream: Arc<Upstream>,
     /// The queue to the node's loop.
     pub queue: PullQueue,
-    /// The client for homes.
+    /// Makes this node's calls to homes.
     pub tracker: Arc<GossipTracker>,
-    /// The connections to peers. An agent without the cluster's secret has none.
+    /// The connections to peers. It is `None` without the cluster's secret.
     pub transport: Option<Transport>,
-    /// The members and their announcements. An agent without the cluster's secret has none.
+    /// Knows the members, and the tasks that they have announced. It is `None` without the
+    /// cluster's secret.
     pub gossip: Option<Arc<Gossip>>,
     /// The cluster's keys.
     pub keys: Arc<ClusterKeys>,
@@ -54,7 +56,7 @@ pub struct PullContext {
     pub node_key: Arc<NodeKey>,
     /// This node's download and upload rate limits.
     pub limits: Arc<RateLimits>,
-    /// Chooses the piece size of blobs that have no layout yet.
+    /// Chooses the piece size of blobs that have no geometry yet.
     pub piece_size: PieceSizeRule,
     /// The size thresholds, such as the length above which a file is shared in parts.
     pub sizes: Sizes,
@@ -71,22 +73,24 @@ pub struct Pulls {
     pub running: RunningPulls,
     /// What clients have read recently, from which later reads are planned.
     pub(super) reads: Reads,
-    /// What is known about wrong bytes.
+    /// What this node knows of tasks whose bytes have turned out to be wrong.
     pub(super) integrity: Integrity,
     pub(super) prefetch: Prefetcher,
+    /// The finished pulls.
     pub(super) history: PullHistory,
-    /// The agent that finishes the reads after a hot restart.
+    /// The way to this agent's successor, which supplies the rest of the running reads after a hot
+    /// restart.
     pub successor: Successor,
     /// The number of bytes that each peer has sent to this node.
     pub peer_traffic: PeerTraffic,
-    // Uploads share these two with pulls.
+    // Uploads use `vouchers` and `notes` too. `read_or_write_note` explains notes.
     pub(crate) vouchers: Arc<Vouchers>,
     pub(crate) notes: Notes,
 }
 
 impl Pulls {
-    /// Creates the state of a node that has no pull yet. Reads the records that an earlier agent
-    /// has saved in the cache's directory.
+    /// Creates the state of a node that has no pull yet. Loads what an earlier agent has saved of
+    /// `integrity` and `reads` in the cache's directory.
     #[must_use]
     pub fn new(context: PullContext) -> Arc<Self> {
         Arc::new(Self {
@@ -118,8 +122,8 @@ impl Pulls {
         (blob.status() == BlobStatus::Complete).then_some(blob)
     }
 
-    /// Returns the blob's piece layout: the stored one, else the one from gossip. Returns a new one
-    /// if there is neither, or if that layout has another `length`.
+    /// Returns the blob's geometry: the stored one, else the one from gossip. Returns a new one if
+    /// there is neither, or if the known geometry has another `length`.
     pub(super) fn known_or_new_geometry(
         &self,
         task: &TaskId,
@@ -150,25 +154,26 @@ impl Pulls {
         let blob = self
             .open_blob_and_claim_space(task, geometry, geometry.length())
             .await?;
-        // `None` stands for all pieces.
-        blob.mark_wanted(None);
+        let all_pieces = None;
+        blob.mark_wanted(all_pieces);
         Ok(blob)
     }
 
-    /// Opens a blob for writing, and claims cache space for `bytes` more of it.
+    /// Opens a blob for writing, and claims cache space for `wanted_bytes` more of it.
     pub(super) async fn open_blob_and_claim_space(
         &self,
         task: TaskId,
         geometry: Geometry,
-        bytes: u64,
+        wanted_bytes: u64,
     ) -> Result<Arc<Blob>, PullError> {
         let claim = || {
             self.context
                 .store
-                .open_sparse_with_timeout(task, geometry, bytes)
+                .open_sparse_with_timeout(task, geometry, wanted_bytes)
         };
         let claimed = match claim().await {
-            // A blob that a client has requested takes priority over prefetched ones.
+            // A blob that a client has requested takes priority over prefetched blobs that no
+            // client has read. `release_unread` lets the store evict those.
             Err(StoreError::Full { .. }) if self.prefetch.release_unread() => claim().await,
             claimed => claimed,
         };
@@ -178,12 +183,12 @@ impl Pulls {
         })
     }
 
-    /// Waits, for a limited time, until the cache has no transient copy of a task. A transient
-    /// copy frees each piece once it has been read, so it cannot serve a second reader.
+    /// Waits, for at most `times::LONGEST_WAIT`, until the cache has no transient copy of a task. A
+    /// transient copy frees each piece once it has been read, so it cannot serve a second reader.
     pub(super) async fn wait_while_transient(&self, task: &TaskId) {
-        let ended = self.context.store.wait_while_transient(task);
-        let ended = tokio::time::timeout(times::LONGEST_WAIT, ended);
-        self.running.stopping().run_until_cancelled(ended).await;
+        let copy_gone = self.context.store.wait_while_transient(task);
+        let copy_gone = tokio::time::timeout(times::LONGEST_WAIT, copy_gone);
+        self.running.stopping().run_until_cancelled(copy_gone).await;
     }
 
     /// Returns the peers that have announced a task in gossip, each with the number of quarters of
@@ -203,21 +208,22 @@ impl Pulls {
         tracker.search.find(task, node_key.id())
     }
 
-    /// Returns whether the cache has a piece of a task, or a peer has announced that it holds or is
+    /// Returns whether the cache has a piece of a task, or a peer has announced that it has or is
     /// pulling the task. Sends no request.
     pub(super) fn is_cached_or_announced(&self, task: &TaskId) -> bool {
         let stored = self.context.store.peek(task);
-        stored.is_some_and(|(_, held)| !held.is_empty()) || !self.announced_holders(task).is_empty()
+        stored.is_some_and(|(_, pieces)| !pieces.is_empty()) || !self.announced_holders(task).is_empty()
     }
 
-    /// Chooses between two IDs of one file: `task`, and `earlier`, which earlier releases give the
-    /// file. Returns `earlier` if a member is known to hold that task, unless this node has all of
-    /// `task`. The client must have a grant for both.
+    /// Chooses between two IDs of one file: `current`, which this release of darter gives it, and
+    /// `earlier`, which earlier releases give it. Returns `earlier` if a member is known to have
+    /// pieces under that ID, unless this node has all of `current`. The client must have a grant
+    /// for both.
     #[must_use]
-    pub fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId {
-        let is_earlier =
-            self.is_cached_or_announced(&earlier) && self.find_complete(&task).is_none();
-        if is_earlier { earlier } else { task }
+    pub fn choose_task_id(&self, current: TaskId, earlier: TaskId) -> TaskId {
+        let prefers_earlier =
+            self.is_cached_or_announced(&earlier) && self.find_complete(&current).is_none();
+        if prefers_earlier { earlier } else { current }
     }
 
     /// Returns the note, a short text, that the home of `name` stores for the cluster. `name` is
@@ -226,10 +232,10 @@ impl Pulls {
     /// not reply within `times::SILENCE`.
     pub async fn read_or_write_note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         let context = &self.context;
-        let home = context.tracker.home(&name).zip(context.gossip.as_ref());
-        let home =
-            home.and_then(|(id, gossip)| gossip.current_roster().other_members.get(&id).copied());
-        let Some((transport, home)) = context.transport.as_ref().zip(home) else {
+        let home_and_gossip = context.tracker.home(&name).zip(context.gossip.as_ref());
+        let remote_home = home_and_gossip
+            .and_then(|(id, gossip)| gossip.current_roster().other_members.get(&id).copied());
+        let Some((transport, home)) = context.transport.as_ref().zip(remote_home) else {
             // This node is the home, or has no peers.
             return self.notes.read_or_write(name, text);
         };

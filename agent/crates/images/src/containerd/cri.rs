@@ -8,11 +8,11 @@ use prost::Message;
 
 use super::grpc::Channel;
 
-/// The containerd namespace, which a `Channel` sends as a header with every call. CRI defines no
-/// such header, so this is a placeholder.
-const NAMESPACE: &str = "default";
+/// A `Channel` names a containerd namespace in a header of every call. CRI defines no such header,
+/// so any name will do.
+const PLACEHOLDER_NAMESPACE: &str = "default";
 
-/// The part of `runtime.v1.PullImageRequest` that is needed here.
+/// The one field of `runtime.v1.PullImageRequest` that is needed here.
 #[derive(Message)]
 struct PullImageRequest {
     #[prost(message, optional, tag = "1")]
@@ -25,13 +25,13 @@ struct ImageSpec {
     image: String,
 }
 
-/// Checks that the runtime at `socket` accepts pulls.
+/// Checks that the runtime at `socket` has a working image service, by a call that changes nothing.
 ///
 /// # Errors
 /// Fails with [`io::ErrorKind::Unsupported`] if the runtime has no image service, and with another
 /// kind if it is not running or still starting.
 pub async fn check_image_service(socket: &Path) -> io::Result<()> {
-    let channel = Channel::connect(socket, NAMESPACE).await?;
+    let channel = Channel::connect(socket, PLACEHOLDER_NAMESPACE).await?;
     channel
         .call("runtime.v1.ImageService/ImageFsInfo", ())
         .await
@@ -42,7 +42,7 @@ pub async fn check_image_service(socket: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the runtime is not running, or if the pull fails.
 pub async fn pull(socket: &Path, image: String) -> io::Result<()> {
-    let channel = Channel::connect(socket, NAMESPACE).await?;
+    let channel = Channel::connect(socket, PLACEHOLDER_NAMESPACE).await?;
     let request = PullImageRequest {
         image: Some(ImageSpec { image }),
     };

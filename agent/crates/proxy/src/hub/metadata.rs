@@ -1,4 +1,4 @@
-//! A file as the hub's headers describe it.
+//! Parses the response headers with which the model hub describes a file.
 
 use darter_tracker::Digest;
 use darter_upstream::FileVersion;
@@ -9,10 +9,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use super::file_url::url_at_named_commit;
 
-/// The file's SHA-256 and length, sent when the hub redirects to the server that stores the file's
-/// bytes.
-const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
-const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
+/// These two headers have the file's SHA-256 and its length. The hub sends them when it redirects
+/// to the server that stores the file's bytes.
+const LINKED_ETAG_HEADER: HeaderName = HeaderName::from_static("x-linked-etag");
+const LINKED_SIZE_HEADER: HeaderName = HeaderName::from_static("x-linked-size");
 
 /// The hub's reason for a refusal. huggingface_hub chooses its exception by it.
 pub(super) const ERROR_CODE_HEADER: HeaderName = HeaderName::from_static("x-error-code");
@@ -20,23 +20,24 @@ pub(super) const ERROR_CODE_HEADER: HeaderName = HeaderName::from_static("x-erro
 /// The hub's code for a file or folder that a commit does not have.
 pub(super) const ENTRY_NOT_FOUND_CODE: &str = "EntryNotFound";
 
-/// Headers that point clients to Xet, the hub's chunk-based protocol, which bypasses the agent.
-const XET_HINTS: [HeaderName; 3] = [
+/// Headers that point clients to Xet, the hub's own download protocol. Downloads over Xet do not go
+/// through the agent's cache.
+const XET_HEADERS: [HeaderName; 3] = [
     LINK,
     HeaderName::from_static("x-xet-hash"),
     HeaderName::from_static("x-xet-refresh-route"),
 ];
 
 /// huggingface_hub 2.8.0 refuses to download larger files without Xet (`MAX_HTTP_DOWNLOAD_SIZE`),
-/// so those keep their Xet hints.
+/// so the responses for those files retain the `XET_HEADERS`.
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/constants.py>
 pub(super) const WITHOUT_XET_BYTES_MAX: u64 = 50_000_000_000;
 
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
 pub(super) struct HubFile {
-    /// The file's URL after redirects within the hub. If the hub has named a commit, that replaces
-    /// the URL's branch or tag.
+    /// The file's URL after redirects within the hub. If the hub has named a commit, that commit
+    /// replaces the URL's branch or tag.
     pub(super) url: Uri,
     pub(super) length: u64,
     /// The file's SHA-256, if it is known.
@@ -45,26 +46,27 @@ pub(super) struct HubFile {
     pub(super) is_at_commit: bool,
     /// Whether the hub redirects to another server, its storage, for the file's bytes.
     pub(super) redirects_to_storage: bool,
-    /// Whether the client may read the file without a further check. A description alone gives no
-    /// access to a cached file.
+    /// Whether the client may read the file without a further check. The hub may describe a file to
+    /// a client that it would not let download it, so a `HubFile` alone gives no access to the
+    /// cached bytes.
     pub(super) is_granted: bool,
     /// The response headers for the client.
     pub(super) headers: HeaderMap,
 }
 
 impl HubFile {
-    /// Returns the entity tag as a SHA-256, if it has that form. The result need not be the file's
-    /// SHA-256: only a tag from `X-Linked-Etag` is known to be that.
+    /// Returns the entity tag as a SHA-256, if it consists of 64 hex digits. The result need not be
+    /// the file's SHA-256: only an entity tag from `X-Linked-Etag` is known to be that.
     pub(super) fn etag_as_digest(&self) -> Option<Digest> {
-        let tag = self.headers.get(ETAG)?.to_str().ok()?;
-        format!("sha256:{}", tag.trim_matches('"')).parse().ok()
+        let etag = self.headers.get(ETAG)?.to_str().ok()?;
+        format!("sha256:{}", etag.trim_matches('"')).parse().ok()
     }
 
     /// Returns the file's version, for use when the hub reports no SHA-256.
     pub(super) fn version(&self) -> Option<FileVersion> {
         // At a commit, the file cannot change, so any entity tag identifies it.
         match self.headers.get(ETAG) {
-            Some(tag) if self.is_at_commit => Some(FileVersion::ImmutableUrl(tag.clone())),
+            Some(etag) if self.is_at_commit => Some(FileVersion::ImmutableUrl(etag.clone())),
             _ => FileVersion::from_response(&self.headers),
         }
     }
@@ -72,36 +74,36 @@ impl HubFile {
 
 /// Returns the file that a response describes, if it has a length and an entity tag. The caller
 /// decides `redirects_to_storage` and `is_granted`, which are `false` in the result.
-pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
-    let linked = response.get(LINKED_TAG);
-    let (tag, size) = match linked {
-        Some(tag) => (tag, response.get(LINKED_SIZE)?),
+pub(super) fn parse_file(url: &Uri, response_headers: &HeaderMap) -> Option<HubFile> {
+    let linked_etag = response_headers.get(LINKED_ETAG_HEADER);
+    let (etag, size) = match linked_etag {
+        Some(etag) => (etag, response_headers.get(LINKED_SIZE_HEADER)?),
         // The `ETag` and `Content-Length` of a redirect describe the redirect, and not the file.
-        None if response.contains_key(LOCATION) => return None,
-        None => (response.get(ETAG)?, response.get(CONTENT_LENGTH)?),
+        None if response_headers.contains_key(LOCATION) => return None,
+        None => (response_headers.get(ETAG)?, response_headers.get(CONTENT_LENGTH)?),
     };
     let length = size.to_str().ok()?.parse().ok()?;
-    let bare_tag = tag
+    let bare_tag = etag
         .to_str()
         .ok()?
         .trim_start_matches("W/")
         .trim_matches('"');
-    let digest = if linked.is_some() && bare_tag.len() == 64 {
+    let digest = if linked_etag.is_some() && bare_tag.len() == 64 {
         format!("sha256:{bare_tag}").parse().ok()
     } else {
         None
     };
-    let mut headers = response.clone();
+    let mut headers = response_headers.clone();
     for name in [LOCATION, CONTENT_LENGTH, CONTENT_ENCODING, SET_COOKIE] {
         headers.remove(name);
     }
     if length <= WITHOUT_XET_BYTES_MAX {
-        for name in &XET_HINTS {
+        for name in &XET_HEADERS {
             headers.remove(name);
         }
     }
-    if linked.is_some() {
-        // The content type was that of the redirect.
+    if linked_etag.is_some() {
+        // The response's content type describes the redirect, and not the file.
         headers.insert(
             CONTENT_TYPE,
             HeaderValue::from_static("application/octet-stream"),
@@ -109,7 +111,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     }
     headers.insert(ETAG, HeaderValue::try_from(format!("\"{bare_tag}\"")).ok()?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let commit_url = url_at_named_commit(url, response);
+    let commit_url = url_at_named_commit(url, response_headers);
     Some(HubFile {
         is_at_commit: commit_url.is_some(),
         redirects_to_storage: false,
@@ -127,20 +129,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_metadata_is_parsed_and_hints_are_removed() {
+    fn file_metadata_is_parsed_and_xet_headers_are_removed() {
         let url: Uri = "https://hub.example/org/model/resolve/main/a"
             .parse()
             .unwrap();
         let sha256 = "ab".repeat(32);
         let commit = "cd".repeat(20);
-        let response = |length: &str| -> HeaderMap {
-            let tag = format!("\"{sha256}\"");
-            let hint = "another way".to_owned();
+        let response_headers = |length: &str| -> HeaderMap {
+            let etag = format!("\"{sha256}\"");
+            let xet_hash = "another way".to_owned();
             let headers = [
-                ("x-linked-etag", &tag),
+                ("x-linked-etag", &etag),
                 ("x-linked-size", &length.to_owned()),
                 ("x-repo-commit", &commit),
-                ("x-xet-hash", &hint),
+                ("x-xet-hash", &xet_hash),
                 ("location", &"https://storage.example/1".to_owned()),
             ];
             headers
@@ -148,7 +150,7 @@ mod tests {
                 .into_iter()
                 .collect()
         };
-        let file = parse_file(&url, &response("5")).unwrap();
+        let file = parse_file(&url, &response_headers("5")).unwrap();
         assert_eq!(
             (file.length, file.digest.unwrap().to_string()),
             (5, format!("sha256:{sha256}"))
@@ -156,10 +158,10 @@ mod tests {
         assert_eq!(file.url.path(), format!("/org/model/resolve/{commit}/a"));
         assert!(!file.headers.contains_key(LOCATION) && !file.headers.contains_key("x-xet-hash"));
         // Clients need Xet for files this large.
-        let giant = parse_file(&url, &response("50000000001")).unwrap();
+        let giant = parse_file(&url, &response_headers("50000000001")).unwrap();
         assert!(giant.headers.contains_key("x-xet-hash"));
         assert!(
-            parse_file(&url, &response("many")).is_none()
+            parse_file(&url, &response_headers("many")).is_none()
                 && parse_file(&url, &HeaderMap::new()).is_none()
         );
     }

@@ -1,13 +1,16 @@
-//! Finds the manifest for a request while the registry is up. The first of these that has it wins:
+//! Finds the manifest for a request while the registry is up. These steps are tried in order:
 //!
-//! 1. another node's grant for the same credentials (`manifest_ttl`);
-//! 2. for a digest, this node's grant or a check with the registry, and then the swarm;
-//! 3. for a tag, the cluster's recent resolution (`tag_ttl`), which continues like a digest;
-//! 4. the registry.
+//! 1. With the setting `manifest_ttl`, another node's grant for the same credentials lets the swarm
+//!    serve the manifest.
+//! 2. For a digest, this node's own grant does so. A *check*, which is a HEAD at the registry, can
+//!    get that grant.
+//! 3. With the setting `tag_ttl`, a tag is resolved to the digest that the cluster has recently
+//!    seen. The lookup then continues as for a digest.
+//! 4. The client's request goes to the registry.
 //!
-//! A client's GET needs a grant from a GET, unless the registry *meters* GETs, which means that it
-//! counts them against a quota (see `quota`). Without such a grant, the GET itself goes to the
-//! registry, and no check precedes it. The reason is that a registry may allow a HEAD and still
+//! A client's GET needs a grant that comes from the registry's response to a GET, unless the
+//! registry is metered (see `quota`). Without such a grant, the GET itself goes to the registry,
+//! and no check precedes it. The reason for this rule is that a registry may allow a HEAD and still
 //! refuse the GET, for example of a vulnerable image.
 
 use darter_common::single_flight::JoinOutcome;
@@ -25,11 +28,11 @@ use crate::forward::adapt_head_failure_to_method;
 use crate::outcome::Failure;
 
 /// A manifest, or `None` if the registry must be asked for it.
-type Found = Result<Option<ServedManifest>, Failure>;
+type LookupResult = Result<Option<ServedManifest>, Failure>;
 
-/// Returns the query to the cluster for a read of a manifest, or `None` if only the registry may
-/// answer it. For a request by digest, the digest takes the place of the tag, and the query only
-/// names shared grants.
+/// Returns the query that asks a tag's home about the requested manifest, or `None` if only the
+/// registry may answer the request. For a request by digest, the digest takes the place of the tag.
+/// Such a query only serves to derive the query for other nodes' grants.
 pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     let client_request = request.client_request;
     if !request.path.is_manifest()
@@ -51,50 +54,51 @@ pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     }
 }
 
-/// Answers a GET or HEAD of a manifest, without a body or a query.
+/// Answers a GET or HEAD of a manifest. The request has no body and no query string.
 pub(super) async fn serve_manifest(
     request: &RegistryRequest<'_>,
 ) -> Result<ServedManifest, Failure> {
     let is_metered = || request.state.quotas.is_metered(&request.repository);
-    let needs_get = request.client_request.is_get() && !is_metered();
-    match find_in_order(request, needs_get).await {
+    let needs_get_grant = request.client_request.is_get() && !is_metered();
+    match find_in_order(request, needs_get_grant).await {
         // The 429 has just revealed that the registry meters GETs. So the lookup is repeated, and a
         // grant from a HEAD now suffices.
-        Err(failure) if needs_get && failure.is_rate_limit() && is_metered() => {}
+        Err(failure) if needs_get_grant && failure.is_rate_limit() && is_metered() => {}
         result => return result,
     }
-    let needs_get = false;
-    Box::pin(find_in_order(request, needs_get)).await
+    let needs_get_grant = false;
+    Box::pin(find_in_order(request, needs_get_grant)).await
 }
 
-/// Finds the manifest by steps 1 to 4. With `needs_get`, only a grant from a GET counts.
+/// Finds the manifest by steps 1 to 4 of this module's list. With `needs_get_grant`, only a grant
+/// from a GET counts.
 async fn find_in_order(
     request: &RegistryRequest<'_>,
-    needs_get: bool,
+    needs_get_grant: bool,
 ) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
     let authorizer = &request.services.authorizer;
     let repository = &request.repository;
-    let client = &client_request.upstream_request;
+    let upstream_request = &client_request.upstream_request;
     let Some(query) = tag_query(request) else {
         return manifest::from_registry(request, &client_request.method, None).await;
     };
-    let digest = request.item_by_digest().map(|item| item.digest);
-    let granted_at = |digest| {
-        if needs_get {
+    let requested_digest = request.item_by_digest().map(|item| item.digest);
+    let own_grant_time = |digest| {
+        if needs_get_grant {
             return Some(
                 authorizer
-                    .grant_for_get(repository, client, digest)?
+                    .grant_for_get(repository, upstream_request, digest)?
                     .requested_at,
             );
         }
-        authorizer.manifest_granted_at(repository, client, digest)
+        authorizer.manifest_granted_at(repository, upstream_request, digest)
     };
-    // Whether this node has cached the registry's decision on this client and manifest. If so, it
+    // If this node has cached the registry's grant or refusal for this client and manifest, it
     // needs no other node's grant.
-    let is_decided = match digest.filter(|_| client_request.is_get()) {
-        Some(digest) if needs_get => granted_at(digest).is_some(),
-        Some(digest) => authorizer.has_cached_grant_or_refusal(repository, client, digest),
+    let has_own_decision = match requested_digest.filter(|_| client_request.is_get()) {
+        Some(digest) if needs_get_grant => own_grant_time(digest).is_some(),
+        Some(digest) => authorizer.has_cached_grant_or_refusal(repository, upstream_request, digest),
         None => false,
     };
     // The host name of an untrusted registry may lead to another server on each node, so its grants
@@ -103,77 +107,77 @@ async fn find_in_order(
         && client_request.is_whole_and_unconditional()
         && !client_request.needs_revalidation();
     let sharing = request.state.grant_sharing.as_ref();
-    let Some(sharing) = sharing.filter(|_| is_shareable && !is_decided) else {
-        return find_with_own_grant(request, &query, needs_get).await;
+    let Some(sharing) = sharing.filter(|_| is_shareable && !has_own_decision) else {
+        return find_with_own_grant(request, &query, needs_get_grant).await;
     };
-    // `entry` names the shared grant for this lookup and these credentials. Like a blob, it has a
-    // home, which stores it.
-    let entry = sharing.grant_query(&query, client, needs_get);
+    // The shared grant for this tag or digest and these credentials has a home, which stores it.
+    let grant_query = sharing.grant_query(&query, upstream_request, needs_get_grant);
     let tags = &request.state.tags;
-    let Some((resolved_tag, granted_at)) = tags.query_home(&entry).await else {
-        // No member has a grant. This node asks the registry, and reports the result to the entry's
-        // home, where the others wait for it.
+    let Some((resolved_tag, granted_at)) = tags.query_home(&grant_query).await else {
+        // No member has a grant. This node asks the registry, and reports the result to the grant's
+        // home, where the other members wait for it.
         let requested_at = Instant::now();
-        let result = find_with_own_grant(request, &query, needs_get).await;
+        let result = find_with_own_grant(request, &query, needs_get_grant).await;
         let grant = result.as_ref().ok().and_then(|served| {
             let resolved_tag = served.resolved_tag?;
-            let granted_at = granted_at(resolved_tag.digest)?;
-            // The tag may come from a lookup that another client has begun earlier. A push of the
-            // tag voids only the entries that are older than the push. A push after the start of
-            // that lookup must void this grant too, so the grant gets the earliest of these times.
+            let granted_at = own_grant_time(resolved_tag.digest)?;
+            // The tag's digest may come from a lookup that another client has begun earlier. A push
+            // of the tag voids only the shared grants that are older than the push. A push after
+            // the start of that lookup must void this grant too, so the grant is dated with the
+            // earliest of the three times.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
         });
         // A grant that is too old to share is reported as a failure, so that the waiting members
         // ask the registry themselves.
-        let grant = grant.filter(|(_, at)| at.elapsed() < entry.age_max);
-        entry.report(&*tags.homes, grant).await;
+        let grant = grant.filter(|(_, at)| at.elapsed() < grant_query.age_max);
+        grant_query.report(&*tags.homes, grant).await;
         return result;
     };
     // Another member may say what a tag resolves to, but must not replace a requested digest.
-    if digest.is_none_or(|digest| digest == resolved_tag.digest) {
-        authorizer.record_grant_from_peer(repository, client, resolved_tag, granted_at, needs_get);
-        if let Some(served) = serve_resolved(request, resolved_tag, needs_get).await? {
-            // The member may have resolved the tag up to `tag_ttl` (`query.age_max`) before its
-            // grant, so the tag is recorded with that earlier time.
+    if requested_digest.is_none_or(|digest| digest == resolved_tag.digest) {
+        authorizer.record_grant_from_peer(repository, upstream_request, resolved_tag, granted_at, needs_get_grant);
+        if let Some(served) = serve_resolved(request, resolved_tag, needs_get_grant).await? {
+            // The member that got the grant may have resolved the tag up to `tag_ttl`
+            // (`query.age_max`) before its grant, so the tag is recorded with that earlier time.
             let resolved_at = granted_at.checked_sub(query.age_max);
             request.record_tag((resolved_tag, resolved_at.unwrap_or(granted_at)));
-            if digest.is_none() {
+            if requested_digest.is_none() {
                 request.services.metrics.cached_tag_lookups.inc();
             }
             return Ok(served);
         }
     }
-    find_with_own_grant(request, &query, needs_get).await
+    find_with_own_grant(request, &query, needs_get_grant).await
 }
 
-/// Finds the manifest with this node's own authorization, by steps 2 to 4.
+/// Finds the manifest without another node's grant, by steps 2 to 4 of this module's list.
 async fn find_with_own_grant(
     request: &RegistryRequest<'_>,
     query: &TagQuery,
-    needs_get: bool,
+    needs_get_grant: bool,
 ) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
-    let cached = match request.item_by_digest() {
+    let found = match request.item_by_digest() {
         Some(item) if client_request.is_get() && client_request.is_whole_and_unconditional() => {
-            find_by_digest(request, item.digest, needs_get).await?
+            find_by_digest(request, item.digest, needs_get_grant).await?
         }
-        // The request is for a tag. Its `age_max` is `tag_ttl`, which is off if it is zero.
+        // The request is for a tag. `query.age_max` is the setting `tag_ttl`, which zero turns off.
         None if !query.age_max.is_zero() && !client_request.needs_revalidation() => {
-            find_by_tag(request, query, needs_get).await?
+            find_by_tag(request, query, needs_get_grant).await?
         }
         _ => None,
     };
-    match cached {
+    match found {
         Some(served) => Ok(served),
         None => manifest::from_registry(request, &client_request.method, Some(query)).await,
     }
 }
 
 /// Authorizes the client for the requested digest, and reads the manifest from the swarm.
-async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get: bool) -> Found {
+async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get_grant: bool) -> LookupResult {
     let upstream_request = &request.client_request.upstream_request;
-    let grant = authorize(request, upstream_request, digest, needs_get).await?;
+    let grant = authorize(request, upstream_request, digest, needs_get_grant).await?;
     let Some((length, headers)) = grant else {
         return Ok(None);
     };
@@ -183,33 +187,35 @@ async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get
     Ok(manifest::from_swarm(request, upstream_request, resolved_tag, headers).await?)
 }
 
-/// Resolves a tag at its home, or else at the registry: with the client's GET if that is needed
-/// anyway, and otherwise with a HEAD. Concurrent clients share the result regardless of
-/// credentials, because it grants no access.
-async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get: bool) -> Found {
+/// Resolves a tag, and serves its manifest. The tag's home is asked first, and then the registry:
+/// with the client's GET if that is needed for the grant anyway, and otherwise with a HEAD.
+/// Concurrent clients share the resolved digest regardless of credentials, because it grants no
+/// access.
+async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get_grant: bool) -> LookupResult {
     let tags = &request.state.tags;
     let client_method = &request.client_request.method;
-    let method = if needs_get { Method::GET } else { Method::HEAD };
-    // With `needs_get`, `fetched` keeps the registry's response for the client that has sent the
-    // GET. `Private(None)` means that the tag is not resolved and there is no failure to return.
-    // Without `fetched`, the client's request then goes to the registry.
+    let method = if needs_get_grant { Method::GET } else { Method::HEAD };
+    // With `needs_get_grant`, `fetched` gets the registry's response to this client's GET. A
+    // `Shared` outcome goes to all concurrent clients, and a `Private` one only to this client.
+    // `Private(None)` means that the tag is not resolved and there is no failure to return. The
+    // client then gets `fetched`, or without that its request goes to the registry.
     let mut fetched = None;
     let resolve = async {
-        let started_at = Instant::now();
+        let lookup_started_at = Instant::now();
         if let Some(resolved) = tags.query_home(query).await {
             request.services.metrics.cached_tag_lookups.inc();
-            return JoinOutcome::Shared(Ok((resolved, started_at)));
+            return JoinOutcome::Shared(Ok((resolved, lookup_started_at)));
         }
         let requested_at = Instant::now();
         let result = manifest::from_registry(request, &method, Some(query)).await;
         let result = result.map(|served| {
             let resolved_tag = served.resolved_tag;
-            fetched = needs_get.then_some(served);
+            fetched = needs_get_grant.then_some(served);
             resolved_tag
         });
         let outcome = match result {
             Ok(Some(resolved_tag)) => {
-                return JoinOutcome::Shared(Ok(((resolved_tag, requested_at), started_at)));
+                return JoinOutcome::Shared(Ok(((resolved_tag, requested_at), lookup_started_at)));
             }
             // Only a failure to connect is shared. Any other may be due to one client's
             // credentials.
@@ -217,53 +223,55 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
                 JoinOutcome::Shared(Err(error))
             }
             Err(failure @ Failure::NoUsableResponse(_)) => JoinOutcome::Private(Some(failure)),
-            Err(failure) if needs_get => JoinOutcome::Private(Some(failure)),
+            Err(failure) if needs_get_grant => JoinOutcome::Private(Some(failure)),
             // The body of a 429 tells the user which quota is used up. The response to a HEAD has
             // no body, so the client's own GET is sent.
             Err(failure) if failure.is_rate_limit() && method != client_method => {
                 JoinOutcome::Private(None)
             }
             // The failure of the HEAD also answers the client's request. A challenge (401) needs no
-            // body, and a failing registry is not asked twice.
+            // body, and a failing registry should not be asked again.
             Err(failure) if would_fail_client_too(&failure) => {
                 JoinOutcome::Private(Some(adapt_head_failure_to_method(failure, client_method)))
             }
             _ => JoinOutcome::Private(None),
         };
-        // This releases the members that wait at the tag's home for this node's result.
+        // Reporting `None`, a failure, releases the members that wait at the tag's home for this
+        // node's result.
         query.report(&*tags.homes, None).await;
         outcome
     };
     let key = (query.tag, query.accept_hash);
-    let ((resolved_tag, requested_at), started_at) =
+    let ((resolved_tag, requested_at), lookup_started_at) =
         match tags.in_flight.run_or_join(key, resolve).await {
             JoinOutcome::Shared(resolved) => resolved?,
             JoinOutcome::Private(Some(failure)) => return Err(failure),
             JoinOutcome::Private(None) => return Ok(fetched),
         };
     if fetched.is_none() {
-        fetched = serve_resolved(request, resolved_tag, needs_get).await?;
+        fetched = serve_resolved(request, resolved_tag, needs_get_grant).await?;
     }
     let Some(mut served) = fetched else {
         return Ok(None);
     };
     request.record_tag((served.resolved_tag.unwrap_or(resolved_tag), requested_at));
-    served.looked_up_at = Some(started_at);
+    served.looked_up_at = Some(lookup_started_at);
     Ok(Some(served))
 }
 
-/// Authorizes the client for the manifest that its tag or digest has resolved to, and serves that.
+/// Authorizes the client for the manifest that its tag or digest has resolved to, and serves that
+/// manifest.
 async fn serve_resolved(
     request: &RegistryRequest<'_>,
     ResolvedTag { digest, length, .. }: ResolvedTag,
-    needs_get: bool,
-) -> Found {
+    needs_get_grant: bool,
+) -> LookupResult {
     let Some(upstream_request) = request.request_for(RepositoryItem::manifest(digest)) else {
         return Ok(None);
     };
-    let authorize = || authorize(request, &upstream_request, digest, needs_get);
+    let authorize = || authorize(request, &upstream_request, digest, needs_get_grant);
     let mut grant = authorize().await?;
-    if grant.is_none() && needs_get && request.tag().is_some() {
+    if grant.is_none() && needs_get_grant && request.tag().is_some() {
         if let Some(found) = get_by_digest(request, &upstream_request, digest).await {
             return found;
         }
@@ -276,22 +284,23 @@ async fn serve_resolved(
         Some(resolved_tag) if request.client_request.is_get() => {
             Ok(manifest::from_swarm(request, &upstream_request, resolved_tag, headers).await?)
         }
-        granted => Ok(granted.map(|resolved_tag| manifest::reply_to_head(resolved_tag, headers))),
+        servable => Ok(servable.map(|resolved_tag| manifest::reply_to_head(resolved_tag, headers))),
     }
 }
 
 /// Answers the GET of a tag with the registry's response for the digest that the tag has resolved
-/// to. Returns `None` if a concurrent GET with the same credentials has got the client its grant.
+/// to. Returns `None` if it has waited for a concurrent GET with the same credentials instead. That
+/// GET has then recorded a grant that covers this client too.
 async fn get_by_digest(
     request: &RegistryRequest<'_>,
     upstream_request: &UpstreamRequest,
     digest: Digest,
-) -> Option<Found> {
+) -> Option<LookupResult> {
     let mut fetched = None;
     let fetch = async {
         let may_cache = true;
         match manifest::fetch(request, &Method::GET, upstream_request.clone(), may_cache).await {
-            Ok(served) if served.resolved_tag.is_some_and(|got| got.digest == digest) => {
+            Ok(served) if served.resolved_tag.is_some_and(|received| received.digest == digest) => {
                 fetched = Some(served);
                 JoinOutcome::Shared(())
             }
@@ -299,8 +308,8 @@ async fn get_by_digest(
             _ => JoinOutcome::Private(None),
         }
     };
-    let gets = &request.state.manifest_gets;
-    match gets
+    let in_flight = &request.state.manifest_gets;
+    match in_flight
         .run_or_join(upstream_request.url_and_credentials_hash(), fetch)
         .await
     {
@@ -316,11 +325,11 @@ async fn authorize(
     request: &RegistryRequest<'_>,
     upstream_request: &UpstreamRequest,
     digest: Digest,
-    needs_get: bool,
+    needs_get_grant: bool,
 ) -> Result<Option<(u64, HeaderMap)>, Failure> {
     let authorizer = &request.services.authorizer;
     let repository = &request.repository;
-    let grant = if needs_get {
+    let grant = if needs_get_grant {
         let grant = authorizer.grant_for_get(repository, upstream_request, digest);
         grant.map(|grant| (grant.length, grant.headers))
     } else {
@@ -352,7 +361,8 @@ async fn authorize(
     Ok(grant)
 }
 
-/// Returns whether the client's own request would fail like this one for the same manifest.
+/// Returns whether the client's own request would fail in the same way as the agent's request for
+/// the same manifest has.
 fn would_fail_client_too(failure: &Failure) -> bool {
     failure.may_be_outage() || failure.challenge().is_some()
 }

@@ -1,8 +1,8 @@
 //! Reads a manifest from the registry, or from the swarm.
 //!
-//! In both cases the agent parses the manifest, because that authorizes its client for the blobs
-//! that it lists. Its media type always comes from the registry, since content proves nothing about
-//! its own type.
+//! In both cases the agent parses the manifest, because a client that may have a manifest may also
+//! have the blobs that it lists. The manifest's media type always comes from the registry's
+//! headers, since content proves nothing about its own type.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -45,12 +45,14 @@ pub(super) struct ServedManifest {
     /// `None` if the reply is not a manifest that the cluster can record, for example because it is
     /// too long or of an unknown type.
     pub(super) resolved_tag: Option<ResolvedTag>,
-    /// When the lookup of its tag began, if concurrent clients may have shared that lookup.
+    /// When the lookup of the manifest's tag began, if concurrent clients may have shared that
+    /// lookup.
     pub(super) looked_up_at: Option<Instant>,
 }
 
 /// Sends the client's request to the registry with `method`, and records what its response says.
-/// `query` is the client's tag lookup, if the cluster may answer such requests.
+/// `query` names the request at the tag's home. It is `None` if only the registry may answer such
+/// requests, and the manifest is then not cached.
 pub(super) async fn from_registry(
     request: &RegistryRequest<'_>,
     method: &Method,
@@ -58,40 +60,41 @@ pub(super) async fn from_registry(
 ) -> Result<ServedManifest, Failure> {
     let requested_at = Instant::now();
     let upstream_request = request.client_request.upstream_request.clone();
-    let served = fetch(request, method, upstream_request, query.is_some()).await?;
+    let may_cache = query.is_some();
+    let served = fetch(request, method, upstream_request, may_cache).await?;
     let Some(tag) = request.tag() else {
         return Ok(served);
     };
     let Some(resolved_tag) = served.resolved_tag else {
         // The tag may now point to something that the cluster cannot record. If the response names
         // another digest than the facts, those facts are out of date. A tag has two facts: one for
-        // clients that accept an index, and one for the others.
-        let known = tag_subjects(tag).map(|subject| {
+        // clients that accept an image index, and one for the others.
+        let known_digests = tag_subjects(tag).map(|subject| {
             request
                 .local_fact(&subject)
                 .manifest()
                 .map(|manifest| manifest.digest)
         });
         let is_ok = served.reply.response.status() == StatusCode::OK;
-        let named = named_digest(served.reply.response.headers());
-        if is_ok && named.is_some_and(|digest| !known.contains(&Some(digest))) {
+        let response_digest = named_digest(served.reply.response.headers());
+        if is_ok && response_digest.is_some_and(|digest| !known_digests.contains(&Some(digest))) {
             request.forget_tag(tag).await;
         }
         return Ok(served);
     };
-    let resolved = (resolved_tag, requested_at);
-    request.record_tag(resolved);
-    // The tag's home passes the result on to other members. An `age_max` of zero means that
-    // `tag_ttl` is off.
+    let dated_tag = (resolved_tag, requested_at);
+    request.record_tag(dated_tag);
+    // The tag's home passes the result on to other members. An `age_max` of zero means that the
+    // setting `tag_ttl` is off.
     if let Some(query) = query.filter(|query| !query.age_max.is_zero()) {
         let homes = &*request.state.tags.homes;
-        query.report(homes, Some(resolved)).await;
+        query.report(homes, Some(dated_tag)).await;
     }
     Ok(served)
 }
 
-/// Requests a manifest of the client's repository, and records the grants in the response. With
-/// `may_cache`, the manifest goes into the cache, so that other nodes can serve it.
+/// Requests a manifest of the client's repository, and records the grants that the response
+/// implies. With `may_cache`, the manifest goes into the cache, so that other nodes can serve it.
 pub(super) async fn fetch(
     request: &RegistryRequest<'_>,
     method: &Method,
@@ -108,9 +111,9 @@ pub(super) async fn fetch(
         *codings = HeaderValue::from_static("identity");
     }
     let forwarder = &request.services.forwarder;
-    // With `needs_bytes`, the agent follows redirects itself.
+    let follows_redirects = needs_bytes;
     let upstream_response = forwarder
-        .send_without_body(method, &upstream_request, needs_bytes)
+        .send_without_body(method, &upstream_request, follows_redirects)
         .await?;
     let quotas = &request.state.quotas;
     quotas.record(repository, method, &upstream_response.response);
@@ -120,8 +123,8 @@ pub(super) async fn fetch(
     let is_ok = response.status() == StatusCode::OK;
     let headers = response.headers().clone();
     let bytes = bytes.filter(|_| is_ok && !headers.contains_key(CONTENT_ENCODING));
-    let found = bytes.zip(known_manifest_type(&headers));
-    let resolved_tag = found
+    let bytes_and_type = bytes.zip(known_manifest_type(&headers));
+    let resolved_tag = bytes_and_type
         .as_ref()
         .and_then(|(bytes, _)| identify_manifest(method, &headers, bytes));
     let served = ServedManifest {
@@ -133,12 +136,12 @@ pub(super) async fn fetch(
     };
     // The registry's own response grants the manifest, and the blobs that it lists.
     let authorizer = &request.services.authorizer;
-    let client = &client_request.upstream_request;
-    if let Some((bytes, kind)) = found.as_ref().filter(|_| method == Method::GET) {
+    let client_upstream_request = &client_request.upstream_request;
+    if let Some((bytes, manifest_type)) = bytes_and_type.as_ref().filter(|_| method == Method::GET) {
         let manifest = authorizer.record_manifest_blob_grants(
             repository,
-            client,
-            media_type(*kind),
+            client_upstream_request,
+            media_type(*manifest_type),
             bytes,
             requested_at,
         );
@@ -149,7 +152,7 @@ pub(super) async fn fetch(
             bytes,
         );
     }
-    let Some((resolved_tag, (bytes, _))) = resolved_tag.zip(found) else {
+    let Some((resolved_tag, (bytes, _))) = resolved_tag.zip(bytes_and_type) else {
         return Ok(served);
     };
     // A served manifest shows the outage monitor that this route to the registry works.
@@ -157,10 +160,10 @@ pub(super) async fn fetch(
         request.services.monitor.record_served(&route_info);
     }
     if method == Method::HEAD {
-        authorizer.record_manifest_head(repository, client, resolved_tag, &headers, requested_at);
+        authorizer.record_manifest_head(repository, client_upstream_request, resolved_tag, &headers, requested_at);
         return Ok(served);
     }
-    authorizer.record_manifest_get(repository, client, resolved_tag, &headers, requested_at);
+    authorizer.record_manifest_get(repository, client_upstream_request, resolved_tag, &headers, requested_at);
     if may_cache && let Some(task) = request.task(resolved_tag.digest) {
         request
             .services
@@ -171,8 +174,8 @@ pub(super) async fn fetch(
     Ok(served)
 }
 
-/// Returns the manifest that a 200 identifies. For a GET, the body must match the registry's
-/// digest.
+/// Returns the digest, length and type of the manifest in a 200 response. For a GET, the body must
+/// match the digest in the headers, if they have one.
 fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Option<ResolvedTag> {
     let (digest, length) = if method == Method::HEAD {
         (named_digest(headers)?, content_length(headers).ok()??)
@@ -192,7 +195,7 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
 
 /// Notifies the swarm that the client has this manifest, and may request its layers soon. If the
 /// manifest's `digest` is known, this also records which image the listed digests belong to, and
-/// has `complete` fetch the blobs of an image that nodes keep or unpack.
+/// has the module `complete` fetch the blobs of an image that nodes keep or unpack.
 fn prepare_layers(
     request: &RegistryRequest<'_>,
     manifest: &ImageManifest,
@@ -203,10 +206,10 @@ fn prepare_layers(
     if let Some(digest) = digest {
         complete::spawn_missing_blob_downloads(request, digest, manifest);
     }
-    let task = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
+    let task_and_length = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
     blobs.clone().expect_layers(
         request.prefetch_identity(),
-        manifest.layers().filter_map(task).collect(),
+        manifest.layers().filter_map(task_and_length).collect(),
     );
     if let Some(digest) = digest
         && let Ok(manifest) = Manifest::parse(bytes)
@@ -217,8 +220,8 @@ fn prepare_layers(
     }
 }
 
-/// Returns the manifest that a grant describes, if the swarm can serve it: it must be small, and of
-/// a known type.
+/// Returns the digest, length and type of the manifest that `headers` describe, if the swarm can
+/// serve it: it must be small, and of a known type.
 pub(super) fn servable_manifest(
     digest: Digest,
     length: u64,
@@ -248,16 +251,17 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Resol
     let Some(task) = request.task(manifest.digest) else {
         return false;
     };
-    // One request may look for a stale response several times, but must wait only once.
-    let is_absent = &request.client_request.notes.cluster_lacks_manifest;
-    if is_absent.load(Ordering::Relaxed) {
+    // In an outage, one request may call this function several times while it looks for a stale
+    // response. It must wait for `PEERS_TIMEOUT` only once.
+    let is_known_absent = &request.client_request.notes.cluster_lacks_manifest;
+    if is_known_absent.load(Ordering::Relaxed) {
         return false;
     }
     let blobs = request.services.blobs.clone();
     let chunks = blobs.open_from_peers(task, manifest.length);
     let read = chunks.try_flatten_stream().try_for_each(|_| ready(Ok(())));
     let is_found = timeout(PEERS_TIMEOUT, read).await == Ok(Ok(()));
-    is_absent.store(!is_found, Ordering::Relaxed);
+    is_known_absent.store(!is_found, Ordering::Relaxed);
     is_found
 }
 
@@ -273,7 +277,7 @@ pub(super) async fn from_swarm(
     let services = request.services;
     // If the registry's quota of GETs for manifests is used up and no node has the manifest, the
     // swarm's request to the registry would only get a 429. The client's own request would then be
-    // sent as well.
+    // sent as well, so it is sent right away.
     if request.state.quotas.is_exhausted(&request.repository)
         && !is_in_cluster(request, resolved_tag).await
     {
@@ -283,10 +287,10 @@ pub(super) async fn from_swarm(
     let Some((task, reservation)) = request.task(digest).zip(reservation) else {
         return Ok(None);
     };
-    // `BlobRequest::client` stays `None`. That field serves to prefetch a client's layers from the
-    // order of its requests for them, and a manifest is no layer.
-    let blob = BlobRequest::whole(task, length, upstream_request.clone());
-    let read = async { open_ranges(services, blob).await?.collect().await };
+    // `BlobRequest::whole` leaves the field `client` as `None`. That field serves to prefetch a
+    // client's layers from the order of its requests for them, and a manifest is no layer.
+    let blob_request = BlobRequest::whole(task, length, upstream_request.clone());
+    let read = async { open_ranges(services, blob_request).await?.collect().await };
     let bytes = match read.await {
         Ok(bytes) => bytes.to_bytes(),
         Err(error) if error.downcast_ref() == Some(&PullError::Poisoned) => {
@@ -299,15 +303,16 @@ pub(super) async fn from_swarm(
         }
     };
     let repository = &request.repository;
-    let kind = media_type(resolved_tag.media_type);
+    let manifest_type = media_type(resolved_tag.media_type);
     let manifest = services.authorizer.record_cached_manifest(
         repository,
         upstream_request,
         digest,
-        kind,
+        manifest_type,
         &bytes,
     );
     prepare_layers(request, &manifest, Some(digest), &bytes);
+    // The reply to a GET is that to a HEAD, with a body.
     let mut served = reply_to_head(resolved_tag, headers);
     if request.client_request.method == Method::GET {
         *served.reply.response.body_mut() = body::full(reservation.attach_to(bytes));

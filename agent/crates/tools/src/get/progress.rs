@@ -12,7 +12,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::demo::progress::{DisplayMode, draw_during};
 
-/// The delay before the first line without a terminal. Each interval doubles, to keep logs short.
+/// The delay before the first progress line, if stderr is no terminal. Each interval doubles, to
+/// keep logs short.
 const FIRST_LINE_DELAY: Duration = Duration::from_secs(10);
 
 /// The longest interval between lines.
@@ -29,20 +30,21 @@ const SPINNER_TEMPLATE: &str = "{spinner} {bytes}  {binary_bytes_per_sec}  {msg}
 #[derive(Debug, Default)]
 pub(super) struct TransferMeter {
     /// The bytes of the file so far, including those of an earlier download that was resumed.
-    done: AtomicU64,
+    done_bytes: AtomicU64,
     /// The file's length, or 0 if it is unknown.
-    total: AtomicU64,
+    file_length_bytes: AtomicU64,
     /// The number of calls of [`Self::reset`]. After each, the display sets up its bar again.
     resets: AtomicU32,
     /// Whether another invocation could resume the download.
     resumable: AtomicBool,
-    /// The agent's last report, for which the module `poll` asks, and the time at which it arrived.
-    received: Mutex<Option<(AgentPullReport, Instant)>>,
+    /// The agent's last report, and the time at which it arrived. The module `poll` fetches these
+    /// reports.
+    last_report: Mutex<Option<(AgentPullReport, Instant)>>,
     /// Set if the file is one of several, whose progress is shown together.
     overall: Mutex<Option<MultiFileProgress>>,
 }
 
-/// The progress of a download of several files, before the current one.
+/// How far a download of several files had come when its current file began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MultiFileProgress {
     /// The bytes of the earlier files.
@@ -55,6 +57,7 @@ pub(super) struct MultiFileProgress {
 /// pull may have ended before this command began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(super) struct AgentPullReport {
+    /// The bytes from peers.
     pub(super) from_peers: u64,
     /// The bytes from the upstream.
     pub(super) from_source: u64,
@@ -65,79 +68,81 @@ pub(super) struct AgentPullReport {
 impl AgentPullReport {
     /// Returns the percentage from peers, or `None` if the agent reports no received bytes.
     pub(super) fn peer_percent(self) -> Option<u64> {
-        let all = self
+        let all_bytes = self
             .from_peers
             .checked_add(self.from_source)
-            .filter(|all| *all > 0)?;
-        u64::try_from(u128::from(self.from_peers) * 100 / u128::from(all)).ok()
+            .filter(|all_bytes| *all_bytes > 0)?;
+        u64::try_from(u128::from(self.from_peers) * 100 / u128::from(all_bytes)).ok()
     }
 }
 
 impl TransferMeter {
-    /// Sets the position, the total (0 if unknown) and whether the download is resumable.
-    pub(super) fn reset(&self, done: u64, total: u64, resumable: bool) {
+    /// Sets the bytes done, the file's length (0 if unknown) and whether the download is resumable.
+    pub(super) fn reset(&self, done_bytes: u64, total_bytes: u64, resumable: bool) {
         self.resumable.store(resumable, Relaxed);
-        self.done.store(done, Relaxed);
-        self.total.store(total, Relaxed);
+        self.done_bytes.store(done_bytes, Relaxed);
+        self.file_length_bytes.store(total_bytes, Relaxed);
         self.resets.fetch_add(1, Relaxed);
     }
 
     /// Turns to the next of several files whose progress is shown together.
     pub(super) fn begin_next_file(&self, overall: MultiFileProgress) {
-        self.done.store(0, Relaxed);
-        *lock(&self.received) = None;
+        self.done_bytes.store(0, Relaxed);
+        *lock(&self.last_report) = None;
         *lock(&self.overall) = Some(overall);
     }
 
-    /// Returns the bytes done and the total that the display shows, and a number that changes
-    /// whenever the display has to start anew. That number is 0 before the first response.
+    /// Returns what the display shows: the bytes done, the total bytes, and a *generation*, which
+    /// changes whenever the bar has to be set up again. The generation is 0 before the first
+    /// response to the download's request.
     fn shown(&self) -> (u64, u64, u32) {
-        let done = self.done.load(Relaxed);
+        let done_bytes = self.done_bytes.load(Relaxed);
         let resets = self.resets.load(Relaxed);
         match *lock(&self.overall) {
-            // One bar runs through all files, so only the first reset starts the display anew.
+            // One bar runs through all files, so only the first reset changes the generation.
             Some(overall) => (
-                overall.earlier_files_bytes.saturating_add(done),
+                overall.earlier_files_bytes.saturating_add(done_bytes),
                 overall.total_bytes,
                 resets.min(1),
             ),
-            None => (done, self.total.load(Relaxed), resets),
+            None => (done_bytes, self.file_length_bytes.load(Relaxed), resets),
         }
     }
 
     pub(super) fn add(&self, bytes: usize) {
-        self.done.fetch_add(bytes as u64, Relaxed);
+        self.done_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
     /// Returns the file's length, if known.
     pub(super) fn file_length(&self) -> Option<u64> {
-        Some(self.total.load(Relaxed)).filter(|total| *total > 0)
+        Some(self.file_length_bytes.load(Relaxed)).filter(|total_bytes| *total_bytes > 0)
     }
 
-    /// Returns the bytes that another invocation could resume from.
+    /// Returns the number of bytes that another invocation would not have to download again.
     pub(super) fn resumable_bytes(&self) -> u64 {
         if self.resumable.load(Relaxed) {
-            self.done.load(Relaxed)
+            self.done_bytes.load(Relaxed)
         } else {
             0
         }
     }
 
     pub(super) fn last_report(&self) -> Option<AgentPullReport> {
-        lock(&self.received).map(|(received, _)| received)
+        lock(&self.last_report).map(|(report, _)| report)
     }
 
-    pub(super) fn record_report(&self, received: AgentPullReport) {
-        *lock(&self.received) = Some((received, Instant::now()));
+    pub(super) fn record_report(&self, report: AgentPullReport) {
+        *lock(&self.last_report) = Some((report, Instant::now()));
     }
 
-    /// Returns whether the agent had received its last byte of the file before `started`.
+    /// Returns whether the agent had received its last byte of the file before the download began,
+    /// at `started`.
     pub(super) fn was_cached_at(&self, started: Instant) -> bool {
-        let Some((report, reported_at)) = *lock(&self.received) else {
+        let Some((report, reported_at)) = *lock(&self.last_report) else {
             return false;
         };
-        let idle = report.received_ms_ago.map(Duration::from_millis);
-        idle.is_some_and(|idle| idle > reported_at - started)
+        let last_byte_age = report.received_ms_ago.map(Duration::from_millis);
+        last_byte_age.is_some_and(|age| age > reported_at - started)
     }
 
     fn peer_percent(&self) -> Option<u64> {
@@ -152,22 +157,23 @@ pub(super) struct ProgressReporter<'a> {
 }
 
 enum MeterDisplay {
-    /// `resets` is the number from [`TransferMeter::shown`] for which the bar was last set up.
     Bar {
         bar: ProgressBar,
-        resets: u32,
+        /// The generation from [`TransferMeter::shown`] for which the bar was last set up.
+        generation: u32,
     },
     Lines(ProgressLines),
     Silent,
 }
 
 impl<'a> ProgressReporter<'a> {
-    pub(super) fn new(style: DisplayMode, meter: &'a TransferMeter) -> Self {
-        let display = match style {
+    pub(super) fn new(mode: DisplayMode, meter: &'a TransferMeter) -> Self {
+        let display = match mode {
             DisplayMode::Bars => MeterDisplay::Bar {
-                // A message redraws the bar, which has to be blank before the first response.
+                // Printing a message redraws the bar. The empty template leaves it blank until the
+                // first response.
                 bar: ProgressBar::new(0).with_style(style_of("")),
-                resets: 0,
+                generation: 0,
             },
             DisplayMode::Lines => MeterDisplay::Lines(ProgressLines::new(Instant::now())),
             DisplayMode::Silent => MeterDisplay::Silent,
@@ -180,11 +186,11 @@ impl<'a> ProgressReporter<'a> {
 
     /// Runs `work` while showing the meter.
     pub(super) async fn draw_during<T>(&self, work: impl Future<Output = T>) -> T {
-        let done = draw_during(work, || self.draw()).await;
+        let result = draw_during(work, || self.draw()).await;
         if let MeterDisplay::Bar { bar, .. } = &*self.display() {
             bar.finish_and_clear();
         }
-        done
+        result
     }
 
     pub(super) fn meter(&self) -> &TransferMeter {
@@ -217,33 +223,33 @@ impl<'a> ProgressReporter<'a> {
     }
 
     fn draw(&self) {
-        let (done, total, current_resets) = self.meter.shown();
+        let (done_bytes, total_bytes, current_generation) = self.meter.shown();
         match &mut *self.display() {
-            MeterDisplay::Bar { bar, resets } => {
-                if current_resets == 0 {
+            MeterDisplay::Bar { bar, generation } => {
+                if current_generation == 0 {
                     // There is nothing to show before the first response.
                     return;
                 }
-                if current_resets != *resets {
-                    *resets = current_resets;
-                    bar.set_style(style_of(if total > 0 {
+                if current_generation != *generation {
+                    *generation = current_generation;
+                    bar.set_style(style_of(if total_bytes > 0 {
                         BAR_TEMPLATE
                     } else {
                         SPINNER_TEMPLATE
                     }));
-                    bar.set_length(total);
-                    bar.set_position(done);
+                    bar.set_length(total_bytes);
+                    bar.set_position(done_bytes);
                     bar.reset_eta();
                 }
                 if let Some(peer_percent) = self.meter.peer_percent() {
                     bar.set_message(format!("{peer_percent} % peers"));
                 }
-                bar.set_position(done);
+                bar.set_position(done_bytes);
                 bar.tick();
             }
             MeterDisplay::Lines(lines) => {
                 if let Some(line) =
-                    lines.due(Instant::now(), done, total, self.meter.peer_percent())
+                    lines.line_if_due(Instant::now(), done_bytes, total_bytes, self.meter.peer_percent())
                 {
                     let _ = writeln!(std::io::stderr(), "{line}");
                 }
@@ -262,47 +268,47 @@ fn style_of(template: &str) -> ProgressStyle {
 
 /// Reports progress as occasional lines, for output that is not a terminal.
 struct ProgressLines {
-    /// The time of the latest line, and the bytes done by then.
-    last: (Instant, u64),
-    /// The interval until the next line.
-    wait: Duration,
+    /// The time of the latest line, or of the start, and the bytes done by then.
+    last_line: (Instant, u64),
+    /// The time from `last_line` to the next line.
+    interval: Duration,
 }
 
 impl ProgressLines {
     fn new(now: Instant) -> Self {
         Self {
-            last: (now, 0),
-            wait: FIRST_LINE_DELAY,
+            last_line: (now, 0),
+            interval: FIRST_LINE_DELAY,
         }
     }
 
-    /// Returns a line if one is due. `total` is 0 if the length is unknown.
-    fn due(
+    /// `total_bytes` is 0 if the length is unknown.
+    fn line_if_due(
         &mut self,
         now: Instant,
-        done: u64,
-        total: u64,
+        done_bytes: u64,
+        total_bytes: u64,
         peer_percent: Option<u64>,
     ) -> Option<String> {
-        let (since, before) = self.last;
-        let elapsed = now.duration_since(since);
-        if elapsed < self.wait {
+        let (last_line_at, earlier_bytes) = self.last_line;
+        let elapsed = now.duration_since(last_line_at);
+        if elapsed < self.interval {
             return None;
         }
-        let rate = (done.saturating_sub(before) as f64 / elapsed.as_secs_f64()) as u64;
-        self.last = (now, done);
-        self.wait = (self.wait * 2).min(LINE_INTERVAL_MAX);
-        let mut line = match total {
-            0 => ByteSize(done).to_string(),
+        let bytes_per_second = (done_bytes.saturating_sub(earlier_bytes) as f64 / elapsed.as_secs_f64()) as u64;
+        self.last_line = (now, done_bytes);
+        self.interval = (self.interval * 2).min(LINE_INTERVAL_MAX);
+        let mut line = match total_bytes {
+            0 => ByteSize(done_bytes).to_string(),
             _ => format!(
                 "{} % of {}",
-                done.saturating_mul(100) / total,
-                ByteSize(total)
+                done_bytes.saturating_mul(100) / total_bytes,
+                ByteSize(total_bytes)
             ),
         };
-        line += &format!(", {}/s", ByteSize(rate));
-        if let Some(left) = total.saturating_sub(done).checked_div(rate)
-            && total > 0
+        line += &format!(", {}/s", ByteSize(bytes_per_second));
+        if let Some(left) = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second)
+            && total_bytes > 0
         {
             line += &format!(", {left} s left");
         }
@@ -318,26 +324,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_has_a_line_now_and_then() {
+    fn lines_come_at_doubling_intervals() {
         let start = Instant::now();
         let mut lines = ProgressLines::new(start);
-        let mut at = |seconds: u64, done, total, share| {
-            lines.due(start + Duration::from_secs(seconds), done, total, share)
+        let mut line_at = |seconds: u64, done_bytes, total_bytes, peer_percent| {
+            lines.line_if_due(start + Duration::from_secs(seconds), done_bytes, total_bytes, peer_percent)
         };
-        assert_eq!(at(9, 1 << 20, 100 << 20, None), None);
+        assert_eq!(line_at(9, 1 << 20, 100 << 20, None), None);
         assert_eq!(
-            at(10, 10 << 20, 100 << 20, None).as_deref(),
+            line_at(10, 10 << 20, 100 << 20, None).as_deref(),
             Some("10 % of 100.0 MiB, 1.0 MiB/s, 90 s left")
         );
-        assert_eq!(at(29, 20 << 20, 100 << 20, None), None);
-        let line = at(30, 50 << 20, 100 << 20, Some(87));
+        assert_eq!(line_at(29, 20 << 20, 100 << 20, None), None);
+        let line = line_at(30, 50 << 20, 100 << 20, Some(87));
         assert_eq!(
             line.as_deref(),
             Some("50 % of 100.0 MiB, 2.0 MiB/s, 25 s left, 87 % from peers")
         );
         // A stalled upstream with an unknown length.
         assert_eq!(
-            at(70, 50 << 20, 0, None).as_deref(),
+            line_at(70, 50 << 20, 0, None).as_deref(),
             Some("50.0 MiB, 0.0 KiB/s")
         );
     }
@@ -345,20 +351,22 @@ mod tests {
     #[test]
     fn the_files_of_one_download_share_one_bar() {
         let meter = TransferMeter::default();
-        for (before, shown) in [(0, 30), (100, 130)] {
+        for (earlier_bytes, shown_bytes) in [(0, 30), (100, 130)] {
             meter.begin_next_file(MultiFileProgress {
-                earlier_files_bytes: before,
+                earlier_files_bytes: earlier_bytes,
                 total_bytes: 200,
             });
-            meter.reset(0, 100, true);
+            let resumable = true;
+            meter.reset(0, 100, resumable);
             meter.add(30);
-            assert_eq!(meter.shown(), (shown, 200, 1));
+            let generation = 1;
+            assert_eq!(meter.shown(), (shown_bytes, 200, generation));
         }
     }
 
     #[test]
     fn the_peer_share_is_relative_to_downloaded_bytes() {
-        let share = |from_peers, from_source| {
+        let peer_percent = |from_peers, from_source| {
             AgentPullReport {
                 received_ms_ago: None,
                 from_peers,
@@ -367,9 +375,9 @@ mod tests {
             .peer_percent()
         };
         assert_eq!(
-            (share(3, 1), share(0, 5), share(0, 0)),
+            (peer_percent(3, 1), peer_percent(0, 5), peer_percent(0, 0)),
             (Some(75), Some(0), None)
         );
-        assert_eq!(share(u64::MAX, 1), None);
+        assert_eq!(peer_percent(u64::MAX, 1), None);
     }
 }

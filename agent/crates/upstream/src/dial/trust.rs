@@ -1,9 +1,9 @@
 //! Accepts a registry certificate that is signed by a trusted CA or is itself trusted.
 //!
 //! The manual of Docker's registry (CNCF Distribution) tells users to create one self-signed CA
-//! certificate, and to install it in their clients or system stores. Standard verification rejects
-//! a CA as a server certificate even if it is trusted. Go's clients accept it, and so does this
-//! verifier.
+//! certificate, to use it as the registry's own certificate, and to install it in their clients or
+//! their systems' trust stores. Standard verification rejects a CA as a server certificate even if
+//! it is trusted. Clients written in Go accept it, and so does this verifier.
 
 use std::sync::Arc;
 
@@ -15,12 +15,15 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Accepts a trusted certificate with a valid name and dates, and verifies all others normally.
+/// Accepts a server's certificate that is itself in `trusted`, if its name and its dates are valid.
+/// Leaves all other certificates to `webpki`.
 #[derive(Debug)]
 pub(super) struct TrustedCertVerifier {
-    /// The system certificates, shared by all registries, and those in the registry's CA file.
+    /// Two lists: the system's CA certificates, which all registries share, and those in this
+    /// registry's CA file.
     pub(super) trusted: [Arc<[CertificateDer<'static>]>; 2],
-    /// The standard verifier with all of them as roots, or `None` if there are none.
+    /// The standard verifier with the certificates of `trusted` as roots, or `None` if there are
+    /// none.
     pub(super) webpki: Option<Arc<WebPkiServerVerifier>>,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -54,18 +57,18 @@ impl ServerCertVerifier for TrustedCertVerifier {
         &self,
         message: &[u8],
         end_entity: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, end_entity, signed, &self.algorithms)
+        verify_tls12_signature(message, end_entity, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         end_entity: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, end_entity, signed, &self.algorithms)
+        verify_tls13_signature(message, end_entity, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

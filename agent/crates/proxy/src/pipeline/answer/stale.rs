@@ -15,12 +15,11 @@ use crate::outcome::Outcome;
 use crate::pipeline::adapters::Adapters;
 use crate::respond;
 
-/// The delay between two tries to serve a stale response while a member is in a hot restart, in
-/// which a new agent replaces it.
+/// The delay between two tries to serve a stale response while a member is in a hot restart.
 const HOT_RESTART_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A candidate for a stale response, with the request on its route. A *route* is one way to the
-/// upstream: directly, or through a pull-through cache.
+/// A *candidate*, which is a route whose facts may yield a stale response, and the client's request
+/// as it is sent on that route.
 pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
 
 pub(super) struct StaleResponder<'a> {
@@ -32,8 +31,8 @@ pub(super) struct StaleResponder<'a> {
 }
 
 impl StaleResponder<'_> {
-    /// Returns the kind of the stale response of the first candidate that has one. Nothing is
-    /// served or recorded.
+    /// Finds the first candidate that has a stale response, and returns the kind of that response.
+    /// Nothing is served or recorded.
     pub(super) async fn look_up(&self, candidates: &[CandidateRequest]) -> Option<StaleKind> {
         for (candidate, request) in candidates {
             let adapter = self.adapters.for_request(request);
@@ -41,7 +40,8 @@ impl StaleResponder<'_> {
                 .stale_response(candidate.policy, candidate.verdict)
                 .await
             {
-                // Only content has a time of confirmation. A challenge or a token has none.
+                // `confirmed_at` is when the upstream last confirmed the content. A challenge or a
+                // token has no such time.
                 return match stale.confirmed_at {
                     Some(_) => Some(StaleKind::Content),
                     None => Some(StaleKind::SignIn),
@@ -51,7 +51,8 @@ impl StaleResponder<'_> {
         None
     }
 
-    /// Serves the first stale response that can be opened, and returns it with its request.
+    /// Serves the first stale response whose bytes a node has, and returns it with its candidate's
+    /// request.
     pub(super) async fn serve(
         &self,
         candidates: &[CandidateRequest],
@@ -64,18 +65,18 @@ impl StaleResponder<'_> {
                 }
             }
             // The only member that has the facts or the bytes may be in a hot restart. A client
-            // that has got a 429 does not wait for that member, and neither does one that the
-            // policy `deny` would not serve.
+            // that has got a 429 does not wait for that member, and neither does one to which the
+            // policy `when_registry_down: deny` applies.
             let does_not_wait = |(candidate, request): &CandidateRequest| {
                 candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
             };
-            let is_restarting = || {
+            let is_any_member_restarting = || {
                 self.member_reports
                     .get()
-                    .is_some_and(|members| members.is_hot_restart_in_progress())
+                    .is_some_and(|reports| reports.is_hot_restart_in_progress())
             };
             if candidates.iter().all(does_not_wait)
-                || !is_restarting()
+                || !is_any_member_restarting()
                 || Instant::now() >= deadline
             {
                 return None;
@@ -100,17 +101,17 @@ impl StaleResponder<'_> {
 
         let services = &self.adapters.services;
         let item = request.requested_item(services.blobs.names());
-        let is_mutable = adapter
+        let is_tag_or_branch = adapter
             .route_info()
             .is_some_and(|route| route.mutable_ref.is_some());
-        // A tag or branch may be out of date, so each is logged. Other content is logged once per
-        // name until its entry in `recently_logged_stale` expires, and challenges and tokens once
-        // per host.
-        let is_logged = match confirmed_at {
+        // A tag or branch may have moved, so every stale response for one is logged. Other content
+        // is logged once per name until its entry in `recently_logged_stale` expires, and
+        // challenges and tokens once per host.
+        let should_log = match confirmed_at {
             Some(_) => {
                 self.recently_logged_stale
                     .insert_if_absent(item.name.clone())
-                    || is_mutable
+                    || is_tag_or_branch
             }
             None => self
                 .recently_logged_stale
@@ -120,7 +121,7 @@ impl StaleResponder<'_> {
             &item,
             candidate.verdict,
             confirmed_at,
-            is_logged,
+            should_log,
             &mut outcome,
             &services.metrics,
         );
