@@ -1,8 +1,8 @@
 //! The update that a source of bootstrap addresses sends to the `SeedCollector` after each query,
 //! and the formatting of a source's errors.
 //!
-//! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
-//! cluster.
+//! This crate calls a bootstrap address a *seed*. A *source* provides such addresses, for example
+//! from a file, DNS or Kubernetes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -16,11 +16,12 @@ pub(crate) struct SourceUpdate {
     /// All current addresses of the source. They replace its previous ones.
     pub(crate) seeds: BTreeSet<SocketAddr>,
     /// Whether all of the source's queries were answered. The first complete update tells the
-    /// collector that start-up need not wait for this source any longer.
+    /// `SeedCollector` that start-up need not wait for this source any longer.
     pub(crate) complete: bool,
 }
 
-/// Formats an error with its causes, skipping those that a library has already included.
+/// Formats an error with its causes, skipping the causes whose text an outer error already
+/// includes.
 pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in

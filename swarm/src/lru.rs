@@ -1,31 +1,35 @@
 //! A bounded map with least-recently-used eviction.
 //!
-//! The map is ordered, so iteration is deterministic. Recency is measured in uses rather than time.
+//! The map is ordered, so iteration is deterministic. Recency is measured with a counter of uses,
+//! and not with a clock.
 
 use std::collections::BTreeMap;
 
-/// An LRU map of at most `max` entries.
+/// An LRU map of at most `capacity` entries.
 #[derive(Debug, Clone)]
 pub(crate) struct LruMap<K, V> {
     entries: BTreeMap<K, LruEntry<V>>,
-    order: BTreeMap<u64, K>,
-    uses: u64,
-    max: usize,
+    /// The key of each entry, by its `last_use`.
+    keys_by_last_use: BTreeMap<u64, K>,
+    /// The number of uses of all entries so far.
+    use_count: u64,
+    capacity: usize,
 }
 
 #[derive(Debug, Clone)]
 struct LruEntry<V> {
+    /// The value of `use_count` at this entry's last use.
     last_use: u64,
     value: V,
 }
 
 impl<K: Ord + Clone, V> LruMap<K, V> {
-    pub(crate) fn new(max: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
             entries: BTreeMap::new(),
-            order: BTreeMap::new(),
-            uses: 0,
-            max,
+            keys_by_last_use: BTreeMap::new(),
+            use_count: 0,
+            capacity,
         }
     }
 
@@ -41,53 +45,53 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
     /// Returns an entry and marks it as used.
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let entry = self.entries.get_mut(key)?;
-        self.uses += 1;
-        if let Some(key) = self.order.remove(&entry.last_use) {
-            self.order.insert(self.uses, key);
+        self.use_count += 1;
+        if let Some(key) = self.keys_by_last_use.remove(&entry.last_use) {
+            self.keys_by_last_use.insert(self.use_count, key);
         }
-        entry.last_use = self.uses;
+        entry.last_use = self.use_count;
         Some(&mut entry.value)
     }
 
     /// Inserts or replaces an entry and returns the evicted one, if any.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<(K, V)> {
-        self.uses += 1;
-        self.order.insert(self.uses, key.clone());
-        if let Some(before) = self.entries.insert(
+        self.use_count += 1;
+        self.keys_by_last_use.insert(self.use_count, key.clone());
+        if let Some(replaced) = self.entries.insert(
             key,
             LruEntry {
-                last_use: self.uses,
+                last_use: self.use_count,
                 value,
             },
         ) {
-            self.order.remove(&before.last_use);
+            self.keys_by_last_use.remove(&replaced.last_use);
         }
-        if self.entries.len() <= self.max {
+        if self.entries.len() <= self.capacity {
             return None;
         }
-        let (_, oldest) = self.order.pop_first()?;
+        let (_, oldest) = self.keys_by_last_use.pop_first()?;
         self.entries
             .remove_entry(&oldest)
             .map(|(key, entry)| (key, entry.value))
     }
 
     /// Returns or inserts an entry and marks it as used. An evicted entry is dropped.
-    pub(crate) fn get_or_insert_with(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
-        if self.entries.len() >= self.max
+    pub(crate) fn get_or_insert_with(&mut self, key: K, make_value: impl FnOnce() -> V) -> &mut V {
+        if self.entries.len() >= self.capacity
             && !self.entries.contains_key(&key)
-            && let Some((_, oldest)) = self.order.pop_first()
+            && let Some((_, oldest)) = self.keys_by_last_use.pop_first()
         {
             self.entries.remove(&oldest);
         }
-        self.uses += 1;
-        let last_use = self.uses;
-        self.order.insert(last_use, key.clone());
+        self.use_count += 1;
+        let last_use = self.use_count;
+        self.keys_by_last_use.insert(last_use, key.clone());
         let entry = self.entries.entry(key).or_insert_with(|| LruEntry {
             last_use,
-            value: make(),
+            value: make_value(),
         });
         if entry.last_use != last_use {
-            self.order.remove(&entry.last_use);
+            self.keys_by_last_use.remove(&entry.last_use);
             entry.last_use = last_use;
         }
         &mut entry.value
@@ -95,7 +99,7 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let entry = self.entries.remove(key)?;
-        self.order.remove(&entry.last_use);
+        self.keys_by_last_use.remove(&entry.last_use);
         Some(entry.value)
     }
 
@@ -106,7 +110,7 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
 
     /// Every entry, least recently used first.
     pub(crate) fn oldest_first(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.order
+        self.keys_by_last_use
             .values()
             .filter_map(|key| self.entries.get_key_value(key))
             .map(|(key, entry)| (key, &entry.value))
@@ -119,18 +123,18 @@ mod tests {
 
     #[test]
     fn forgets_the_least_recently_used() {
-        let mut recent = LruMap::new(2);
-        assert_eq!(recent.insert("a", 1), None);
-        assert_eq!(recent.insert("b", 2), None);
-        assert_eq!(recent.get_mut(&"a"), Some(&mut 1));
-        assert_eq!(recent.insert("c", 3), Some(("b", 2)));
-        assert_eq!(recent.insert("a", 4), None);
-        assert_eq!(recent.insert("d", 5), Some(("c", 3)));
-        assert_eq!(recent.remove(&"a"), Some(4));
+        let mut map = LruMap::new(2);
+        assert_eq!(map.insert("a", 1), None);
+        assert_eq!(map.insert("b", 2), None);
+        assert_eq!(map.get_mut(&"a"), Some(&mut 1));
+        assert_eq!(map.insert("c", 3), Some(("b", 2)));
+        assert_eq!(map.insert("a", 4), None);
+        assert_eq!(map.insert("d", 5), Some(("c", 3)));
+        assert_eq!(map.remove(&"a"), Some(4));
         assert_eq!(
-            (recent.len(), recent.peek(&"d"), recent.peek(&"a")),
+            (map.len(), map.peek(&"d"), map.peek(&"a")),
             (1, Some(&5), None)
         );
-        assert_eq!(recent.order.len(), 1);
+        assert_eq!(map.keys_by_last_use.len(), 1);
     }
 }

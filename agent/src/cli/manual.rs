@@ -18,24 +18,24 @@ pub fn completion(shell: Shell, mut command: Command) -> ExitCode {
 /// Prints a man page for `command` and for each of its subcommands.
 #[must_use]
 pub fn manual(mut command: Command) -> ExitCode {
-    // This gives subcommands their full names.
+    // Building gives each subcommand its full name, which begins with the names of its parents.
     command.build();
     let mut page = Vec::new();
-    match render(command, &mut page) {
+    match render_with_subcommands(command, &mut page) {
         Ok(()) => print(String::from_utf8_lossy(&page).trim_end()),
         Err(error) => fail(&format!("cannot write the manual: {error}")),
     }
 }
 
-fn render(command: Command, page: &mut Vec<u8>) -> std::io::Result<()> {
+fn render_with_subcommands(command: Command, page: &mut Vec<u8>) -> std::io::Result<()> {
     let subcommands: Vec<Command> = command
         .get_subcommands()
-        .filter(|sub| sub.get_name() != "help")
+        .filter(|subcommand| subcommand.get_name() != "help")
         .cloned()
         .collect();
     Man::new(command).render(page)?;
     subcommands
         .into_iter()
-        .filter(|sub| !sub.is_hide_set())
-        .try_for_each(|sub| render(sub, page))
+        .filter(|subcommand| !subcommand.is_hide_set())
+        .try_for_each(|subcommand| render_with_subcommands(subcommand, page))
 }

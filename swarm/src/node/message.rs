@@ -1,4 +1,7 @@
 //! Messages between nodes, and a node's outputs.
+//!
+//! An `Offer` is the list of a node's pieces of a task. A node opens a session by sending its own,
+//! and the peer responds with another. A `TurnTicket` identifies one turn.
 
 use darter_tracker::{ErrorKind, Geometry, NodeId, PieceIndex, PieceRange, TaskId};
 
@@ -6,43 +9,43 @@ use crate::task::Action;
 use crate::upload::TurnTicket;
 use crate::wire::{Call, Offer, Reply};
 
-/// Identifies a call to a home or an offer of a session, and its response.
+/// Identifies a call to a home or an `OfferSession`, and the response to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestNumber(pub u64);
 
-/// The reason a peer gives no turn or no piece. `None` means that it is not to blame: it is busy,
-/// or the turn has already ended.
+/// The reason a peer gives no turn or no piece. `None` means that the peer is not to blame: it is
+/// busy, or the turn has already ended.
 pub type PeerRefusal = Option<ErrorKind>;
 
 /// A message from one node to another about a task. [`crate::wire`] has the frames that carry it
-/// between agents, where the end of a stream stands for some of these.
+/// between agents. Some messages have no frame there, and are signalled by the end of a stream.
 #[derive(Clone, Debug)]
 pub enum NodeMessage {
     /// A call to a home.
     Call(RequestNumber, Box<Call>),
     /// The response to a call.
     Reply(RequestNumber, Box<Reply>),
-    /// Opens a session, in which two neighbours tell each other which pieces they have.
+    /// Asks to open a session.
     OfferSession(RequestNumber, Box<Offer>),
-    /// The response to an offer.
+    /// The response to `OfferSession`.
     OfferAnswer(RequestNumber, Box<SessionAnswer>),
     /// Ends a session.
     SessionEnded {
         /// Whether the sender still serves the pieces that it offered.
         serving: bool,
     },
-    /// Requests a turn, which is the permission to take one batch of pieces. Carries the number of
-    /// pieces that the requester holds.
+    /// Requests a turn. Carries the number of the task's pieces that the requester has.
     RequestTurn(u32),
-    /// Offers a turn. May suggest a piece that, as far as the sender knows, no other member has.
+    /// Gives the requester a turn. May suggest a piece that, as far as the sender knows, no other
+    /// member has.
     Turn(TurnTicket, Option<PieceIndex>),
-    /// Refuses a turn.
+    /// Refuses a `RequestTurn`.
     NoTurn(PeerRefusal),
     /// Withdraws a request for a turn.
     WithdrawTurnRequest,
-    /// Passes up a turn.
+    /// Declines a turn that the peer has given.
     PassUpTurn(TurnTicket),
-    /// Takes a turn for these pieces.
+    /// Uses a turn to request these pieces, which form one batch.
     TakeTurn(TurnTicket, PieceRange),
     /// Cancels the `TakeTurn` whose batch starts at this piece.
     CancelBatch(PieceIndex),
@@ -53,7 +56,8 @@ pub enum NodeMessage {
 /// An action for the code that drives the node.
 #[derive(Debug)]
 pub enum NodeOutput {
-    /// Send a message. Call `Node::handle_unanswered` if a call or an offer cannot be delivered.
+    /// Send a message. Call `Node::handle_unanswered` if a `Call` or an `OfferSession` cannot be
+    /// delivered.
     Send {
         /// The recipient, which for a call may be this node.
         to: NodeId,
@@ -62,7 +66,7 @@ pub enum NodeOutput {
         /// The message.
         message: NodeMessage,
     },
-    /// Announce new pieces to neighbours (`Node::handle_have`).
+    /// Announce new pieces to neighbours, which pass them to their `Node::handle_have`.
     Have {
         /// The recipients.
         peers: Vec<NodeId>,
@@ -71,7 +75,7 @@ pub enum NodeOutput {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Gossip how much of a task this node holds, in quarters (0 to 4).
+    /// Gossip how much of a task this node has, in quarters (0 to 4).
     GossipProgress(TaskId, Geometry, u8),
     /// Ask the members for the holders of a task, and report to `Node::handle_search_progress`.
     Search {
@@ -80,8 +84,8 @@ pub enum NodeOutput {
         /// The member whose call has caused the search. It need not be asked.
         caller: NodeId,
     },
-    /// A member has told this node, as a home, that it holds all of a task. A seed may then store
-    /// the blob too.
+    /// A member has told this node, the task's home, that it has all of the task. If this node is a
+    /// seed, it may then store the blob too.
     MemberCompleted(TaskId, Geometry),
     /// An action that concerns the upstream. Pass its result, if it has one, to the task's
     /// downloader with `Node::with_downloader`.
@@ -99,17 +103,19 @@ pub enum NodeOutput {
     },
     /// A turn is over. Abort its upload, if it has one.
     StopUpload(TurnTicket),
-    /// The result of a call that `Node::track_call_outside_pull` tracks.
+    /// The response to a call that belongs to no pull (see `Node::track_call_outside_pull`).
     Replied(RequestNumber, Box<Reply>),
 }
 
-/// The response to a peer's offer of a session.
+/// The response to a peer's `OfferSession`.
 #[derive(Clone, Debug)]
 pub enum SessionAnswer {
-    /// The session is open, and this is its first message.
+    /// The session is open, and the `Offer` lists the responder's pieces.
     Open(Offer),
-    /// This node is not pulling the task, so no update follows this offer of its stored pieces.
+    /// The responder is not pulling the task. The `Offer` lists its stored pieces, and no update
+    /// follows.
     StoredPiecesOnly(Offer),
-    /// The pull has enough sessions, uses no peers, or has another piece layout than the peer.
+    /// The responder's pull has enough sessions, uses no peers, or has a different geometry from
+    /// the requester's.
     Declined,
 }

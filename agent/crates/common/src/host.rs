@@ -10,7 +10,7 @@ const NAME_BYTES_MAX: usize = 253;
 /// Maximum length of a DNS label (same section).
 const LABEL_BYTES_MAX: usize = 63;
 
-/// The names of Docker Hub. Image references use the first, and the others serve the API.
+/// The names of Docker Hub. Image references use the first, and the others serve the registry API.
 pub const DOCKER_HUB_HOSTS: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
 
 /// Returns `host`, followed by the other names of the same registry.
@@ -31,8 +31,8 @@ pub fn api_hosts(host: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// A host name or address with an optional port. The host is in lower case, and IPv6 has no
-/// brackets.
+/// A host name or address with an optional port. The host is in lower case, and an IPv6 address has
+/// no brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
     /// The host.
@@ -42,7 +42,8 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Returns the registry's canonical spelling in image names.
+    /// Returns this host as image names spell it: without port 443, and with `docker.io` for all
+    /// names of Docker Hub.
     #[must_use]
     pub fn image_name_host(&self) -> String {
         match self.port {
@@ -112,7 +113,8 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// A host, or all subdomains of one if it starts with `*.`. It may be limited to a port.
+/// A pattern that matches one host or, if it starts with `*.`, all subdomains of a host. The
+/// pattern may be limited to one port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPattern {
     /// The host, or the suffix after `*.`.
@@ -129,17 +131,17 @@ impl HostPattern {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let is_host_match = if self.matches_subdomains {
             host.strip_suffix(&self.host.host)
-                .is_some_and(|rest| rest.len() > 1 && rest.ends_with('.'))
+                .is_some_and(|subdomain| subdomain.len() > 1 && subdomain.ends_with('.'))
         } else {
             host == self.host.host
         };
         is_host_match && self.host.port.is_none_or(|wanted| wanted == port)
     }
 
-    /// Returns whether this pattern covers a host and port as an entry of `hijack.hosts`, the list
-    /// of hosts whose TLS the agent intercepts. A pattern without a port covers only 443: runtimes
-    /// trust a CA for each port separately, so intercepting a host's other ports would fail their
-    /// pulls.
+    /// Returns whether the agent intercepts TLS to `host` and `port` if this pattern is in
+    /// `hijack.hosts`. Here a pattern without a port covers only 443. Runtimes trust a CA for each
+    /// port separately, so intercepting a host's other ports would make the pulls from those ports
+    /// fail.
     #[must_use]
     pub fn intercepts(&self, host: &str, port: u16) -> bool {
         self.matches(host, port) && self.host.port.unwrap_or(443) == port
@@ -231,9 +233,9 @@ mod tests {
 
     #[test]
     fn only_hosts_that_serve_the_same_api_are_grouped() {
-        let [name, first, second] = DOCKER_HUB_HOSTS;
-        assert!(api_hosts(second).eq([second, first]));
-        assert!(api_hosts(name).eq([name]));
+        let [image_name_host, first_api_host, second_api_host] = DOCKER_HUB_HOSTS;
+        assert!(api_hosts(second_api_host).eq([second_api_host, first_api_host]));
+        assert!(api_hosts(image_name_host).eq([image_name_host]));
         assert!(api_hosts("example.org").eq(["example.org"]));
     }
 

@@ -1,5 +1,6 @@
-//! Finds this host's source addresses. No packets are sent: connecting a UDP socket only looks up a
-//! route in the kernel's routing table. A *local* address is one that is assigned to this host.
+//! Finds this host's *source addresses*: those from which its packets to a given destination are
+//! sent. No packets are sent: connecting a UDP socket only looks up a route in the kernel's routing
+//! table. A *local* address is one that is assigned to this host.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -10,41 +11,42 @@ const REMOTE_TARGETS: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// The discard port. Any port except 0 would work.
-const PORT: u16 = 9;
+/// Any port except 0 would work.
+const DISCARD_PORT: u16 = 9;
 
 /// Returns the source address for `destination`, or `None` without a route. For a local address,
 /// that is the address itself.
 #[must_use]
 pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = if destination.is_ipv4() {
+    let unspecified: IpAddr = if destination.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(SocketAddr::new(destination, PORT)).ok()?;
+    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
+    socket.connect(SocketAddr::new(destination, DISCARD_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
 /// Returns the source address for `target`, if other hosts can reply to that address.
 ///
-/// If `target` is a local address, it may be a floating or service address. The routes to the
-/// addresses adjacent to `target` are then used instead, because those routes have the host's own
-/// address as their source.
+/// If `target` is a local address, it may be one that does not stay with this host or is not unique
+/// to it, such as a floating IP or the address of a Kubernetes Service. The routes to the addresses
+/// adjacent to `target` are then used instead, because those routes have the host's own address as
+/// their source.
 #[must_use]
 pub fn routable_source_address(target: IpAddr) -> Option<IpAddr> {
-    let own = source_address(target)?;
-    let own = if own == target {
-        let source_for_remote =
+    let source = source_address(target)?;
+    let source = if source == target {
+        let source_unless_local =
             |adjacent| source_address(adjacent).filter(|source| *source != adjacent);
         adjacent_addresses(target)
             .into_iter()
-            .find_map(source_for_remote)?
+            .find_map(source_unless_local)?
     } else {
-        own
+        source
     };
-    is_routable(own).then_some(own)
+    is_routable(source).then_some(source)
 }
 
 /// Returns whether other hosts can use a local address to reach this host.
@@ -55,15 +57,14 @@ pub fn is_routable(ip: IpAddr) -> bool {
 }
 
 /// Guesses the address at which other hosts reach this one: the source address for other networks,
-/// or else one on a directly attached network. `v4` and `v6` allow each address family, and IPv4 is
-/// preferred.
+/// or else one on a directly attached network. IPv4 is preferred if both families are allowed.
 #[must_use]
-pub fn outward_address(v4: bool, v6: bool) -> Option<IpAddr> {
-    let wanted = |ip: &IpAddr| if ip.is_ipv4() { v4 } else { v6 };
+pub fn outward_address(allows_v4: bool, allows_v6: bool) -> Option<IpAddr> {
+    let is_allowed = |ip: &IpAddr| if ip.is_ipv4() { allows_v4 } else { allows_v6 };
     let mut sources = REMOTE_TARGETS
         .into_iter()
-        .chain(attached_networks())
-        .filter(wanted)
+        .chain(addresses_on_attached_networks())
+        .filter(is_allowed)
         .filter_map(source_address);
     sources.find(|ip| is_routable(*ip))
 }
@@ -75,13 +76,13 @@ pub fn has_route_out_v4_v6() -> [bool; 2] {
 }
 
 /// Returns an address on each directly attached network, for hosts without a default route.
-fn attached_networks() -> Vec<IpAddr> {
-    let v4 = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let v6 = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    v4.lines()
+fn addresses_on_attached_networks() -> Vec<IpAddr> {
+    let v4_routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+    let v6_addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
+    v4_routes.lines()
         .filter_map(parse_network_v4)
         .map(IpAddr::V4)
-        .chain(v6.lines().filter_map(parse_address_v6).map(IpAddr::V6))
+        .chain(v6_addresses.lines().filter_map(parse_address_v6).map(IpAddr::V6))
         .collect()
 }
 
@@ -105,9 +106,9 @@ fn parse_address_v6(line: &str) -> Option<Ipv6Addr> {
 /// Returns the two addresses that differ from `ip` in one of its two lowest bits. At least one is
 /// neither the network nor the broadcast address.
 fn adjacent_addresses(ip: IpAddr) -> [IpAddr; 2] {
-    [1, 2].map(|bit| match ip {
-        IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) ^ bit).into(),
-        IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) ^ u128::from(bit)).into(),
+    [1, 2].map(|bit_mask| match ip {
+        IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) ^ bit_mask).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) ^ u128::from(bit_mask)).into(),
     })
 }
 
@@ -117,10 +118,10 @@ mod tests {
 
     #[test]
     fn loopback_is_its_own_source_and_not_routable() {
-        let here = IpAddr::from([127, 0, 0, 1]);
-        assert_eq!(source_address(here), Some(here));
-        assert_eq!(routable_source_address(here), None);
-        assert!(!is_routable(here) && is_routable([10, 0, 0, 1].into()));
+        let loopback = IpAddr::from([127, 0, 0, 1]);
+        assert_eq!(source_address(loopback), Some(loopback));
+        assert_eq!(routable_source_address(loopback), None);
+        assert!(!is_routable(loopback) && is_routable([10, 0, 0, 1].into()));
     }
 
     #[test]

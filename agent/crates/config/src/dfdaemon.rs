@@ -2,12 +2,13 @@
 //! settings. Dragonfly v1 is another peer-to-peer distributor of images. `dfdaemon` is its proxy,
 //! which runs the program `dfget` for each download.
 //!
-//! A violation of v1's format or an invalid result is a problem, reported at its position in the
-//! original file. An unsupported setting is only a note, and the rest is still imported. The result
-//! goes through the regular checks, so a successful import is always a valid configuration.
+//! A violation of v1's format, or an invalid result, is a *problem*, which fails the import. It is
+//! reported at its position in the original file. An unsupported setting only causes a *note*, and
+//! the rest is still imported. The result goes through the regular checks, so a successful import
+//! is always a valid configuration.
 //!
-//! `keys` lists the unsupported keys and detects other file formats. `flags` reads
-//! `import_dfget_flags`.
+//! `keys` lists the unsupported keys and detects other file formats. `flags` imports the key
+//! `dfget_flags`.
 //!
 //! The format is that of Dragonfly 1.0.6:
 //! <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/dfdaemon/config/config.go>
@@ -28,7 +29,7 @@ use super::read::{TreeReader, join_key_path};
 use super::tree::{self, YamlEntry, YamlNode, YamlValue};
 use super::{defaults, read_text, scalar};
 
-/// The header of the output.
+/// The comment at the top of the resulting YAML.
 const HEADER: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter config default` prints all keys with \
      their reasons.\n\
      # To join a swarm, add these keys, which v1 did not have:\n\
@@ -40,12 +41,19 @@ const HEADER: &str = "# Imported from a dfdaemon.yml of Dragonfly v1. `darter co
 const NO_PEERS_NOTE: &str =
     "v1 has no equivalent of secret_file and discovery: add both, or this agent has no peers";
 
+/// The key path of the file's outermost mapping.
+const TOP_LEVEL: &str = "";
+
+/// The `target` of a v1 key that can cause no problem in the result (see `Importer::read_field`).
+const NO_TARGET: &str = "";
+
 /// The result of importing a `dfdaemon.yml`.
 #[derive(Clone, Debug)]
 pub struct ImportedConfig {
     /// The configuration; `darter config check` accepts it.
     pub yaml: String,
-    /// The settings that were dropped or changed, and why. Never empty.
+    /// The settings that were dropped or changed, and why. There is always at least the note that
+    /// the agent has no peers.
     pub notes: Problems,
 }
 
@@ -53,36 +61,36 @@ pub struct ImportedConfig {
 ///
 /// # Errors
 /// Fails like [`import`], or if the file cannot be read.
-pub fn load(path: &Path, offline: bool) -> Result<ImportedConfig, Problems> {
-    import(&path.display().to_string(), &read_text(path)?, offline)
+pub fn load(path: &Path, skips_host_checks: bool) -> Result<ImportedConfig, Problems> {
+    import(&path.display().to_string(), &read_text(path)?, skips_host_checks)
 }
 
-/// Imports a text, named `file` in messages. With `offline`, the files and addresses that it refers
-/// to are not checked.
+/// Imports a text, which messages call `file`. With `skips_host_checks`, the files and addresses
+/// that the text refers to are not checked on this host.
 ///
 /// # Errors
 /// Returns every problem in the file or its result, with lines and columns.
-pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, Problems> {
+pub fn import(file: &str, text: &str, skips_host_checks: bool) -> Result<ImportedConfig, Problems> {
     let root = tree::parse(text).map_err(|problem| Problems::new(file, vec![problem]))?;
     let mut importer = Importer {
         reader: TreeReader::new(&root),
         notes: Vec::new(),
         origins: BTreeMap::new(),
         ignored_query_parameters: None,
-        out: Json::Null,
+        converted: Json::Null,
     };
     importer.import_file(&root);
     let Importer {
         reader,
         mut notes,
         origins,
-        out,
+        converted,
         ..
     } = importer;
     if !reader.problems.is_empty() {
         return Err(Problems::new(file, reader.problems));
     }
-    let yaml = to_yaml(&out).map_err(|error| {
+    let yaml = to_yaml(&converted).map_err(|error| {
         let message = format!("cannot be written as YAML: {error}");
         Problems::new(
             file,
@@ -90,7 +98,8 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
         )
     })?;
     // The result is read like any configuration, but without environment variables.
-    match super::read("", &yaml, std::iter::empty(), offline) {
+    let (file_name, variables) = ("", std::iter::empty());
+    match super::read(file_name, &yaml, variables, skips_host_checks) {
         Ok((config, unchecked)) => {
             notes.push(Problem::new(ConfigLocation::NoPosition, "", NO_PEERS_NOTE));
             if !unchecked.is_empty() {
@@ -114,23 +123,23 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
             })
         }
         Err(problems) => {
-            let mapped = problems
+            let located = problems
                 .list()
                 .iter()
                 .map(|problem| locate_in_v1_file(problem, &origins));
-            Err(Problems::new(file, mapped.collect()))
+            Err(Problems::new(file, located.collect()))
         }
     }
 }
 
 /// Renders the result in the order of `darter config default`.
-fn to_yaml(out: &Json) -> Result<String, serde_saphyr::ser::Error> {
+fn to_yaml(converted: &Json) -> Result<String, serde_saphyr::ser::Error> {
     let mut yaml = HEADER.to_owned();
     for key in defaults::top_level_keys()
         .into_iter()
-        .filter(|key| !out[key].is_null())
+        .filter(|key| !converted[key].is_null())
     {
-        yaml += &serde_saphyr::to_string(&json!({ key: out[key] }))?;
+        yaml += &serde_saphyr::to_string(&json!({ key: converted[key] }))?;
     }
     Ok(yaml)
 }
@@ -146,8 +155,8 @@ fn locate_in_v1_file(problem: &Problem, origins: &KeyOrigins) -> Problem {
         .filter(|(key, _)| problem.key.starts_with(key.as_str()))
         .max_by_key(|(key, _)| key.len());
     match nearest {
-        Some((_, (key, location))) => {
-            Problem::new(location.clone(), key.as_str(), problem.message.as_str())
+        Some((_, (v1_key, location))) => {
+            Problem::new(location.clone(), v1_key.as_str(), problem.message.as_str())
         }
         None => Problem::new(
             ConfigLocation::NoPosition,
@@ -167,12 +176,12 @@ struct Importer<'a> {
     /// The query parameters that v1 ignored for all files.
     ignored_query_parameters: Option<String>,
     /// The resulting configuration. Unset keys are absent.
-    out: Json,
+    converted: Json,
 }
 
 impl Importer<'_> {
     fn import_file(&mut self, root: &YamlNode) {
-        let Some(map) = self.reader.mapping_with_any_keys(root, "") else {
+        let Some(map) = self.reader.mapping_with_any_keys(root, TOP_LEVEL) else {
             return;
         };
         if let Some(problem) = keys::detect_other_format(map) {
@@ -180,10 +189,10 @@ impl Importer<'_> {
             return;
         }
         self.import_listeners(map);
-        // dfdaemon, v1's proxy, passes `ratelimit` to its downloader dfget as both the limit of a
-        // task and the limit of the host. The latter applies to each direction.
-        self.copy(map, "", "ratelimit", "limits.download");
-        self.copy(map, "", "ratelimit", "limits.upload");
+        // dfdaemon passes `ratelimit` to dfget as both the limit of a task and the limit of the
+        // host. The host's limit applies to downloads and to uploads separately.
+        self.copy_field(map, TOP_LEVEL, "ratelimit", "limits.download");
+        self.copy_field(map, TOP_LEVEL, "ratelimit", "limits.upload");
         let mut rules = Vec::new();
         for YamlEntry {
             key,
@@ -211,31 +220,33 @@ impl Importer<'_> {
         }
         if rules.is_empty() {
             // Without rules, v1 sent nothing through the swarm, whereas this agent would send every
-            // blob. The empty expression matches every URL.
+            // blob. The empty regular expression matches every URL.
             rules.push(json!({"regex": "", "direct": true}));
             let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
                  added";
             self.note(&ConfigLocation::NoPosition, "proxies", message);
         }
-        // v1 has one filter for all URLs, while darter has one for each rule.
+        // A *filter* lists the query parameters that do not identify a file. v1 has one filter for
+        // all URLs, while darter has one for each rule. A `direct` rule needs none.
         if let Some(filter) = &self.ignored_query_parameters {
             for rule in rules.iter_mut().filter(|rule| rule["direct"].is_null()) {
                 rule["filter"] = filter.as_str().into();
             }
         }
-        self.out["rules"] = rules.into();
+        self.converted["rules"] = rules.into();
     }
 
-    /// Imports the keys that become `proxy`, `peer` and `node.advertise`. `import_dfget_flags` is
-    /// imported later, and can override the last two.
+    /// Imports the keys that become `proxy`, `peer` and `node.advertise`. The key `dfget_flags` is
+    /// imported later, and can override `peer` and `node.advertise`.
     fn import_listeners(&mut self, map: &YamlNode) {
-        let port = self.field(map, "", "port", "proxy.listen", port);
-        let ip = self.field(map, "", "hostIp", "proxy.listen", scalar::ip);
+        let port = self.read_field(map, TOP_LEVEL, "port", "proxy.listen", nonzero_port);
+        let ip = self.read_field(map, TOP_LEVEL, "hostIp", "proxy.listen", scalar::ip);
         let entry = map.get("hostIp").or_else(|| map.get("port"));
         if let Some(entry) = entry
             && (port.is_some() || ip.is_some())
         {
-            // The half that v1's file omits is taken from the default of `proxy.listen`.
+            // If v1's file has only the address or only the port, the other is taken from the
+            // default of `proxy.listen`.
             let ip = ip.unwrap_or_else(|| std::net::IpAddr::from([127, 0, 0, 1]));
             let listen = std::net::SocketAddr::new(ip, port.unwrap_or(65001)).to_string();
             self.set("proxy.listen", &entry.key, &entry.node, listen);
@@ -253,15 +264,15 @@ impl Importer<'_> {
                 self.record_origin("proxy.tls", key, node);
             }
         }
-        self.copy(map, "", "certpem", "proxy.tls.cert");
-        self.copy(map, "", "keypem", "proxy.tls.key");
+        self.copy_field(map, TOP_LEVEL, "certpem", "proxy.tls.cert");
+        self.copy_field(map, TOP_LEVEL, "keypem", "proxy.tls.key");
         if let Some(port) = self
-            .field(map, "", "peerPort", "peer.listen", port_or_zero)
+            .read_field(map, TOP_LEVEL, "peerPort", "peer.listen", port_or_zero)
             .filter(|port| *port > 0)
         {
-            self.out["peer"]["listen"] = format!("0.0.0.0:{port}").into();
+            self.converted["peer"]["listen"] = format!("0.0.0.0:{port}").into();
         }
-        self.copy(map, "", "localIP", "node.advertise");
+        self.copy_field(map, TOP_LEVEL, "localIP", "node.advertise");
     }
 
     /// Converts v1's `proxies` to `rules`.
@@ -282,7 +293,7 @@ impl Importer<'_> {
                     "missing: the expression of the rule",
                 );
             }
-            let regex = self.field(
+            let regex = self.read_field(
                 map,
                 &path,
                 "regx",
@@ -291,11 +302,11 @@ impl Importer<'_> {
             );
             let mut rule = json!({"regex": regex.unwrap_or_default()});
             for key in ["direct", "use_https"] {
-                if self.field(map, &path, key, "", scalar::boolean) == Some(true) {
+                if self.read_field(map, &path, key, NO_TARGET, scalar::boolean) == Some(true) {
                     rule[key] = true.into();
                 }
             }
-            if let Some(host) = self.field(
+            if let Some(host) = self.read_field(
                 map,
                 &path,
                 "redirect",
@@ -317,8 +328,8 @@ impl Importer<'_> {
         };
         self.note_unknown_keys(map, PATH, &["cert", "key", "hosts"]);
         self.record_origin("hijack", PATH, node);
-        self.copy(map, PATH, "cert", "hijack.cert");
-        self.copy(map, PATH, "key", "hijack.key");
+        self.copy_field(map, PATH, "cert", "hijack.cert");
+        self.copy_field(map, PATH, "key", "hijack.key");
         let mut patterns = Vec::new();
         let hosts = map
             .at_path("hosts")
@@ -331,7 +342,7 @@ impl Importer<'_> {
             self.note_unknown_keys(map, &path, &["regx", "insecure", "certs"]);
             let Some((node, regex)) = map
                 .at_path("regx")
-                .zip(self.field(map, &path, "regx", "", any_text))
+                .zip(self.read_field(map, &path, "regx", NO_TARGET, any_text))
             else {
                 continue;
             };
@@ -350,7 +361,7 @@ impl Importer<'_> {
             patterns.push(pattern.to_string());
             self.import_tls(map, &path, &pattern);
         }
-        self.out["hijack"]["hosts"] = patterns.into();
+        self.converted["hijack"]["hosts"] = patterns.into();
     }
 
     /// Imports v1's `registry_mirror`, and its CA into `registries`.
@@ -360,7 +371,7 @@ impl Importer<'_> {
             return;
         };
         self.note_unknown_keys(map, PATH, &["remote", "insecure", "certs", "direct"]);
-        let remote = self.field(map, PATH, "remote", "registry_mirror.remote", any_text);
+        let remote = self.read_field(map, PATH, "remote", "registry_mirror.remote", any_text);
         if remote
             .as_ref()
             .is_some_and(|remote| is_default_mirror(remote))
@@ -369,14 +380,14 @@ impl Importer<'_> {
                  to all clients";
             self.note_for_key(map, PATH, "remote", message);
         } else if let Some(remote) = &remote {
-            self.out[PATH]["remote"] = remote.as_str().into();
+            self.converted[PATH]["remote"] = remote.as_str().into();
         }
         // The default is false in both formats.
-        if self.field(map, PATH, "direct", "", scalar::boolean) == Some(true) {
-            self.out[PATH]["direct"] = true.into();
+        if self.read_field(map, PATH, "direct", NO_TARGET, scalar::boolean) == Some(true) {
+            self.converted[PATH]["direct"] = true.into();
         }
-        let host = remote.and_then(|url| url.parse::<http::Uri>().ok());
-        let host = host.and_then(|url| url.authority()?.as_str().parse::<HostPort>().ok());
+        let url = remote.and_then(|url| url.parse::<http::Uri>().ok());
+        let host = url.and_then(|url| url.authority()?.as_str().parse::<HostPort>().ok());
         // Without a host, the check of the result reports the problem with `remote`.
         if let Some(host) = host {
             self.import_tls(map, PATH, &host.into());
@@ -385,16 +396,16 @@ impl Importer<'_> {
 
     /// Imports a host's `insecure` and `certs`.
     fn import_tls(&mut self, map: &YamlNode, path: &str, pattern: &HostPattern) {
-        if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
+        if self.read_field(map, path, "insecure", NO_TARGET, scalar::boolean) == Some(true) {
             self.note_for_key(map, path, "insecure", keys::INSECURE_NOTE);
         }
         let Some(node) = map.at_path("certs").filter(|node| !is_unset(node)) else {
             return;
         };
-        let certs = join_key_path(path, "certs");
-        let files = self.reader.list(node, &certs).iter();
+        let certs_path = join_key_path(path, "certs");
+        let files = self.reader.list(node, &certs_path).iter();
         let files: Vec<String> = files
-            .filter_map(|file| self.reader.scalar(file, &certs, any_text))
+            .filter_map(|file| self.reader.scalar(file, &certs_path, any_text))
             .collect();
         match files.as_slice() {
             [] => {}
@@ -405,8 +416,8 @@ impl Importer<'_> {
             }
             [file] => {
                 let host = pattern.host.to_string();
-                self.record_origin(&join_key_path("registries", &host), &certs, node);
-                self.out["registries"][host]["ca_file"] = file.as_str().into();
+                self.record_origin(&join_key_path("registries", &host), &certs_path, node);
+                self.converted["registries"][host]["ca_file"] = file.as_str().into();
             }
             _ => {
                 let message = "left out: registries.HOST.ca_file takes one file; concatenate these and set \
@@ -416,10 +427,10 @@ impl Importer<'_> {
         }
     }
 
-    /// Reads `key` of the v1 mapping at `path`, which is empty for the top level. `target` is the
-    /// key that it becomes, so that a problem with that key can be traced back. `target` is empty
-    /// if no such problem can occur.
-    fn field<T>(
+    /// Reads `key` of the v1 mapping at `path`. `target` is the corresponding key of the result, or
+    /// `NO_TARGET`. It is recorded so that a problem in the result can be traced back to the v1
+    /// file.
+    fn read_field<T>(
         &mut self,
         map: &YamlNode,
         path: &str,
@@ -436,10 +447,10 @@ impl Importer<'_> {
     }
 
     /// Copies `key` of the v1 mapping at `path` to the key `target` of the result, unchanged.
-    fn copy(&mut self, map: &YamlNode, path: &str, key: &str, target: &str) {
+    fn copy_field(&mut self, map: &YamlNode, path: &str, key: &str, target: &str) {
         if let Some((node, text)) = map
             .at_path(key)
-            .zip(self.field(map, path, key, target, any_text))
+            .zip(self.read_field(map, path, key, target, any_text))
         {
             self.set(target, &join_key_path(path, key), node, text);
         }
@@ -449,7 +460,7 @@ impl Importer<'_> {
     /// `key`.
     fn set(&mut self, target: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
         self.record_origin(target, key, node);
-        let mut slot = &mut self.out;
+        let mut slot = &mut self.converted;
         for name in target.split('.') {
             slot = &mut slot[name];
         }
@@ -508,15 +519,16 @@ fn is_unset(node: &YamlNode) -> bool {
 
 /// Converts a regular expression to the host or wildcard that it was meant to match.
 ///
-/// v1 matches it against `host:port`. Supported forms are a literal name with optional escaped
-/// dots, anchors, an optional port, and a wildcard before a suffix.
+/// v1 matches the expression against `host:port`. The expression must be a literal name, whose dots
+/// may be escaped. It may also have anchors, a pattern for the port, and a leading wildcard for
+/// subdomains. Any other expression gives `None`.
 /// <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/dfdaemon/proxy/proxy.go>
 fn host_pattern(regex: &str) -> Option<HostPattern> {
     let name = regex.strip_prefix('^').unwrap_or(regex);
     let name = name.strip_suffix('$').unwrap_or(name);
     let name = ["(:443)?", "(:\\d+)?", "(:[0-9]+)?", ":.*"]
         .iter()
-        .find_map(|end| name.strip_suffix(end))
+        .find_map(|port_pattern| name.strip_suffix(port_pattern))
         .unwrap_or(name);
     let name = name
         .replace("\\.", ".")
@@ -545,7 +557,7 @@ fn port_or_zero(text: &str) -> scalar::ParseResult<u16> {
     text.parse().map_err(|_| format!("'{text}' is not a port"))
 }
 
-fn port(text: &str) -> scalar::ParseResult<u16> {
+fn nonzero_port(text: &str) -> scalar::ParseResult<u16> {
     match port_or_zero(text)? {
         0 => Err("0 is not a port".to_owned()),
         port => Ok(port),

@@ -1,7 +1,8 @@
 //! Parses sizes and durations. Callers check the allowed ranges.
 //!
-//! The spellings of Kubernetes, systemd and Dragonfly v1 are all accepted. `20G` uses base 1000 in
-//! Kubernetes and 1024 in the others, so the caller chooses the base.
+//! The spellings of Kubernetes, systemd and Dragonfly v1 (another peer-to-peer distributor of
+//! images) are all accepted. `20G` uses base 1000 in Kubernetes and 1024 in the others, so the
+//! caller chooses the base.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ pub(crate) enum UnitBase {
 /// The unit prefixes, in ascending powers of the base.
 const PREFIXES: &str = "kmgtp";
 
-/// Duration units in milliseconds, from systemd, Go and plain English. Months are excluded, because
-/// their length varies.
+/// The names of each unit of duration, with its length in milliseconds. The names are those of
+/// systemd, Go and plain English. Months are excluded, because their length varies.
 const DURATION_UNITS: &[(&[&str], u64)] = &[
     (&["ms", "msec", "msecs", "millisecond", "milliseconds"], 1),
     (&["s", "sec", "secs", "second", "seconds"], 1000),
@@ -28,8 +29,8 @@ const DURATION_UNITS: &[(&[&str], u64)] = &[
     (&["w", "week", "weeks"], 604_800_000),
 ];
 
-/// Parses a size such as `20GiB`, `20Gi`, `1.5 GB`, `20g` or `1048576`. Returns `None` for other
-/// text.
+/// Parses a size such as `20GiB`, `20Gi`, `1.5 GB`, `20g` or `1048576`. Returns `None` if the text
+/// is not a size.
 ///
 /// # Errors
 /// Fails if the size does not fit in 64 bits.
@@ -53,12 +54,13 @@ fn unit_bytes(unit: &str, base: UnitBase) -> Option<u64> {
         return Some(1);
     }
     let power = PREFIXES.find(unit.chars().next()?)? + 1;
-    let step: u64 = match (unit.get(1..)?, base) {
+    // What follows the prefix decides the base: `i` or `iB`, or else nothing or `B`.
+    let base_value: u64 = match (unit.get(1..)?, base) {
         ("i" | "ib", _) | ("" | "b", UnitBase::Binary) => 1024,
         ("" | "b", UnitBase::Decimal) => 1000,
         _ => return None,
     };
-    step.checked_pow(u32::try_from(power).ok()?)
+    base_value.checked_pow(u32::try_from(power).ok()?)
 }
 
 /// Parses a duration such as `1h30m`, `5 minutes` or `1.5h`. Only zero may omit the unit.
@@ -68,7 +70,7 @@ fn unit_bytes(unit: &str, base: UnitBase) -> Option<u64> {
 pub fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("'{text}' is not a duration, as in 90s, 5m or 1h30m");
     let mut rest = text.trim();
-    let mut total = 0u64;
+    let mut total_ms = 0u64;
     if is_all_digits(rest) {
         let is_zero = rest.bytes().all(|byte| byte == b'0');
         // systemd assumes seconds, but an operator who writes 5 or 90 may mean minutes and would
@@ -80,53 +82,55 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         };
     }
     while !rest.is_empty() {
-        let (number, after) = DecimalNumber::split_prefix(rest).ok_or_else(invalid)?;
-        let after = after.trim_start();
-        let letters = after.bytes().take_while(u8::is_ascii_alphabetic).count();
-        let (unit, after) = after.split_at(letters);
-        let known = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit));
-        let factor = DURATION_UNITS
+        let (number, after_number) = DecimalNumber::split_prefix(rest).ok_or_else(invalid)?;
+        let after_number = after_number.trim_start();
+        let letter_count = after_number.bytes().take_while(u8::is_ascii_alphabetic).count();
+        let (unit, after_unit) = after_number.split_at(letter_count);
+        let includes_unit = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit));
+        let unit_ms = DURATION_UNITS
             .iter()
-            .find(|(names, _)| known(names))
-            .map(|(_, factor)| *factor);
+            .find(|(names, _)| includes_unit(names))
+            .map(|(_, unit_ms)| *unit_ms);
         // In systemd, a capital M means months, so it must not be taken for minutes.
         if unit == "M" {
             return Err(invalid());
         }
-        let factor = factor.ok_or_else(invalid)?;
-        let part = number.checked_mul(factor);
-        total = part
-            .and_then(|part| total.checked_add(part))
+        let unit_ms = unit_ms.ok_or_else(invalid)?;
+        let term_ms = number.checked_mul(unit_ms);
+        total_ms = term_ms
+            .and_then(|term_ms| total_ms.checked_add(term_ms))
             .ok_or_else(|| format!("'{text}' is too long"))?;
-        rest = after.trim_start();
+        rest = after_unit.trim_start();
     }
     if text.trim().is_empty() {
         Err(invalid())
     } else {
-        Ok(Duration::from_millis(total))
+        Ok(Duration::from_millis(total_ms))
     }
 }
 
-/// Returns whether a text consists only of digits.
+/// Returns whether a text has at least one character, and only digits.
 pub(crate) fn is_all_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// A non-negative decimal number in textual form.
 struct DecimalNumber<'a> {
+    /// The digits before the decimal point.
     whole: &'a str,
+    /// The digits after the decimal point, if any.
     fraction: &'a str,
 }
 
 impl<'a> DecimalNumber<'a> {
     /// Splits a text into its leading number and the rest.
     fn split_prefix(text: &'a str) -> Option<(Self, &'a str)> {
-        let digits =
+        let split_leading_digits =
             |text: &'a str| text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
-        let (whole, rest) = digits(text);
-        let (fraction, rest) = match rest.strip_prefix('.').map(digits) {
+        let (whole, rest) = split_leading_digits(text);
+        let (fraction, rest) = match rest.strip_prefix('.').map(split_leading_digits) {
             Some(("", _)) => return None,
-            Some(parts) => parts,
+            Some(fraction_and_rest) => fraction_and_rest,
             None => ("", rest),
         };
         (!whole.is_empty()).then_some((Self { whole, fraction }, rest))
@@ -134,15 +138,15 @@ impl<'a> DecimalNumber<'a> {
 
     /// Multiplies and rounds down. Returns `None` on overflow.
     fn checked_mul(&self, factor: u64) -> Option<u64> {
-        let whole = self.whole.parse::<u64>().ok()?.checked_mul(factor)?;
+        let scaled_whole = self.whole.parse::<u64>().ok()?.checked_mul(factor)?;
         let digits = self
             .fraction
             .bytes()
             .rev()
             .map(|digit| u128::from(digit - b'0'));
         // Horner's method from the last digit keeps the result exact without floating point.
-        let part = digits.fold(0, |part, digit| (part + digit * u128::from(factor)) / 10);
-        whole.checked_add(u64::try_from(part).ok()?)
+        let scaled_fraction = digits.fold(0, |sum, digit| (sum + digit * u128::from(factor)) / 10);
+        scaled_whole.checked_add(u64::try_from(scaled_fraction).ok()?)
     }
 }
 
@@ -150,8 +154,8 @@ impl<'a> DecimalNumber<'a> {
 mod tests {
     use super::*;
 
-    /// Parses a size with both bases.
-    fn both(text: &str) -> [Option<u64>; 2] {
+    /// Parses a size with the decimal and with the binary base.
+    fn parse_with_both_bases(text: &str) -> [Option<u64>; 2] {
         [UnitBase::Decimal, UnitBase::Binary].map(|base| bytes(text, base).ok().flatten())
     }
 
@@ -188,7 +192,7 @@ mod tests {
             ("4096 bytes", 4096, 4096),
             ("2PB", 2_000_000_000_000_000, 1 << 51),
         ] {
-            assert_eq!(both(text), [Some(decimal), Some(binary)], "{text}");
+            assert_eq!(parse_with_both_bases(text), [Some(decimal), Some(binary)], "{text}");
         }
         for text in [
             "",
@@ -210,7 +214,7 @@ mod tests {
             "99999999999999999999",
             "99999999TiB",
         ] {
-            assert_eq!(both(text), [None, None], "{text}");
+            assert_eq!(parse_with_both_bases(text), [None, None], "{text}");
         }
         assert!(
             bytes("99999999TiB", UnitBase::Decimal)
@@ -220,32 +224,32 @@ mod tests {
 
     #[test]
     fn durations_are_read_as_people_write_them() {
-        const MINUTE: u64 = 60_000;
-        for (text, expected) in [
-            ("1h", 60 * MINUTE),
-            ("1h30m", 90 * MINUTE),
+        const MINUTE_MS: u64 = 60_000;
+        for (text, expected_ms) in [
+            ("1h", 60 * MINUTE_MS),
+            ("1h30m", 90 * MINUTE_MS),
             ("90s", 90_000),
             ("500ms", 500),
-            ("2d", 48 * 60 * MINUTE),
+            ("2d", 48 * 60 * MINUTE_MS),
             ("0s", 0),
             ("0", 0),
-            ("5min", 5 * MINUTE),
-            ("5 minutes", 5 * MINUTE),
-            ("5 Minutes", 5 * MINUTE),
+            ("5min", 5 * MINUTE_MS),
+            ("5 minutes", 5 * MINUTE_MS),
+            ("5 Minutes", 5 * MINUTE_MS),
             ("90 sec", 90_000),
-            ("2h 30min", 150 * MINUTE),
-            ("1 hour 5 s", 60 * MINUTE + 5000),
-            ("3m0s", 3 * MINUTE),
-            ("1.5h", 90 * MINUTE),
-            ("1w", 7 * 24 * 60 * MINUTE),
+            ("2h 30min", 150 * MINUTE_MS),
+            ("1 hour 5 s", 60 * MINUTE_MS + 5000),
+            ("3m0s", 3 * MINUTE_MS),
+            ("1.5h", 90 * MINUTE_MS),
+            ("1w", 7 * 24 * 60 * MINUTE_MS),
         ] {
             assert_eq!(
                 duration(text),
-                Ok(Duration::from_millis(expected)),
+                Ok(Duration::from_millis(expected_ms)),
                 "{text}"
             );
         }
-        for (text, why) in [
+        for (text, expected_message) in [
             ("", "is not a duration"),
             ("m", "is not a duration"),
             ("1h30", "is not a duration"),
@@ -258,7 +262,7 @@ mod tests {
             ("99999999999999d", "is too long"),
         ] {
             assert!(
-                duration(text).is_err_and(|message| message.contains(why)),
+                duration(text).is_err_and(|message| message.contains(expected_message)),
                 "{text}"
             );
         }

@@ -7,29 +7,29 @@
 /// A URL signing scheme.
 struct SigningScheme {
     /// A URL uses this scheme if it has all of these parameters.
-    required: &'static [&'static str],
-    /// Parameters that belong to the signature.
-    names: &'static [&'static str],
+    required_parameters: &'static [&'static str],
+    signature_parameters: &'static [&'static str],
     /// Parameters with this prefix also belong to the signature.
     prefix: Option<&'static str>,
 }
 
-/// The schemes of S3 and Google Cloud Storage (versions 4 and 2), CloudFront, and Azure's shared
-/// access signatures, in lower case.
+/// The schemes, with their parameters in lower case. In order, they are: S3's version 4; Google
+/// Cloud Storage's version 4; version 2 of both, which also fits CloudFront's canned policy;
+/// CloudFront's custom policy; and Azure's shared access signatures.
 const SCHEMES: [SigningScheme; 5] = [
     SigningScheme {
-        required: &["x-amz-signature", "x-amz-date"],
-        names: &[],
+        required_parameters: &["x-amz-signature", "x-amz-date"],
+        signature_parameters: &[],
         prefix: Some("x-amz-"),
     },
     SigningScheme {
-        required: &["x-goog-signature", "x-goog-date"],
-        names: &[],
+        required_parameters: &["x-goog-signature", "x-goog-date"],
+        signature_parameters: &[],
         prefix: Some("x-goog-"),
     },
     SigningScheme {
-        required: &["signature", "expires"],
-        names: &[
+        required_parameters: &["signature", "expires"],
+        signature_parameters: &[
             "signature",
             "expires",
             "awsaccesskeyid",
@@ -39,13 +39,13 @@ const SCHEMES: [SigningScheme; 5] = [
         prefix: None,
     },
     SigningScheme {
-        required: &["signature", "policy", "key-pair-id"],
-        names: &["signature", "policy", "key-pair-id", "expires"],
+        required_parameters: &["signature", "policy", "key-pair-id"],
+        signature_parameters: &["signature", "policy", "key-pair-id", "expires"],
         prefix: None,
     },
     SigningScheme {
-        required: &["sig", "sv", "sr"],
-        names: &[
+        required_parameters: &["sig", "sv", "sr"],
+        signature_parameters: &[
             "sig", "sv", "sr", "sp", "st", "se", "sip", "spr", "si", "sdd", "skoid", "sktid",
             "skt", "ske", "sks", "skv", "saoid", "suoid", "scid",
         ],
@@ -53,19 +53,19 @@ const SCHEMES: [SigningScheme; 5] = [
     },
 ];
 
-/// Returns whether the parameter `name` belongs to the signature of a URL that has the parameters
-/// `all`.
+/// Returns whether the parameter `name` belongs to the signature of a URL whose parameters have the
+/// names `all_names`.
 pub(crate) fn is_signature_parameter<'a>(
-    all: impl Iterator<Item = &'a str> + Clone,
+    all_names: impl Iterator<Item = &'a str> + Clone,
     name: &str,
 ) -> bool {
-    let has = |parameter: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(parameter));
+    let url_has = |parameter: &&str| all_names.clone().any(|other| other.eq_ignore_ascii_case(parameter));
     let name = name.to_ascii_lowercase();
     SCHEMES
         .iter()
-        .filter(|scheme| scheme.required.iter().all(has))
+        .filter(|scheme| scheme.required_parameters.iter().all(url_has))
         .any(|scheme| {
-            scheme.names.contains(&name.as_str())
+            scheme.signature_parameters.contains(&name.as_str())
                 || scheme.prefix.is_some_and(|prefix| name.starts_with(prefix))
         })
 }
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn only_signature_parameters_are_removed() {
-        for (query, left) in [
+        for (query, expected_other_names) in [
             (
                 "X-Amz-Algorithm=a&X-Amz-Credential=b&X-Amz-Date=c&X-Amz-Signature=d&versionId=1",
                 "versionId",
@@ -100,7 +100,7 @@ mod tests {
             ),
             ("Policy=a&Signature=b&Key-Pair-Id=c&size=large", "size"),
             ("sv=2022&sr=b&sp=r&se=x&sig=y&snapshot=z", "snapshot"),
-            // These are incomplete, so they could mean anything.
+            // These lack a required parameter, so they do not count as signatures.
             ("Signature=1", "Signature"),
             ("sig=1&sv=2", "sig sv"),
             ("X-Amz-Date=1", "X-Amz-Date"),
@@ -108,11 +108,11 @@ mod tests {
             let names = query
                 .split('&')
                 .map(|pair| pair.split('=').next().unwrap_or_default());
-            let kept: Vec<&str> = names
+            let other_names: Vec<&str> = names
                 .clone()
                 .filter(|name| !is_signature_parameter(names.clone(), name))
                 .collect();
-            assert_eq!(kept.join(" "), left, "{query}");
+            assert_eq!(other_names.join(" "), expected_other_names, "{query}");
         }
     }
 }

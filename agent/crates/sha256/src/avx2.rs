@@ -1,5 +1,6 @@
 //! SHA-256's compression function (FIPS 180-4, section 6.2.2) with AVX2. A vector has eight *lanes*
-//! of one word each, and each lane works on a different block.
+//! of one word each, and each lane works on a different block. One-letter variables, `t1`, `t2` and
+//! the sigmas in the rounds and the schedule are named as in the standard.
 //!
 //! The code uses intrinsics because the compiler does not vectorise plain loops over the rounds
 //! with the settings of the Cargo profile `shipped`.
@@ -31,13 +32,13 @@ const ROUND_CONSTANTS: [u32; 64] = [
     0x748f82ee, 0x78a5636f, 0x84c87814, 0x8cc70208, 0x90befffa, 0xa4506ceb, 0xbef9a3f7, 0xc67178f2,
 ];
 
-/// The XOR of several rotations to the right.
-macro_rules! rotations {
+/// Rotates `$words` to the right by each of the given numbers of bits, and XORs the results.
+macro_rules! xor_of_rotations {
     ($words:expr, $bits:literal) => {
         or(shift_right::<$bits>($words), shift_left::<{ 32 - $bits }>($words))
     };
     ($words:expr, $bits:literal, $($more:literal),+) => {
-        xor(rotations!($words, $bits), rotations!($words, $($more),+))
+        xor(xor_of_rotations!($words, $bits), xor_of_rotations!($words, $($more),+))
     };
 }
 
@@ -48,33 +49,33 @@ pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
     let mut schedule = Schedule::zeroed();
     for group in blocks.chunks(LANES) {
         // A short last group repeats its last block in the unused lanes.
-        load(
+        load_schedule(
             &mut schedule,
             from_fn(|lane| &group[lane.min(group.len() - 1)]),
         );
-        expand(&mut schedule);
+        expand_schedule(&mut schedule);
         for lane in 0..group.len() {
-            lane_rounds(state, &schedule, lane);
+            run_rounds_of_lane(state, &schedule, lane);
         }
     }
 }
 
-/// Splits `blocks` into eight equal slices, and hashes each slice into one of `states`. Any
-/// remaining blocks are left to the caller.
+/// Splits `blocks` into eight equal slices, and hashes each slice into one of `states`. The blocks
+/// that do not divide evenly are left to the caller.
 #[target_feature(enable = "avx2")]
 pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
     let blocks_per_lane = blocks.len() / LANES;
-    let mut vectors = cast(transpose(*states));
+    let mut state_vectors = cast(transpose(*states));
     let mut schedule = Schedule::zeroed();
-    for at in 0..blocks_per_lane {
-        load(
+    for block_index in 0..blocks_per_lane {
+        load_schedule(
             &mut schedule,
-            from_fn(|lane| &blocks[lane * blocks_per_lane + at]),
+            from_fn(|lane| &blocks[lane * blocks_per_lane + block_index]),
         );
-        expand(&mut schedule);
-        rounds(&mut vectors, &schedule);
+        expand_schedule(&mut schedule);
+        run_rounds_of_all_lanes(&mut state_vectors, &schedule);
     }
-    *states = transpose(cast(vectors));
+    *states = transpose(cast(state_vectors));
 }
 
 /// Turns a state per lane into a vector per word, or back.
@@ -86,18 +87,19 @@ fn transpose(states: [State; LANES]) -> [State; LANES] {
 /// lane.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn load(schedule: &mut Schedule, blocks: [&Block; LANES]) {
-    let big_endian: Words = cast([[3_u8, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12]; 2]);
-    let (groups_of_four, _) = schedule[..16].as_chunks_mut();
-    for (at, words) in groups_of_four.iter_mut().enumerate() {
-        // Each iteration takes four words of every block, and transposes them into four vectors.
+fn load_schedule(schedule: &mut Schedule, blocks: [&Block; LANES]) {
+    let byte_swap_mask: Words = cast([[3_u8, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12]; 2]);
+    let (schedule_quarters, _) = schedule[..16].as_chunks_mut();
+    for (quarter_index, words) in schedule_quarters.iter_mut().enumerate() {
+        // Each iteration takes one quarter (four words) of every block, and transposes them into
+        // four vectors.
         let quarter = |lane: usize| -> [u8; 16] {
             let (quarters, _) = blocks[lane].as_chunks();
-            quarters[at]
+            quarters[quarter_index]
         };
-        // A row has four words of the block `lane` in its low half, and those of the block `lane +
-        // 4` in its high half. The unpack instructions work on each half separately.
-        let row = |lane| _mm256_shuffle_epi8(cast([quarter(lane), quarter(lane + 4)]), big_endian);
+        // A row has four words of the block `lane` in its low half, and those of the block
+        // `lane + 4` in its high half. The unpack instructions work on each half separately.
+        let row = |lane| _mm256_shuffle_epi8(cast([quarter(lane), quarter(lane + 4)]), byte_swap_mask);
         let a = row(0);
         let b = row(1);
         let c = row(2);
@@ -118,14 +120,14 @@ fn load(schedule: &mut Schedule, blocks: [&Block; LANES]) {
 /// Computes the other 48 rounds of a schedule, and adds the round constants to all 64.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn expand(schedule: &mut Schedule) {
-    for at in 16..64 {
-        let w15 = schedule[at - 15];
-        let w2 = schedule[at - 2];
-        let sigma0 = xor(rotations!(w15, 7, 18), shift_right::<3>(w15));
-        let sigma1 = xor(rotations!(w2, 17, 19), shift_right::<10>(w2));
-        schedule[at] = add(
-            add(add(schedule[at - 16], schedule[at - 7]), sigma0),
+fn expand_schedule(schedule: &mut Schedule) {
+    for round in 16..64 {
+        let words_15_before = schedule[round - 15];
+        let words_2_before = schedule[round - 2];
+        let sigma0 = xor(xor_of_rotations!(words_15_before, 7, 18), shift_right::<3>(words_15_before));
+        let sigma1 = xor(xor_of_rotations!(words_2_before, 17, 19), shift_right::<10>(words_2_before));
+        schedule[round] = add(
+            add(add(schedule[round - 16], schedule[round - 7]), sigma0),
             sigma1,
         );
     }
@@ -134,44 +136,47 @@ fn expand(schedule: &mut Schedule) {
     }
 }
 
-/// Runs the rounds of all lanes.
+/// Runs the rounds of all lanes. `states` has one vector for each of the eight words of a state.
 #[inline]
 #[target_feature(enable = "avx2")]
-fn rounds(states: &mut [Words; 8], schedule: &Schedule) {
+fn run_rounds_of_all_lanes(states: &mut [Words; 8], schedule: &Schedule) {
     let round = |[a, b, c, d, e, f, g, h]: [Words; 8], words: Words| {
         let choice = xor(g, and(e, xor(f, g)));
         let majority = xor(b, and(xor(a, b), xor(b, c)));
-        let t1 = add(add(add(h, words), choice), rotations!(e, 6, 11, 25));
-        let t2 = add(majority, rotations!(a, 2, 13, 22));
+        let t1 = add(add(add(h, words), choice), xor_of_rotations!(e, 6, 11, 25));
+        let t2 = add(majority, xor_of_rotations!(a, 2, 13, 22));
         [add(t1, t2), a, b, c, add(t1, d), e, f, g]
     };
-    let mut work = *states;
+    let mut working_variables = *states;
     for words in schedule {
-        work = round(work, *words);
+        working_variables = round(working_variables, *words);
     }
-    for (state, words) in states.iter_mut().zip(work) {
+    for (state, words) in states.iter_mut().zip(working_variables) {
         *state = add(*state, words);
     }
 }
 
-/// Runs the rounds of one lane.
+/// Runs the rounds of one lane, without vector instructions.
 #[inline(always)]
-fn lane_rounds(state: &mut State, schedule: &Schedule, lane: usize) {
-    let mut work = *state;
-    for words in cast_ref::<_, [[[u32; LANES]; 16]; 4]>(schedule) {
+fn run_rounds_of_lane(state: &mut State, schedule: &Schedule, lane: usize) {
+    let mut working_variables = *state;
+    for sixteen_rounds in cast_ref::<_, [[[u32; LANES]; 16]; 4]>(schedule) {
         // The rounds are unrolled, so that the compiler renames the working variables instead of
         // moving them between registers.
         macro_rules! unroll {
-            ($($at:literal)+) => { $(work = lane_round(work, words[$at][lane]);)+ };
+            ($($round:literal)+) => {
+                $(working_variables =
+                    run_scalar_round(working_variables, sixteen_rounds[$round][lane]);)+
+            };
         }
         unroll!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15);
     }
-    *state = from_fn(|at| state[at].wrapping_add(work[at]));
+    *state = from_fn(|word| state[word].wrapping_add(working_variables[word]));
 }
 
 /// Runs one round. `word` already includes the round constant.
 #[inline(always)]
-fn lane_round([a, b, c, d, e, f, g, h]: State, word: u32) -> State {
+fn run_scalar_round([a, b, c, d, e, f, g, h]: State, word: u32) -> State {
     let t1 = h
         .wrapping_add(word)
         .wrapping_add(g ^ (e & (f ^ g)))

@@ -3,15 +3,15 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! SHA-256 carries one state through its input, so the first node that hashes a blob needs one core
-//! and the bytes in order. That node can [record](Sha256::hash_recording_midstates) the states
-//! within each piece. With those, any core can [hash](Midstates::from_start_states) any piece,
-//! several slices at once. The digest of the whole blob then [skips](Sha256::advance_by_midstates)
-//! from piece to piece, without hashing the bytes again.
+//! SHA-256 carries one state through its input, so the first node that hashes a blob must do so on
+//! one core, with the bytes in order. That node can [record](Sha256::hash_recording_midstates) the
+//! states within each piece. With those, any core can [hash](Midstates::from_start_states) any
+//! piece, and can work on its eight *slices* at once. The digest of the whole blob then
+//! [skips](Sha256::advance_by_midstates) from piece to piece, without hashing the bytes again.
 //!
-//! States that come from a peer need not be trusted. A piece is skipped only if its bytes were
-//! hashed from the very state that the digest has reached, so the result is always their true
-//! SHA-256.
+//! States that come from a peer need not be trusted. A piece is skipped only if this node has
+//! hashed its bytes starting from exactly the state that the running digest has reached. The result
+//! is therefore always the true SHA-256 of the bytes.
 
 #[cfg(all(target_arch = "x86_64", not(target_feature = "avx2")))]
 mod avx2;
@@ -22,7 +22,8 @@ mod tests;
 pub use compress::is_fast_on_this_cpu;
 use compress::{compress, compress_lanes};
 
-/// The number of slices into which a piece is divided, to be hashed in parallel.
+/// The number of slices into which a piece is divided, to be hashed in parallel. With SIMD, each
+/// slice takes one lane of a vector.
 const LANES: usize = 8;
 
 const BLOCK_BYTES: usize = 64;
@@ -38,16 +39,15 @@ pub type StateBytes = [u8; 32];
 /// to whole blocks, and the last slice also has the remainder.
 pub type SliceStartStates = [StateBytes; LANES];
 
-/// The initial state: the first 32 bits of the fractional parts of the square roots of the first
-/// eight primes.
-const INITIAL: State = [
+/// The first 32 bits of the fractional parts of the square roots of the first eight primes.
+const INITIAL_STATE: State = [
     0x6a09e667, 0xbb67ae85, 0x3c6ef372, 0xa54ff53a, 0x510e527f, 0x9b05688c, 0x1f83d9ab, 0x5be0cd19,
 ];
 
 /// The states of SHA-256 at the borders of one piece's eight slices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Midstates {
-    /// The states before its slices.
+    /// The state before each slice.
     pub starts: SliceStartStates,
     /// The state after the piece.
     pub end: StateBytes,
@@ -61,15 +61,15 @@ impl Midstates {
     /// `None` if the piece ends within a block, or has fewer than eight blocks.
     #[must_use]
     pub fn from_start_states(starts: &SliceStartStates, piece: &[u8]) -> Option<Self> {
-        let remainder = &piece[LANES * slice_bytes(piece.len())?..];
-        let mut states = starts.map(decode);
+        let remainder = &piece[LANES * slice_length(piece.len())?..];
+        let mut states = starts.map(state_from_bytes);
         let (blocks, _) = piece.as_chunks();
         compress_lanes(&mut states, blocks);
         // The blocks that do not divide evenly belong to the last slice.
         let (remaining_blocks, _) = remainder.as_chunks();
         compress(&mut states[LANES - 1], remaining_blocks);
-        let [borders @ .., end] = states.map(encode);
-        (borders == starts[1..]).then_some(Self {
+        let [inner_end_states @ .., end] = states.map(state_to_bytes);
+        (inner_end_states == starts[1..]).then_some(Self {
             starts: *starts,
             end,
             length: piece.len(),
@@ -87,7 +87,7 @@ impl Midstates {
 #[derive(Clone, Debug)]
 pub struct Sha256 {
     state: State,
-    length: u64,
+    input_bytes: u64,
     /// The input that does not fill a block yet. Only the first `pending_bytes()` bytes are valid.
     pending: Block,
 }
@@ -95,8 +95,8 @@ pub struct Sha256 {
 impl Default for Sha256 {
     fn default() -> Self {
         Self {
-            state: INITIAL,
-            length: 0,
+            state: INITIAL_STATE,
+            input_bytes: 0,
             pending: [0; BLOCK_BYTES],
         }
     }
@@ -105,13 +105,13 @@ impl Default for Sha256 {
 impl Sha256 {
     /// Hashes the next bytes.
     pub fn update(&mut self, mut bytes: &[u8]) {
-        let filled = self.pending_bytes();
-        self.length += bytes.len() as u64;
-        if filled > 0 {
+        let pending_bytes = self.pending_bytes();
+        self.input_bytes += bytes.len() as u64;
+        if pending_bytes > 0 {
             let head;
-            (head, bytes) = bytes.split_at(bytes.len().min(BLOCK_BYTES - filled));
-            self.pending[filled..][..head.len()].copy_from_slice(head);
-            if filled + head.len() == BLOCK_BYTES {
+            (head, bytes) = bytes.split_at(bytes.len().min(BLOCK_BYTES - pending_bytes));
+            self.pending[pending_bytes..][..head.len()].copy_from_slice(head);
+            if pending_bytes + head.len() == BLOCK_BYTES {
                 compress(&mut self.state, &[self.pending]);
             }
         }
@@ -126,24 +126,24 @@ impl Sha256 {
     pub fn hash_recording_midstates(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
         let chunks = chunks.iter().map(AsRef::as_ref);
         let length = chunks.clone().map(<[u8]>::len).sum();
-        let Some(slice) = slice_bytes(length).filter(|_| self.pending_bytes() == 0) else {
+        let Some(bytes_per_slice) = slice_length(length).filter(|_| self.pending_bytes() == 0) else {
             chunks.for_each(|chunk| self.update(chunk));
             return None;
         };
         let mut starts = SliceStartStates::default();
-        let mut at = 0;
+        let mut offset = 0;
         for mut chunk in chunks {
             while !chunk.is_empty() {
-                if at % slice == 0 && at / slice < LANES {
-                    starts[at / slice] = encode(self.state);
+                if offset % bytes_per_slice == 0 && offset / bytes_per_slice < LANES {
+                    starts[offset / bytes_per_slice] = state_to_bytes(self.state);
                 }
                 let head;
-                (head, chunk) = chunk.split_at(chunk.len().min(slice - at % slice));
+                (head, chunk) = chunk.split_at(chunk.len().min(bytes_per_slice - offset % bytes_per_slice));
                 self.update(head);
-                at += head.len();
+                offset += head.len();
             }
         }
-        let end = encode(self.state);
+        let end = state_to_bytes(self.state);
         Some(Midstates {
             starts,
             end,
@@ -152,45 +152,46 @@ impl Sha256 {
     }
 
     /// Advances over the next piece without hashing it. `midstates` must have been computed from
-    /// that piece's bytes. Returns `false`, and changes nothing, if they start from another state.
+    /// that piece's bytes. Returns `false`, and changes nothing, if the midstates do not start from
+    /// this hasher's current state.
     #[must_use]
     pub fn advance_by_midstates(&mut self, midstates: &Midstates) -> bool {
-        let fits = self.pending_bytes() == 0 && midstates.starts[0] == encode(self.state);
-        if fits {
-            self.state = decode(midstates.end);
-            self.length += midstates.length as u64;
+        let starts_at_current_state = self.pending_bytes() == 0 && midstates.starts[0] == state_to_bytes(self.state);
+        if starts_at_current_state {
+            self.state = state_from_bytes(midstates.end);
+            self.input_bytes += midstates.length as u64;
         }
-        fits
+        starts_at_current_state
     }
 
     /// Returns the digest.
     #[must_use]
     pub fn finish(mut self) -> [u8; 32] {
         // The padding of FIPS 180-4, section 5.1.1: a one bit, zeros, and the length in bits.
-        let bits = (self.length * 8).to_be_bytes();
+        let encoded_bit_length = (self.input_bytes * 8).to_be_bytes();
         self.update(&[0x80]);
-        let zeros = (2 * BLOCK_BYTES - bits.len() - self.pending_bytes()) % BLOCK_BYTES;
-        self.update(&[0; BLOCK_BYTES][..zeros]);
-        self.update(&bits);
-        encode(self.state)
+        let zero_count = (2 * BLOCK_BYTES - encoded_bit_length.len() - self.pending_bytes()) % BLOCK_BYTES;
+        self.update(&[0; BLOCK_BYTES][..zero_count]);
+        self.update(&encoded_bit_length);
+        state_to_bytes(self.state)
     }
 
     fn pending_bytes(&self) -> usize {
-        (self.length % BLOCK_BYTES as u64) as usize
+        (self.input_bytes % BLOCK_BYTES as u64) as usize
     }
 }
 
 /// Returns the length of the slices of a piece of `length` bytes. The last slice may be longer.
 /// Returns `None` if the piece ends within a block, or has fewer than eight blocks.
-fn slice_bytes(length: usize) -> Option<usize> {
-    let blocks = length / BLOCK_BYTES / LANES;
-    (blocks > 0 && length.is_multiple_of(BLOCK_BYTES)).then_some(blocks * BLOCK_BYTES)
+fn slice_length(length: usize) -> Option<usize> {
+    let blocks_per_slice = length / BLOCK_BYTES / LANES;
+    (blocks_per_slice > 0 && length.is_multiple_of(BLOCK_BYTES)).then_some(blocks_per_slice * BLOCK_BYTES)
 }
 
-fn encode(state: State) -> StateBytes {
+fn state_to_bytes(state: State) -> StateBytes {
     bytemuck::cast(state.map(u32::to_be))
 }
 
-fn decode(bytes: StateBytes) -> State {
+fn state_from_bytes(bytes: StateBytes) -> State {
     bytemuck::cast::<_, State>(bytes).map(u32::from_be)
 }

@@ -1,20 +1,20 @@
 //! The only module that declares bytes correct.
 //!
-//! No other module can construct a `VerifiedPiece` or a `VerifiedRange`. The write path requires
-//! the first and the read path the second, so unverified bytes cannot reach the disk, a peer or a
-//! client of the cache. The exception is bytes that a reader passes on straight from the upstream,
-//! which are compared with their piece afterwards (see `read`).
+//! No other module can construct a `VerifiedPiece` or a `VerifiedRange`. The write path requires a
+//! `VerifiedPiece` and the read path a `VerifiedRange`, so unverified bytes cannot reach the disk,
+//! a peer or a client of the cache. The exception is bytes that a reader passes on straight from
+//! the upstream, which are compared with their piece afterwards (see `read`).
 //!
 //! A piece's *proof* has its BLAKE3 digest, signed by the member that fetched it from the upstream.
 //! A piece is checked against that digest on arrival, and again when it is read from the disk,
-//! unless it was verified recently (see `checks`). Pieces in the cache of the module `memory` have
-//! not been read from disk and are not checked again. The SHA-256 or SHA-512 of the whole blob is
-//! computed incrementally, from memory where possible.
+//! unless it was verified recently (see `checks`). The module `memory` has a cache of recently
+//! received pieces. Those have not been read from disk, and are not checked again. The SHA-256 or
+//! SHA-512 of the whole blob is computed incrementally, from memory where possible.
 //!
-//! Before the caller passes a piece to the store, it verifies either the proof's own signature or
-//! the signature of a member that vouches for the proof (see `guarantees`). That member may also
-//! vouch for the piece's midstates, which are the states of the blob's SHA-256 within the piece. On
-//! arrival, the piece is then checked against those instead of BLAKE3.
+//! Whoever passes a piece to the store must first verify either the proof's own signature or the
+//! voucher of a guarantor (see `guarantees`). The guarantor may also vouch for the piece's
+//! midstates. On arrival, the piece is then checked against the midstates instead of its BLAKE3
+//! digest.
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use super::partial::BlobFiles;
 
 /// Bytes with their BLAKE3 digest. The digest was either computed, or taken from a proof after the
 /// bytes matched midstates that a member has vouched for. Only this module can construct the type,
-/// so its user need not hash again.
+/// so other code can trust the digest without hashing again.
 #[derive(Clone, Debug)]
 pub struct HashedBytes {
     bytes: Bytes,
@@ -43,7 +43,7 @@ pub struct HashedBytes {
 }
 
 /// Runs `work`, which hashes `length` bytes. Up to 256 KiB are hashed on the calling thread, which
-/// is faster than waking a thread. More goes to a blocking thread.
+/// is faster than waking a thread. Longer input is hashed on one of tokio's blocking threads.
 ///
 /// # Errors
 /// [`StoreError::Stopped`] if tokio is shutting down.
@@ -54,8 +54,8 @@ pub async fn run_hashing<T: Send + 'static>(
     if length <= CHUNK_BYTES {
         return Ok(work());
     }
-    let hashed = tokio::task::spawn_blocking(work);
-    hashed.await.map_err(|_| StoreError::Stopped)
+    let hashing = tokio::task::spawn_blocking(work);
+    hashing.await.map_err(|_| StoreError::Stopped)
 }
 
 impl HashedBytes {
@@ -80,36 +80,36 @@ impl HashedBytes {
 
     /// Hashes a piece of `task` that a peer has sent with `proof`.
     ///
-    /// `starts` are the midstates that the peer has sent. If the bytes match them and a member has
-    /// vouched for them, BLAKE3 is skipped, so the piece is hashed only once. Wrong `starts` are
-    /// ignored: they do not prove that the peer is dishonest, because its disk may have damaged
-    /// them.
+    /// `start_states` are the midstates that the peer has sent. If the bytes match them and a
+    /// member has vouched for them, BLAKE3 is skipped, so the piece is hashed only once. Wrong
+    /// `start_states` are ignored: they do not prove that the peer is dishonest, because its disk
+    /// may have damaged them.
     ///
-    /// `guarantor` looks up the member that has vouched for the proof. If it is given the states
-    /// before and after the piece, that member must have vouched for those states too.
+    /// `find_guarantor` looks up the member that has vouched for the proof. If it is given the
+    /// states before and after the piece, that member must have vouched for those states too.
     #[must_use]
     pub fn hash_from_peer(
         task: &TaskId,
         proof: &PieceProof,
         bytes: Bytes,
-        starts: Option<&SliceStartStates>,
-        guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
+        start_states: Option<&SliceStartStates>,
+        find_guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
     ) -> Self {
-        let states = starts.and_then(|starts| Midstates::from_start_states(starts, &bytes));
-        // A task without a digest has midstates only as a part. They are then states of the whole
-        // file's SHA-256.
+        let states = start_states.and_then(|states| Midstates::from_start_states(states, &bytes));
+        // `content` is the task's digest. A task without one has midstates only if it is a part of
+        // a file. They are then states of the whole file's SHA-256.
         let midstates = states.map(|states| match task.content() {
             Some(_) => PieceMidstates::for_blob(states),
             None => PieceMidstates::for_part(states, std::slice::from_ref(&bytes)),
         });
         let digest_guarantor = midstates
             .as_ref()
-            .and_then(|midstates| guarantor(Some(midstates.boundary_states())));
+            .and_then(|midstates| find_guarantor(Some(midstates.boundary_states())));
         // A member that vouches for the midstates thereby vouches that the bytes match the proof's
         // digest. Any other guarantor vouches only for the proof's signature.
         let covers_digest = digest_guarantor.is_some();
         let guarantee = digest_guarantor
-            .or_else(|| guarantor(None))
+            .or_else(|| find_guarantor(None))
             .map(|guarantor| Guarantee {
                 guarantor,
                 covers_digest,
@@ -187,18 +187,17 @@ impl VerifiedPiece {
         (self.proof, self.bytes)
     }
 
-    /// Returns up to `length` bytes, at most one *chunk* of `CHUNK_BYTES`, starting at blob offset
-    /// `offset`.
+    /// Returns up to `length` bytes, but at most `CHUNK_BYTES`, starting at blob offset `offset`.
     pub(super) fn range_up_to_one_chunk(
         &self,
         geometry: &Geometry,
         offset: u64,
         length: u64,
     ) -> VerifiedRange {
-        let from = (offset - geometry.offset(self.piece)) as usize;
+        let offset_in_piece = (offset - geometry.offset(self.piece)) as usize;
         let length = chunk_length(geometry, self.piece, offset, length);
         VerifiedRange {
-            bytes: self.bytes.slice(from..from + length),
+            bytes: self.bytes.slice(offset_in_piece..offset_in_piece + length),
         }
     }
 }
@@ -216,8 +215,8 @@ pub(super) fn check_received(
     proof: &PieceProof,
     hashed: HashedBytes,
 ) -> Result<VerifiedPiece, StoreError> {
-    let expected = geometry.piece_length(piece) as usize;
-    if hashed.bytes.len() != expected || hashed.digest != proof.digest {
+    let expected_length = geometry.piece_length(piece) as usize;
+    if hashed.bytes.len() != expected_length || hashed.digest != proof.digest {
         return Err(StoreError::ProofMismatch { piece });
     }
     Ok(VerifiedPiece {
@@ -228,15 +227,15 @@ pub(super) fn check_received(
 }
 
 /// Reads a whole piece, for a peer or for the digest of the blob. Skips verification if the piece
-/// was verified recently, because the peer or the digest checks it again anyway. [`read_range`]
-/// uses it too, for a piece that needs verifying.
+/// was verified recently, because the peer, or the comparison of the blob's digest, checks it again
+/// anyway. [`read_range`] uses it too, for a piece that needs verifying.
 pub(super) fn read_piece(
     files: &BlobFiles,
     piece: PieceIndex,
 ) -> Result<VerifiedPiece, CorruptPiece> {
-    let began = Instant::now();
+    let read_began_at = Instant::now();
     let (proof, bytes) = read_with_proof(files, piece)?;
-    check_piece(files, piece, proof, bytes, began)
+    check_unless_recently_checked(files, piece, proof, bytes, read_began_at)
 }
 
 /// Reads a whole piece and always verifies it, for copying a runtime blob into the cache or for
@@ -279,22 +278,21 @@ pub(super) fn read_piece_without_waiting(
     buffers: &Arc<BufferPool>,
     piece: PieceIndex,
 ) -> Option<VerifiedPiece> {
-    let began = Instant::now();
+    let read_began_at = Instant::now();
     let offset = files.geometry.offset(piece);
     let length = files.geometry.piece_length(piece) as usize;
     let proof = files.proof_from_page_cache(piece)?;
     let bytes = files.read_from_page_cache(buffers, offset, length)?;
-    check_piece(files, piece, proof, bytes, began).ok()
+    check_unless_recently_checked(files, piece, proof, bytes, read_began_at).ok()
 }
 
-/// Verifies a piece that was read from disk, unless it was verified recently. `began` is the start
-/// of the read.
-fn check_piece(
+/// Verifies a piece that was read from disk, unless it was verified recently.
+fn check_unless_recently_checked(
     files: &BlobFiles,
     piece: PieceIndex,
     proof: PieceProof,
     bytes: Bytes,
-    began: Instant,
+    read_began_at: Instant,
 ) -> Result<VerifiedPiece, CorruptPiece> {
     if files.is_recently_checked(piece)
         && bytes.len() == files.geometry.piece_length(piece) as usize
@@ -312,7 +310,7 @@ fn check_piece(
         HashedBytes::hash_inline(bytes),
     )
     .map_err(|_| CorruptPiece)?;
-    files.set_checked(piece, began);
+    files.set_checked(piece, read_began_at);
     Ok(verified)
 }
 
@@ -337,7 +335,8 @@ pub(super) fn read_range(
     let mut bytes = Vec::new();
     let length = chunk_length(&files.geometry, piece, offset, length);
     files.read(offset, length, &mut bytes)?;
-    // Another process may have written to the file during the read.
+    // Another process may have written to the file during the read. `is_recently_checked` then
+    // turns false, and the whole piece is read and verified.
     if bytes.len() == length && files.is_recently_checked(piece) {
         return Ok(VerifiedRange {
             bytes: bytes.into(),
@@ -347,8 +346,8 @@ pub(super) fn read_range(
 }
 
 /// Reads a range of a piece on the calling thread, which is faster than waking a thread. Returns
-/// `None` if that would wait for the disk or process more than one chunk, or if the bytes cannot be
-/// shown to be intact.
+/// `None` if that would wait for the disk or hash more than `CHUNK_BYTES`, or if the bytes cannot
+/// be shown to be intact.
 pub(super) fn read_range_without_waiting(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,
@@ -374,7 +373,7 @@ pub(super) fn read_range_without_waiting(
         .then_some(VerifiedRange { bytes })
 }
 
-/// Clamps `length` at blob offset `offset` to the end of the piece and to one chunk.
+/// Clamps `length` at blob offset `offset` to the end of the piece and to `CHUNK_BYTES`.
 fn chunk_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64) -> usize {
     let end = geometry.offset(piece) + u64::from(geometry.piece_length(piece));
     end.saturating_sub(offset)
@@ -389,7 +388,7 @@ pub(super) fn check_on_disk(
     piece: PieceIndex,
     mut on_chunk: impl FnMut(&[u8]),
 ) -> Result<(), CorruptPiece> {
-    let began = Instant::now();
+    let read_began_at = Instant::now();
     let proof = files.proof(piece)?.ok_or(CorruptPiece)?;
     let mut hasher = blake3::Hasher::new();
     read_chunks(files, piece, |chunk| {
@@ -399,7 +398,7 @@ pub(super) fn check_on_disk(
     if hasher.finalize().as_bytes() != proof.digest.as_bytes() {
         return Err(CorruptPiece);
     }
-    files.set_checked(piece, began);
+    files.set_checked(piece, read_began_at);
     Ok(())
 }
 
@@ -426,8 +425,8 @@ fn read_chunks(
     Ok(())
 }
 
-/// The running digest of a whole blob. A file with no known digest has none, and its pieces can
-/// only be checked against their proofs.
+/// The running digest of a whole blob. The inner value is `None` for a file with no known digest,
+/// whose pieces can only be checked against their proofs.
 #[derive(Clone)]
 pub struct BlobHasher(Option<Algorithm>);
 
@@ -440,10 +439,11 @@ enum Algorithm {
 }
 
 impl BlobHasher {
-    /// Creates a hasher for the task whose id is `digest` (`TaskId::digest`). It uses the algorithm
-    /// of the task's expected digest, if there is one.
-    pub fn new(digest: &Digest) -> Self {
-        let algorithm = TaskId::blob(*digest)
+    /// Creates a hasher for a task. `task_id` is the result of `TaskId::digest`, which need not be
+    /// a digest of the content. It uses the algorithm of the task's expected digest, if there is
+    /// one.
+    pub fn new(task_id: &Digest) -> Self {
+        let algorithm = TaskId::blob(*task_id)
             .content()
             .map(|content| match content {
                 Digest::Sha256(_) if darter_sha256::is_fast_on_this_cpu() => {
@@ -483,7 +483,7 @@ impl BlobHasher {
     }
 
     /// Advances over the next piece by its midstates, without hashing it. Returns `false` if they
-    /// start from another state.
+    /// do not start from this hasher's current state, or if this hasher uses no midstates.
     #[must_use]
     pub fn advance_by_midstates(&mut self, midstates: &PieceMidstates) -> bool {
         match &mut self.0 {
@@ -492,13 +492,13 @@ impl BlobHasher {
         }
     }
 
-    /// Returns whether the hashed bytes match the expected digest of the task whose id is `digest`.
-    /// Any bytes match a task that has no expected digest.
-    pub fn matches_or_has_no_digest(self, digest: &Digest) -> bool {
+    /// Returns whether the hashed bytes match the expected digest of a task. `task_id` is the same
+    /// as for `new`. Any bytes match a task that has no expected digest.
+    pub fn matches_or_has_no_digest(self, task_id: &Digest) -> bool {
         let hashed = self.0.map(|algorithm| match algorithm {
             Algorithm::Sha256(hasher) => Digest::Sha256(hasher.finish()),
             Algorithm::Other(hasher) => hasher.finish(),
         });
-        hashed == TaskId::blob(*digest).content()
+        hashed == TaskId::blob(*task_id).content()
     }
 }

@@ -1,13 +1,13 @@
 //! `darter gen-ca` and `darter secret`: generate key material.
 //!
-//! The CA signs leaf certificates for the hosts whose TLS one node intercepts. Critical name
-//! constraints restrict it to those hosts. A stolen CA therefore only exposes that node's pulls
-//! from those hosts.
+//! The CA signs leaf certificates for the hosts whose TLS one node intercepts. X.509 name
+//! constraints, marked as critical, restrict the CA to those hosts. A stolen CA therefore only
+//! exposes that node's pulls from those hosts.
 //!
-//! Clients know a CA by its name and key. For a usable CA that this command has made,
-//! `--overwrite` replaces the certificate but keeps the name and the key. A client with the earlier
-//! certificate therefore still accepts leaf certificates for the hosts that the earlier certificate
-//! permits.
+//! Clients know a CA by its name and key. If `gen-ca` has made the existing CA, and an agent would
+//! accept its files, `--overwrite` replaces the certificate but keeps the name and the key. A
+//! client with the earlier certificate therefore still accepts leaf certificates for the hosts that
+//! the earlier certificate permits.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -33,10 +33,10 @@ pub const CERT_FILE: &str = "ca.crt";
 /// The file name of the key.
 pub const KEY_FILE: &str = "ca.key";
 
-/// The start of a CA's name. The node's name follows, to tell a cluster's CAs apart.
+/// The start of a CA's common name. The node's host name follows, to tell a cluster's CAs apart.
 const NAME_PREFIX: &str = "darter CA of ";
 
-/// The length of a secret, the same as an AES-256 key.
+/// The length of a cluster secret, the same as an AES-256 key.
 const SECRET_BYTES: usize = 32;
 
 /// How far a CA's validity is backdated, to allow for clock skew and wrong time zones.
@@ -45,10 +45,11 @@ const BACKDATE: Duration = Duration::from_secs(24 * 60 * 60);
 /// Only its owner may read a key.
 const KEY_MODE: u32 = 0o600;
 
-/// The default validity of a CA: ten years, as in Dragonfly v1. A long validity does little harm,
-/// because the CA serves one node and is restricted to its hosts. A shorter one would probably
-/// expire before anybody renews it.
-const CA_DAYS: u32 = 3650;
+/// The default validity of a CA: ten years, as in Dragonfly v1, another peer-to-peer distributor of
+/// images. A long validity does little harm, because the CA serves one node and is restricted to
+/// the hosts that this node intercepts. A shorter one would probably expire before anybody renews
+/// it.
+const CA_DAYS_DEFAULT: u32 = 3650;
 
 /// The longest validity of a CA. More than a century is assumed to be a typo.
 const CA_DAYS_MAX: i64 = 36_500;
@@ -67,7 +68,7 @@ pub struct GenCaArgs {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = CA_DAYS,
+        default_value_t = CA_DAYS_DEFAULT,
         value_parser = clap::value_parser!(u32).range(1..=CA_DAYS_MAX)
     )]
     pub days: u32,
@@ -85,15 +86,15 @@ fn parse_host(text: &str) -> Result<HostPattern, &'static str> {
 ///
 /// # Errors
 /// Fails if a CA exists and `--overwrite` is not set, if the key or the certificate cannot be
-/// generated, or if a file cannot be written. An existing key is then left intact, unless only the
-/// last step has failed, which syncs the directory.
+/// generated, or if a file cannot be written. An existing key is then left intact. The exception is
+/// a failure to sync the directory, which comes after the key has been replaced.
 pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
-    let cert = args.out.join(CERT_FILE);
-    let key = args.out.join(KEY_FILE);
+    let cert_path = args.out.join(CERT_FILE);
+    let key_path = args.out.join(KEY_FILE);
     fs::create_dir_all(&args.out)
         .with_context(|| format!("cannot write {}", args.out.display()))?;
     if !args.overwrite
-        && let Some(existing) = [&cert, &key]
+        && let Some(existing) = [&cert_path, &key_path]
             .into_iter()
             .find(|path| path.symlink_metadata().is_ok())
     {
@@ -101,28 +102,31 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
         bail!("{existing} exists already; --overwrite replaces it");
     }
     let write_error = || format!("cannot write the CA in {}", args.out.display());
-    let stage_cert = |name: &str, pair: &KeyPair| {
-        let pem = ca_certificate(&args.hosts, args.days, name, pair, SystemTime::now());
+    // To *stage* a file is to write it under a temporary name. `persist` then renames it.
+    let stage_cert = |name: &str, key_pair: &KeyPair| {
+        let pem = ca_certificate(&args.hosts, args.days, name, key_pair, SystemTime::now());
         let pem = pem.context("cannot create the certificate")?;
-        atomic_file::stage(&cert, &pem, atomic_file::PUBLIC_MODE).with_context(write_error)
+        atomic_file::stage(&cert_path, &pem, atomic_file::PUBLIC_MODE).with_context(write_error)
     };
-    if let Some((name, pair)) = read_existing_ca(&cert, &key) {
-        atomic_file::persist(stage_cert(&name, &pair)?, &cert, true).with_context(write_error)?;
+    if let Some((name, key_pair)) = read_existing_ca(&cert_path, &key_path) {
+        let overwrite = true;
+        atomic_file::persist(stage_cert(&name, &key_pair)?, &cert_path, overwrite)
+            .with_context(write_error)?;
         print_error(&format!(
             "kept the key, so copies of the earlier certificate stay valid for their hosts and \
              dates; `darter node configure` renews docker's. For a new key, delete {} first",
-            key.display()
+            key_path.display()
         ));
         return Ok(());
     }
-    let pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot create the key")?;
-    let new_cert = stage_cert(&format!("{NAME_PREFIX}{}", host::name()), &pair)?;
-    let new_key =
-        atomic_file::stage(&key, &pair.serialize_pem(), KEY_MODE).with_context(write_error)?;
+    let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot create the key")?;
+    let staged_cert = stage_cert(&format!("{NAME_PREFIX}{}", host::name()), &key_pair)?;
+    let staged_key =
+        atomic_file::stage(&key_path, &key_pair.serialize_pem(), KEY_MODE).with_context(write_error)?;
     // The key is replaced last, so that a failure leaves the old key intact. The old certificate
     // can be restored from its copies in trust stores.
-    atomic_file::persist(new_cert, &cert, args.overwrite).with_context(write_error)?;
-    atomic_file::persist(new_key, &key, args.overwrite).with_context(write_error)
+    atomic_file::persist(staged_cert, &cert_path, args.overwrite).with_context(write_error)?;
+    atomic_file::persist(staged_key, &key_path, args.overwrite).with_context(write_error)
 }
 
 /// Generates a cluster secret in the format of a secret file.
@@ -137,14 +141,15 @@ pub fn generate_cluster_secret() -> anyhow::Result<String> {
     Ok(STANDARD.encode(bytes))
 }
 
-/// Returns the name and key of a CA that this command has made, if an agent would accept its files.
-fn read_existing_ca(cert: &Path, key: &Path) -> Option<(String, KeyPair)> {
-    let identity = darter_config::read_tls_identity(cert, key).ok()?;
-    let pair = KeyPair::try_from(identity.key.expose()).ok()?;
-    Some((generated_ca_common_name(identity.chain.first()?)?, pair))
+/// Returns the common name and the key of a CA that `gen-ca` has made, if an agent would accept its
+/// files.
+fn read_existing_ca(cert_path: &Path, key_path: &Path) -> Option<(String, KeyPair)> {
+    let identity = darter_config::read_tls_identity(cert_path, key_path).ok()?;
+    let key_pair = KeyPair::try_from(identity.key.expose()).ok()?;
+    Some((generated_ca_common_name(identity.chain.first()?)?, key_pair))
 }
 
-/// Returns the common name in a DER certificate, if it is that of a CA which this command has made.
+/// Returns the common name in a DER certificate, if it is that of a CA which `gen-ca` has made.
 pub fn generated_ca_common_name(certificate: &[u8]) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?;
@@ -167,21 +172,22 @@ fn ca_certificate(
     params.not_after = epoch + now + Duration::from_secs(u64::from(days) * 24 * 60 * 60);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    // The default serial number is derived from the key. A replacement keeps the key, but two
+    // The default serial number is derived from the key. `--overwrite` keeps the key, but two
     // certificates of one issuer must not share a number.
     params.serial_number = Some(rand::random::<u64>().into());
-    // Sign leaves only, because an intermediate CA could be passed on.
+    // A path length of 0 lets the CA sign only leaf certificates, and no intermediate CA that could
+    // be passed on to others.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    params.name_constraints = Some(constraints(hosts));
+    params.name_constraints = Some(name_constraints(hosts));
     Ok(params.self_signed(key)?.pem())
 }
 
-/// Returns name constraints that permit only `hosts`. They are always critical.
+/// Returns name constraints that permit only `hosts`. rcgen always marks them as critical.
 ///
-/// A name type without a permitted subtree is unconstrained (RFC 5280 section 4.2.1.10). Any type
-/// that `hosts` does not use is therefore excluded entirely.
-fn constraints(hosts: &[HostPattern]) -> NameConstraints {
+/// A type of name (DNS name or IP address) without a permitted subtree is unconstrained (RFC 5280
+/// section 4.2.1.10). Any type that `hosts` does not use is therefore excluded entirely.
+fn name_constraints(hosts: &[HostPattern]) -> NameConstraints {
     let mut permitted = Vec::new();
     let mut has_names = false;
     let mut has_addresses = false;
@@ -207,15 +213,17 @@ fn constraints(hosts: &[HostPattern]) -> NameConstraints {
     }
     let mut excluded = Vec::new();
     if !has_names {
+        // The empty name covers all DNS names.
         excluded.push(GeneralSubtree::DnsName(String::new()));
     }
     if !has_addresses {
-        for all in [
+        // With a prefix length of 0, each of these covers all addresses of its family.
+        for unspecified in [
             IpAddr::from(Ipv4Addr::UNSPECIFIED),
             IpAddr::from(Ipv6Addr::UNSPECIFIED),
         ] {
             excluded.push(GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(
-                all, 0,
+                unspecified, 0,
             )));
         }
     }

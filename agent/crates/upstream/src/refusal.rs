@@ -1,4 +1,5 @@
-//! Reads an upstream's error response, a *refusal*, into memory, so that a client can get it.
+//! Reads an upstream's error response, a *refusal*, into memory, so that it can be passed on to a
+//! client.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::headers::strip_hop_by_hop;
 /// bytes.
 const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 
-/// Timeout for reading a refusal's body, which matters less than its status and headers.
+/// Timeout for reading a refusal's body. It is short, because the body matters less than the status
+/// and the headers.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Buffers a refusal for the client. A body that is too long, too slow or broken is cut short.
@@ -30,9 +32,9 @@ pub(crate) async fn buffer_response(response: Response<Incoming>) -> Response<By
             let Ok(data) = frame.into_data() else {
                 continue;
             };
-            let free_bytes = REFUSAL_BYTES_MAX - bytes.len();
-            bytes.extend_from_slice(&data[..data.len().min(free_bytes)]);
-            if data.len() >= free_bytes {
+            let remaining_capacity = REFUSAL_BYTES_MAX - bytes.len();
+            bytes.extend_from_slice(&data[..data.len().min(remaining_capacity)]);
+            if data.len() >= remaining_capacity {
                 break;
             }
         }

@@ -5,13 +5,13 @@
 //! | module | purpose |
 //! |---|---|
 //! | `events` | lists the events |
-//! | `peers`, `neighbours` | talk to other members, and hold the open sessions and requests |
+//! | `peers`, `neighbours` | talk to other members, and own the sessions and requests for turns |
 //! | `registry` | sends requests to the upstream |
 //! | `readers` | tells the node which pieces clients wait for |
 //! | `outcome`, `report` | decide when the pull is over, and report that |
 //! | `slow_disk` | stops storing the blob if the disk is too slow |
 //! | `waiting` | samples what the pull is waiting for |
-//! | `state` | holds the readers, the open responses and the progress |
+//! | `state` | has the types for the pull's readers, open runs and status |
 //!
 //! A *job* is a tokio task that the pull has spawned. The jobs and the module `report` run in the
 //! tracing span `pull`.
@@ -83,30 +83,33 @@ pub(crate) struct NodeStep<'a> {
 /// The streams and jobs of one pull.
 pub(crate) struct PullIo {
     entry: PullEntry,
-    /// Connects the pull's log lines. It has no parent, because many requests may share the pull.
+    /// The tracing span of the pull's log lines. It has no parent span, because many requests may
+    /// share the pull.
     span: Span,
-    /// Tells the clients of the pull's error. Dropping it tells them that the pull has ended.
+    /// Sends the pull's error to its clients. Dropping this sender tells them that the pull has
+    /// ended.
     error: watch::Sender<Option<PullError>>,
+    /// The status of the blob in the store.
     progress: watch::Receiver<BlobProgress>,
     jobs: JoinSet<()>,
-    /// The calls to homes that are in transit. The end of the pull waits a moment for them.
+    /// The calls to homes that are in transit. An ending pull waits briefly for them.
     pub(crate) calls: TaskTracker,
     sessions: Sessions,
     turns: PendingTurns,
     runs: BTreeMap<RunId, OpenRun>,
-    /// The clients' requests, with which the pull may contact the upstream.
+    /// The clients' URLs and headers, with which the pull may contact the upstream.
     clients: PullClients,
     readers: PullReaders,
     status: PullStatus,
-    /// The job that tests whether the upstream serves ranges. Only if it does may the clients read
-    /// the rest of the blob as separate tasks, its *parts*, when the disk is too slow (see
-    /// `slow_disk`).
+    /// The job that tests whether the upstream serves ranges. When the disk is too slow, the
+    /// clients can read the rest of the blob in parts, but only from an upstream that serves ranges
+    /// (see `slow_disk`).
     range_support_probe: Option<AbortHandle>,
 }
 
 impl PullIo {
-    /// Prepares a pull of `ranges`, and returns the input that starts it. A pull that
-    /// `avoids_peers` uses only the upstream.
+    /// Prepares a pull of the byte `ranges`, and returns the input that starts it. `pull_client` is
+    /// the first client, if there is one. A pull that `avoids_peers` uses only the upstream.
     pub(super) fn prepare_start_input(
         entry: PullEntry,
         ranges: &[Range<u64>],
@@ -126,7 +129,7 @@ impl PullIo {
                 geometry.pieces(),
                 [&entry.handle.pieces_needed_for(ranges)],
             ),
-            avoids_peers: avoids_peers,
+            avoids_peers,
             // An excerpt's readers want many short ranges, so one lease covers many runs.
             is_scattered: is_excerpt(blob.task()),
             parent_file_length: client
@@ -186,12 +189,12 @@ impl PullIo {
     /// Returns an event for each change of the readers or of the blob's status, until the pull ends
     /// or the agent stops.
     pub(crate) fn watch(&self) -> BoxStream<'static, PullInput> {
-        let readers = stream::unfold(self.entry.handle.clone(), async |handle| {
+        let reader_changes = stream::unfold(self.entry.handle.clone(), async |handle| {
             handle.readers_changed.notified().await;
             Some((PullEvent::ReadersChanged, handle))
         });
         let initial = (self.progress.clone(), *self.progress.borrow());
-        let status = stream::unfold(initial, async |(mut progress, before)| {
+        let status_changes = stream::unfold(initial, async |(mut progress, before)| {
             let current = *progress.wait_for(|current| *current != before).await.ok()?;
             Some((PullEvent::BlobStatusChangedOrStopping, (progress, current)))
         });
@@ -205,7 +208,7 @@ impl PullIo {
         let stop = stream::once(stopping).map(|()| PullEvent::BlobStatusChangedOrStopping);
         let id = self.id();
         let handle = self.entry.handle.clone();
-        stream::select(readers, stream::select(status, stop))
+        stream::select(reader_changes, stream::select(status_changes, stop))
             .map(move |event| PullInput::Event(id, event))
             .take_until(async move { handle.wait_for_end().await })
             .boxed()
@@ -219,9 +222,9 @@ impl PullIo {
         // A finished job takes memory until it is joined.
         while self.jobs.try_join_next().is_some() {}
         match event {
-            PullEvent::ClientJoined(pull_client, confirm) => {
+            PullEvent::ClientJoined(pull_client, confirmation) => {
                 // The client may be gone.
-                let _ = confirm.send(());
+                let _ = confirmation.send(());
                 self.status
                     .short_and_full_repository
                     .get_or_insert_with(|| clients::short_and_full_name(&pull_client.request));
@@ -231,24 +234,25 @@ impl PullIo {
             PullEvent::ReadersChanged => {
                 node.with_downloader(task, now, |downloader| self.sync_readers(downloader, now))
             }
-            // `number` identifies this node's request for a session, here and in the next two arms.
             // `offer` is the peer's list of its pieces.
-            PullEvent::SessionOpened(peer, number, session) => {
+            PullEvent::SessionOpened(peer, request_number, session) => {
                 let (sender, receiver, offer) = *session;
-                if node.handle_session_accepted(number, offer, now) {
-                    self.start_session(peer, sender, receiver, None);
+                if node.handle_session_accepted(request_number, offer, now) {
+                    // This node has sent its own offer with the request.
+                    let own_offer = None;
+                    self.start_session(peer, sender, receiver, own_offer);
                 }
             }
-            PullEvent::SessionDeclined(number) => node.handle_session_declined(number, now),
-            PullEvent::Unreachable(number) => {
-                // The text would be the reason for a failed call to a home. A session needs none.
-                node.handle_unanswered(number, String::new(), view, now);
+            PullEvent::SessionDeclined(request_number) => node.handle_session_declined(request_number, now),
+            PullEvent::Unreachable(request_number) => {
+                // A session could not be opened. Only a failed call to a home needs a reason.
+                let reason = String::new();
+                node.handle_unanswered(request_number, reason, view, now);
             }
             PullEvent::Have(peer, pieces, _permit) => node.handle_have(peer, task, &pieces, now),
-            // `serving` says whether the peer still serves the pieces that it has offered.
-            PullEvent::SessionEnded(peer, session, serving) => {
+            PullEvent::SessionEnded(peer, session, peer_still_serves_pieces) => {
                 self.sessions.end(peer, session);
-                node.handle_session_ended(peer, task, serving, now);
+                node.handle_session_ended(peer, task, peer_still_serves_pieces, now);
             }
             PullEvent::Turn(peer, turn) => {
                 self.turns.requests.remove(&peer);
@@ -273,12 +277,12 @@ impl PullIo {
                 self.turns.batches_in_transit.remove(&(peer, pieces.first));
                 node.handle_throttled_pieces(peer, task, pieces, now);
             }
-            PullEvent::ThrottleOver(peer, piece) => {
-                node.handle_throttle_over(peer, task, piece, now);
+            PullEvent::ThrottleOver(peer, first_piece_of_batch) => {
+                node.handle_throttle_over(peer, task, first_piece_of_batch, now);
             }
-            PullEvent::PeerBatchFailed(peer, piece, refusal) => {
-                self.turns.record_batch_failed(peer, piece);
-                node.handle_batch_failed(peer, task, piece, refusal, view, now);
+            PullEvent::PeerBatchFailed(peer, first_piece_of_batch, refusal) => {
+                self.turns.record_batch_failed(peer, first_piece_of_batch);
+                node.handle_batch_failed(peer, task, first_piece_of_batch, refusal, view, now);
             }
             PullEvent::RunPiecesStored(run, pieces) => {
                 self.record_run_progress(run, now);
@@ -303,10 +307,14 @@ impl PullIo {
             PullEvent::Probed(client, error) => {
                 self.handle_probe_result(&client, error.as_deref(), node, now)
             }
-            // The requester may be gone.
-            PullEvent::Snapshot(reply) => drop(reply.send(self.snapshot(node, None))),
+            PullEvent::Snapshot(reply) => {
+                let error = None;
+                // The requester may be gone.
+                drop(reply.send(self.snapshot(node, error)));
+            }
             PullEvent::StoreFailed(error) => self.status.fail(PullError::store(error)),
-            // The event only makes the node's loop call `outcome`.
+            // The event only wakes the node's loop, which then checks whether the pull is over (see
+            // `outcome`).
             PullEvent::BlobStatusChangedOrStopping => {}
         }
     }
@@ -317,20 +325,20 @@ impl PullIo {
         self.publish_unavailable_pieces(node);
         self.sample_wait(node, clock::now());
         // The next request may be the last that the upstream serves, for example because a token
-        // expires. It should then fetch all that is missing.
+        // expires. That request should then cover all missing pieces.
         let may_be_last = self
             .clients
             .next_request_may_be_last(WallTime::now().into());
-        let may_fetch_tails = self.clients.may_fetch_tails();
+        let may_start_tail_runs = self.clients.may_fetch_tails();
         let download = &self.pull_handle().download;
         node.with_downloader(&self.id().task, clock::now(), |downloader| {
             downloader.set_next_request_may_be_last(may_be_last, clock::now());
-            downloader.set_may_fetch_tails(may_fetch_tails);
+            downloader.set_may_fetch_tails(may_start_tail_runs);
             // Replacing slow peers or a slow run does not help if this node's own rate limit is
             // what makes them slow.
             downloader.set_may_replace_slow_sources(!download.bandwidth_limit.is_set());
-            // The reader of a large file may open this many runs for parts that its client has not
-            // reached yet.
+            // The reader of a large file may open `runs_ahead_max` runs for parts that its client
+            // has not reached yet.
             download
                 .runs_ahead_max
                 .store(downloader.extra_runs_max(), Ordering::Relaxed);
@@ -338,7 +346,8 @@ impl PullIo {
         self.stop_storing_if_disk_is_slow(node);
     }
 
-    /// Spawns a job that may end in an event. The job is aborted when the pull ends.
+    /// Spawns a job. If the job returns an event, that is sent to the node's loop. The job is
+    /// aborted when the pull ends.
     fn spawn<F>(&mut self, job: impl FnOnce(Arc<Pulls>, Arc<PullHandle>) -> F) -> AbortHandle
     where
         F: Future<Output: Into<Option<PullEvent>>> + Send + 'static,
@@ -358,7 +367,7 @@ impl PullIo {
 
 /// Creates the tracing span of a pull.
 fn span_for(task: &TaskId) -> tracing::Span {
-    // Many log lines have the whole ID as a field, so the span has only its start.
+    // Many log lines have the whole ID as a field, so the span has only the ID's first characters.
     let short_id = darter_common::readable::short_task_id(task);
     // A span of level `ERROR` is shown with every line, whatever the log filter's level.
     tracing::error_span!(parent: None, "pull", task = %short_id)

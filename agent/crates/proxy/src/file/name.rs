@@ -1,8 +1,8 @@
 //! Decides which file requests share a task, by HTTP's rules for shared caches (RFC 9111, 3).
 //!
 //! A *name* here is the hash that identifies a task. A client's description of a file (`FileHints`)
-//! grants no access. Whatever the agent uses of it (the digest, the identifier and the client's own
-//! filter) is part of the task name, so different values or a different URL lead to a different
+//! grants no access. Every hint that the agent uses (the digest, the identifier and the client's
+//! own filter) is part of the task name, so different values or a different URL lead to a different
 //! task. The *identifier* is a text that tells files with the same URL apart, and a *filter* lists
 //! the query parameters that do not identify the file.
 
@@ -20,61 +20,64 @@ use crate::client_request::FileHints;
 use crate::signed::is_signature_parameter;
 
 /// The domain separator for the task names of files.
-const CONTEXT: &str = "darter: one version of a file";
+const FILE_VERSION_CONTEXT: &str = "darter: one version of a file";
 
 /// Returns the task for a file with the response headers `response`, or `None` if the file must not
-/// be shared or could change undetected. A file of unknown length is shared in *segments*, which
-/// are slices with a task each. The digest of the whole file fits none of them, so it is ignored.
+/// be shared or could change undetected. A file whose `length` is unknown is shared in segments.
+/// The digest of the whole file fits none of them, so the digest is then ignored.
 pub(crate) fn for_version(
     request: &UpstreamRequest,
     hints: &FileHints,
     response: &HeaderMap,
     length: Option<u64>,
 ) -> Option<TaskId> {
-    let control = CacheControl::from_headers(response);
-    if control.no_store || control.is_private {
+    let cache_control = CacheControl::from_headers(response);
+    if cache_control.no_store || cache_control.is_private {
         return None;
     }
     let digest = length.and(hints.digest);
-    let version = request.version.as_ref().map(FileVersion::value);
+    let strong_validator = request.version.as_ref().map(FileVersion::value);
     // Without a strong validator, the file is shared only if it has a digest, which detects the
     // changes that a weak validator misses.
-    let version = match (version, digest) {
+    let version = match (strong_validator, digest) {
         (None, None) => return None,
         (None, Some(_)) => response
             .get(ETAG)
             .or(response.get(LAST_MODIFIED))
             .map_or(b"".as_slice(), HeaderValue::as_bytes),
-        (Some(version), _) => version.as_bytes(),
+        (Some(validator), _) => validator.as_bytes(),
     };
-    let mut url = strip_parameters(&request.url.to_string(), &hints.filter, true);
-    // pip 26.3.1 escapes these characters in the links of an index, and uv does not. Both must get
-    // the same task.
+    let strips_signature = true;
+    let mut url = strip_parameters(&request.url.to_string(), &hints.filter, strips_signature);
+    // A digest that does not come from `darter get` comes from a link in a package index.
+    let is_package_with_digest = digest.is_some() && !hints.is_from_darter_get;
+    // pip 26.3.1 escapes `+` and `!` in the links of an index, and uv does not. Both must get the
+    // same task.
     // <https://github.com/pypa/pip/blob/26.3.1/src/pip/_internal/models/link.py>
-    // A digest that does not come from `darter get` is that of a package from an index.
-    if digest.is_some() && !hints.is_from_darter_get {
+    if is_package_with_digest {
         url = url.replace('+', "%2B").replace('!', "%21");
     }
     let length = length.unwrap_or_default();
     let mut name = NameHasher::for_version(&url, hints, version, length);
-    // `headers_to_hash_or_seal` also has the request's delegation and certificate, in the form of
-    // headers.
+    // `headers_to_hash_or_seal` also has the request's delegation and client certificate, in the
+    // form of headers.
     name.add_varying_headers(&request.headers_to_hash_or_seal(), response)?;
-    let mut client = request.clone();
+    let mut hashed_request = request.clone();
     // Load balancers give each client a cookie of its own, but a package with a digest is the same
     // whatever the cookie. So the cookie's value is left out. Each such client proves its access
     // with a GET (see `omits_credentials`).
-    if digest.is_some() && !hints.is_from_darter_get && client.headers.contains_key(COOKIE) {
-        client
+    if is_package_with_digest && hashed_request.headers.contains_key(COOKIE) {
+        hashed_request
             .headers
             .insert(COOKIE, HeaderValue::from_static("any"));
     }
-    if client.has_credentials() {
-        // All clients with credentials share a public response, but not with anonymous clients.
-        if control.is_public {
+    if hashed_request.has_credentials() {
+        // All clients with credentials share one task for a `public` response. Anonymous clients
+        // have a separate one.
+        if cache_control.is_public {
             name.add_field(b"public");
         } else {
-            name.add_field(client.credential_hash().as_bytes());
+            name.add_field(hashed_request.credential_hash().as_bytes());
         }
     }
     // A client's own filter may hide a parameter that selects the file, so only clients with the
@@ -85,10 +88,10 @@ pub(crate) fn for_version(
         name.add_field(filter.join("&").as_bytes());
     }
     if let Some(digest) = digest {
-        // Only a SHA-256 digest fits into a task ID, where pulls can check the bytes against it. A
+        // A task ID has room for a SHA-256 digest, so that pulls can check the bytes against it. A
         // SHA-512 digest is only hashed into the name.
-        if let Some(claimed_task) = per_upstream_task(digest, &name.hasher) {
-            return Some(claimed_task);
+        if let Some(task_with_digest) = per_upstream_task(digest, &name.hasher) {
+            return Some(task_with_digest);
         }
         name.add_field(digest.as_bytes());
     }
@@ -96,8 +99,8 @@ pub(crate) fn for_version(
 }
 
 /// Returns the task for a file whose URL redirects to these `destinations`. nginx makes an `ETag`
-/// from a file's size and time, so the files at two destinations may have the same one. `task`
-/// alone would not tell them apart.
+/// from a file's size and time, so the files at two destinations may have the same `ETag`. `task`,
+/// which comes from `for_version`, would not tell them apart.
 pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: a file behind redirects");
     let mut name = NameHasher { hasher };
@@ -108,12 +111,13 @@ pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
     name.task()
 }
 
-/// Returns whether the task name may leave out the client's credentials: a cookie, or a part of its
-/// URL.
+/// Returns whether the task name may leave out the client's credentials: a cookie, or query
+/// parameters of its URL.
 pub(super) fn omits_credentials(request: &UpstreamRequest, hints: &FileHints) -> bool {
     let url = request.url.to_string();
+    let strips_signature = true;
     request.headers.contains_key(COOKIE) && hints.digest.is_some()
-        || strip_parameters(&url, &hints.filter, true) != url
+        || strip_parameters(&url, &hints.filter, strips_signature) != url
 }
 
 /// Returns whether the task name leaves out the client's credentials because the response is
@@ -122,8 +126,8 @@ pub(super) fn is_shared_as_public(request: &UpstreamRequest, response: &HeaderMa
     request.has_credentials() && CacheControl::from_headers(response).is_public
 }
 
-/// Returns a name for all versions of a file, as one set of credentials requests it. No download
-/// has this name. It is a key for what the cluster knows about the URL.
+/// Returns a name for all versions of a file, as one set of credentials requests it. No content is
+/// stored under this name. It is only a key for what the cluster knows about the URL.
 pub(crate) fn for_any_version(request: &UpstreamRequest) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: any version of a file");
     let mut name = NameHasher { hasher };
@@ -142,7 +146,7 @@ impl NameHasher {
     /// Starts the name of one version of a file.
     pub(super) fn for_version(url: &str, hints: &FileHints, version: &[u8], length: u64) -> Self {
         let mut name = Self {
-            hasher: blake3::Hasher::new_derive_key(CONTEXT),
+            hasher: blake3::Hasher::new_derive_key(FILE_VERSION_CONTEXT),
         };
         name.add_field(url.as_bytes());
         name.add_field(hints.identifier.as_bytes());
@@ -157,10 +161,10 @@ impl NameHasher {
     }
 
     /// Adds the client's headers that the response's `Vary` lists. Returns `None` for `Vary: *` or
-    /// an invalid name, because such a response cannot be shared.
+    /// an invalid header name, because such a response cannot be shared.
     pub(super) fn add_varying_headers(
         &mut self,
-        client: &HeaderMap,
+        client_headers: &HeaderMap,
         response: &HeaderMap,
     ) -> Option<()> {
         // The agent always requests the file unencoded, whatever the client accepts.
@@ -171,7 +175,7 @@ impl NameHasher {
             }
             let header: HeaderName = header.parse().ok()?;
             self.add_field(header.as_str().as_bytes());
-            for value in client.get_all(header) {
+            for value in client_headers.get_all(header) {
                 self.add_field(value.as_bytes());
             }
             // An empty field ends this header's values.
@@ -190,25 +194,27 @@ fn parameter_name(pair: &str) -> &str {
     pair.split('=').next().unwrap_or_default()
 }
 
-/// Removes the query parameters that `filter` names. With `strips_signature`, it also removes those
-/// of a signature. If there were any, the result has the prefix `signed `, and is no longer a URL.
+/// Removes the query parameters that `filter` names. With `strips_signature`, it also removes the
+/// parameters of a signature. If it has removed such a parameter, the result has the prefix
+/// `signed `, and is no longer a URL.
 pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: bool) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
     let names = query.split('&').map(parameter_name);
-    let is_kept = |pair: &&str| !filter.iter().any(|name| name == parameter_name(pair));
-    let retained: Vec<&str> = query.split('&').filter(is_kept).collect();
-    let unsigned: Vec<&str> = retained
+    let is_unfiltered = |pair: &&str| !filter.iter().any(|name| name == parameter_name(pair));
+    let unfiltered: Vec<&str> = query.split('&').filter(is_unfiltered).collect();
+    let unsigned: Vec<&str> = unfiltered
         .iter()
         .copied()
         .filter(|pair| {
             !strips_signature || !is_signature_parameter(names.clone(), parameter_name(pair))
         })
         .collect();
-    // A client can make any URL look signed, so the name must differ from the plain URL's. No real
-    // URL has the prefix below, because a URL cannot contain a space.
-    let signed = if unsigned.len() < retained.len() {
+    // A client can make any URL look signed, so the task name of a signed URL must differ from that
+    // of the same URL without the signature. No real URL has the prefix below, because a URL cannot
+    // contain a space.
+    let signed = if unsigned.len() < unfiltered.len() {
         "signed "
     } else {
         ""
@@ -238,6 +244,8 @@ mod tests {
             .collect()
     }
 
+    /// Returns the task under an operator's filter. `client` and `response` are the headers of the
+    /// request and of the response. The response has an `ETag` by default.
     fn task_with_rule(
         url: &str,
         client: &[(&'static str, &'static str)],
@@ -246,14 +254,14 @@ mod tests {
         let mut response = headers(response);
         response.entry("etag").or_insert("\"1\"".parse().unwrap());
         let hints = FileHints {
-            filter: signed(),
+            filter: signature_parameter_names(),
             is_operator_filter: true,
             ..FileHints::default()
         };
         task_for(&hints, url, client, &response)
     }
 
-    fn signed() -> Vec<String> {
+    fn signature_parameter_names() -> Vec<String> {
         vec!["Expires".into(), "Signature".into()]
     }
 
@@ -282,9 +290,9 @@ mod tests {
         let name = |url: &str, client: &[_], response: &HeaderMap| {
             task_for(&hints(digest), url, client, response)
         };
-        let usual = name(URL, &[], &strong).unwrap();
-        assert_eq!(usual.content(), Some(digest));
-        assert_ne!(usual, TaskId::blob(digest));
+        let base_task = name(URL, &[], &strong).unwrap();
+        assert_eq!(base_task.content(), Some(digest));
+        assert_ne!(base_task, TaskId::blob(digest));
         let others = [
             name("https://models.example/public", &[], &strong),
             name(URL, &[], &headers(&[("etag", "\"2\"")])),
@@ -297,7 +305,7 @@ mod tests {
         let all: BTreeSet<TaskId> = others
             .into_iter()
             .map(Option::unwrap)
-            .chain([usual])
+            .chain([base_task])
             .collect();
         assert_eq!(all.len(), 8);
         for directive in ["private", "no-store"] {
@@ -335,7 +343,7 @@ mod tests {
     #[test]
     fn a_client_filter_is_part_of_the_task_name() {
         let response = headers(&[("etag", "\"1\"")]);
-        let hints = |filter: &[&str], is_operator_filter| {
+        let task_with_filter = |filter: &[&str], is_operator_filter| {
             let filter = filter.iter().map(|name| (*name).to_owned()).collect();
             let hints = FileHints {
                 filter,
@@ -349,24 +357,26 @@ mod tests {
                 &response,
             )
         };
-        let plain = task_for(
+        let unfiltered_task = task_for(
             &FileHints::default(),
             "https://files.example/get?file=private",
             &[],
             &response,
         );
+        let (from_client, from_operator) = (false, true);
+        // The server may select the file by `File`, which the filter hides.
         assert_ne!(
-            hints(&["File"], false),
-            plain,
+            task_with_filter(&["File"], from_client),
+            unfiltered_task,
             "a server may have read the other one"
         );
-        assert_eq!(hints(&["File"], true), plain, "the operator knows");
-        assert_eq!(hints(&["File", "a"], false), hints(&["a", "File"], false));
+        assert_eq!(task_with_filter(&["File"], from_operator), unfiltered_task, "the operator knows");
+        assert_eq!(task_with_filter(&["File", "a"], from_client), task_with_filter(&["a", "File"], from_client));
     }
 
     #[test]
     fn files_that_may_differ_have_different_tasks() {
-        let usual = task_with_rule(URL, &[], &[]).unwrap();
+        let base_task = task_with_rule(URL, &[], &[]).unwrap();
         for same in [
             task_with_rule(
                 "https://models.example/weights?Signature=b&v=2&Expires=2",
@@ -391,7 +401,7 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(same, Some(usual));
+            assert_eq!(same, Some(base_task));
         }
         let public = |token| {
             task_with_rule(
@@ -420,7 +430,7 @@ mod tests {
         let mut names: Vec<TaskId> = others
             .into_iter()
             .map(Option::unwrap)
-            .chain([usual])
+            .chain([base_task])
             .collect();
         names.sort_unstable();
         names.dedup();

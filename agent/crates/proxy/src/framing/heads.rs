@@ -1,10 +1,10 @@
-//! Detects requests with both `Content-Length` and `Transfer-Encoding`. Two parsers could frame
-//! them differently, and hyper 1.12 drops the length before the handler sees it:
+//! Detects requests with both `Content-Length` and `Transfer-Encoding`. Two parsers could disagree
+//! on where such a request ends, and hyper 1.12 drops `Content-Length` before the handler sees it:
 //! <https://github.com/hyperium/hyper/blob/v1.12.0/src/proto/h1/role.rs>
 //!
-//! [`inspect_heads`] sits between the connection and hyper, and inspects each request head. It
-//! skips bodies by their length, and stops at the first chunked request. The caller must close the
-//! connection after that request.
+//! [`inspect_heads`] sits between the connection and hyper, and inspects each request's *head*: its
+//! request line and headers. It skips bodies by their length, and stops at the first chunked
+//! request. The caller must close the connection after that request.
 
 use std::str;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use http::header::{CONTENT_LENGTH, HeaderName, TRANSFER_ENCODING};
 use tokio::io::AsyncRead;
 use tokio_util::io::InspectReader;
 
-/// Maximum number of header fields in a request. More get a 431.
+/// Maximum number of header fields in a request. A request with more gets status 431.
 pub(crate) const HEADERS_MAX: usize = 100;
 
-/// Maximum size of the request line and headers. More gets a 431. Registry tokens of 8 KiB occur in
-/// practice.
+/// Maximum size of the request line and headers. A larger head gets status 431. Registry tokens of
+/// 8 KiB occur in practice.
 pub(crate) const HEADER_BYTES_MAX: usize = 32 * 1024;
 
 /// Whether a connection has sent a head with both a length and a transfer coding. Valid requests
@@ -30,14 +30,16 @@ pub(crate) struct AmbiguousFraming {
 }
 
 impl AmbiguousFraming {
-    /// Returns the flag, which is set before the offending request reaches its handler.
+    /// Returns whether an ambiguous head has arrived. This turns true before that request reaches
+    /// its handler.
     pub(crate) fn was_seen(&self) -> bool {
-        // The task that reads the connection is also the caller, so no ordering is needed.
+        // The tokio task that reads the connection is also the caller, so no ordering is needed.
         self.seen.load(Ordering::Relaxed)
     }
 }
 
-/// Wraps a connection to inspect its request heads.
+/// Wraps a connection to inspect its request heads. Also returns the flag that an ambiguous head
+/// sets.
 pub(crate) fn inspect_heads<I: AsyncRead>(
     io: I,
 ) -> (InspectReader<I, impl FnMut(&[u8])>, AmbiguousFraming) {
@@ -51,11 +53,11 @@ pub(crate) fn inspect_heads<I: AsyncRead>(
 
 /// Follows the bytes of a connection from one request head to the next.
 struct HeadScanner {
-    next: ScanState,
+    state: ScanState,
     ambiguous: AmbiguousFraming,
 }
 
-/// The role of the next byte.
+/// What the connection's next byte belongs to.
 enum ScanState {
     /// A head, with the bytes received so far.
     Head(Vec<u8>),
@@ -69,14 +71,14 @@ enum ScanState {
 impl HeadScanner {
     fn new() -> Self {
         Self {
-            next: ScanState::Head(Vec::new()),
+            state: ScanState::Head(Vec::new()),
             ambiguous: AmbiguousFraming::default(),
         }
     }
 
     fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
-            match &mut self.next {
+            match &mut self.state {
                 ScanState::Done => return,
                 ScanState::Body(remaining) => {
                     let consumed = usize::try_from(*remaining)
@@ -85,28 +87,27 @@ impl HeadScanner {
                     *remaining -= consumed as u64;
                     bytes = &bytes[consumed..];
                     if *remaining == 0 {
-                        self.next = ScanState::Head(Vec::new());
+                        self.state = ScanState::Head(Vec::new());
                     }
                 }
                 ScanState::Head(head) => {
-                    let before = head.len();
-                    let fits = bytes.len().min(HEADER_BYTES_MAX - before);
-                    head.extend_from_slice(&bytes[..fits]);
+                    let earlier_bytes = head.len();
+                    let accepted_bytes = bytes.len().min(HEADER_BYTES_MAX - earlier_bytes);
+                    head.extend_from_slice(&bytes[..accepted_bytes]);
                     // A head can only end at a newline.
-                    if bytes[..fits].contains(&b'\n')
-                        && let Some((length, next)) = parse_head(head, &self.ambiguous)
+                    if bytes[..accepted_bytes].contains(&b'\n')
+                        && let Some((head_length, next_state)) = parse_head(head, &self.ambiguous)
                     {
-                        // `length` counts from the start of the head, of which `before` bytes came
-                        // earlier.
+                        // The first `earlier_bytes` of the head are not in `bytes`.
                         bytes = bytes
-                            .get(length.saturating_sub(before)..)
+                            .get(head_length.saturating_sub(earlier_bytes)..)
                             .unwrap_or_default();
-                        self.next = next;
+                        self.state = next_state;
                     } else if head.len() < HEADER_BYTES_MAX {
                         return;
                     } else {
                         // hyper rejects longer heads.
-                        self.next = ScanState::Done;
+                        self.state = ScanState::Done;
                     }
                 }
             }
@@ -114,31 +115,32 @@ impl HeadScanner {
     }
 }
 
-/// Parses a head with httparse, as hyper does, and sets `ambiguous` if it has both headers. Returns
-/// its length and what follows it, or `None` if it is incomplete.
+/// Parses a head with httparse, as hyper does, and sets `ambiguous` if it has both `Content-Length`
+/// and `Transfer-Encoding`. Returns the head's length and the state for the bytes that follow, or
+/// `None` if the head is incomplete.
 fn parse_head(bytes: &[u8], ambiguous: &AmbiguousFraming) -> Option<(usize, ScanState)> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
-    let length = match request.parse(bytes) {
+    let head_length = match request.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) => return None,
         Err(_) => return Some((bytes.len(), ScanState::Done)),
     };
     // Comparing a `HeaderName` with text ignores upper and lower case.
     let find = |name: HeaderName| request.headers.iter().find(|header| name == header.name);
-    let next = match (find(TRANSFER_ENCODING), find(CONTENT_LENGTH)) {
-        (Some(_), length) => {
-            ambiguous.seen.fetch_or(length.is_some(), Ordering::Relaxed);
+    let next_state = match (find(TRANSFER_ENCODING), find(CONTENT_LENGTH)) {
+        (Some(_), content_length) => {
+            ambiguous.seen.fetch_or(content_length.is_some(), Ordering::Relaxed);
             ScanState::Done
         }
         (None, None) => ScanState::Head(Vec::new()),
         // hyper rejects conflicting and non-numeric lengths.
-        (None, Some(length)) => {
-            let length = str::from_utf8(length.value).ok().and_then(parse_decimal);
-            length.map_or(ScanState::Done, ScanState::Body)
+        (None, Some(content_length)) => {
+            let body_length = str::from_utf8(content_length.value).ok().and_then(parse_decimal);
+            body_length.map_or(ScanState::Done, ScanState::Body)
         }
     };
-    Some((length, next))
+    Some((head_length, next_state))
 }
 
 #[cfg(test)]
@@ -150,17 +152,18 @@ mod tests {
     /// A head that frames its body twice: by a transfer coding and by a length.
     const TWICE: &str = "POST / HTTP/1.1\r\nTransfer-encoding: x\r\ncontent-LENGTH: y\r\n\r\n";
 
-    /// Feeds `text` to a scanner in chunks of `step` bytes and returns its flag.
-    fn seen(text: &str, step: usize) -> bool {
+    /// Feeds `text` to a scanner in chunks of `step` bytes.
+    fn is_ambiguity_detected(text: &str, step: usize) -> bool {
         let mut scanner = HeadScanner::new();
         text.as_bytes()
             .chunks(step)
-            .for_each(|part| scanner.feed(part));
+            .for_each(|chunk| scanner.feed(chunk));
         scanner.ambiguous.was_seen()
     }
 
     #[test]
     fn ambiguous_framing_is_detected_in_any_head() {
+        // Here `TWICE` is only the body of another request.
         let body = format!(
             "POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n{TWICE}",
             TWICE.len()
@@ -182,7 +185,7 @@ mod tests {
             ),
             (GET.to_owned(), false),
             (body, false),
-            // The last request on its connection.
+            // Scanning stops at a chunked request, which is the last on its connection.
             (chunked, false),
             // hyper rejects these.
             (format!("no request\r\n\r\n{TWICE}"), false),
@@ -193,8 +196,8 @@ mod tests {
             (long, false),
         ];
         for step in [1, 2, 3, 7, 64, 1 << 20] {
-            for (text, found) in &cases {
-                assert_eq!(seen(text, step), *found, "{step} bytes at a time: {text}");
+            for (text, is_expected) in &cases {
+                assert_eq!(is_ambiguity_detected(text, step), *is_expected, "{step} bytes at a time: {text}");
             }
         }
     }
@@ -207,7 +210,7 @@ mod tests {
             scanner.feed(&[b'x'; 1 << 16]);
         }
         assert!(
-            matches!(scanner.next, ScanState::Body(remaining) if remaining == 10_000_000_000 - (1000 << 16))
+            matches!(scanner.state, ScanState::Body(remaining) if remaining == 10_000_000_000 - (1000 << 16))
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Download rate limits, for one invocation and for all invocations that share a state
+//! The rate limits of `darter get`, for one invocation and for all invocations that share a state
 //! directory (`--home`).
 //!
 //! An invocation limits its rate by delaying its reads. Unread data stays in the kernel's buffers,
@@ -18,77 +18,79 @@ use tokio::time::Instant;
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of slots per state directory. A slot is a file that one running invocation locks, so
-/// that the others can count it. An invocation that finds none free still counts itself.
+/// that the others can count it. An invocation that finds none free still counts itself, but the
+/// others do not count it.
 const SLOTS: usize = 64;
 
 /// The subdirectory with one lock file per slot.
-const FOLDER: &str = "limits";
+const SLOT_DIRECTORY: &str = "limits";
 
 /// The rate limits of an invocation.
 pub(super) struct GetLimits {
     /// The bytes per second that `limit` currently allows, or 0 for no limit.
-    rate: Arc<AtomicU64>,
+    effective_rate: Arc<AtomicU64>,
     limit: RateLimit,
     /// The limit of this invocation alone, in bytes per second, or 0 for none.
-    local: u64,
+    own_rate: u64,
+    /// The share of the limit for all invocations together, if there is such a limit.
     share: Option<RateShare>,
 }
 
 impl GetLimits {
-    /// Limits an invocation to `local` bytes per second (0 for no limit) and to its `share`.
-    pub(super) fn new(local: u64, share: Option<RateShare>) -> Self {
-        let rate = Arc::new(AtomicU64::new(local));
+    /// Limits an invocation to `own_rate` bytes per second (0 for no limit) and to its `share`.
+    pub(super) fn new(own_rate: u64, share: Option<RateShare>) -> Self {
+        let effective_rate = Arc::new(AtomicU64::new(own_rate));
         Self {
-            limit: RateLimit::with_shared_rate(rate.clone()),
-            rate,
-            local,
+            limit: RateLimit::with_shared_rate(effective_rate.clone()),
+            effective_rate,
+            own_rate,
             share,
         }
     }
 
-    /// Accounts for received `bytes` and waits until they are within the limits.
+    /// Accounts for received `bytes` and waits until the rate is within the limits again.
     pub(super) async fn throttle(&mut self, bytes: usize) {
         let shared_rate = self.share.as_mut().map(RateShare::current_bytes_per_second);
         // The lower of the two limits applies, and 0 stands for no limit.
-        let rate = [self.local, shared_rate.unwrap_or(0)]
+        let rate = [self.own_rate, shared_rate.unwrap_or(0)]
             .into_iter()
             .filter(|rate| *rate > 0)
             .min();
-        self.rate.store(rate.unwrap_or(0), Ordering::Relaxed);
+        self.effective_rate.store(rate.unwrap_or(0), Ordering::Relaxed);
         self.limit.record_bytes(bytes as u64);
         self.limit.wait_for_capacity().await;
     }
 }
 
-/// One invocation's share of a total rate. Each invocation holds a file lock, which the system
-/// releases however the invocation ends.
+/// One invocation's share of a total rate. Each invocation locks a slot. The kernel releases that
+/// lock even if the invocation crashes.
 pub(super) struct RateShare {
-    folder: PathBuf,
-    /// The slot that this invocation has locked, unless all were taken.
-    own: Option<(usize, File)>,
+    slot_directory: PathBuf,
+    /// The number and the file of the slot that this invocation has locked, unless all were taken.
+    own_slot: Option<(usize, File)>,
     /// The bytes per second of all invocations together.
-    total: u64,
-    /// This invocation's part of `total`.
+    total_rate: u64,
+    /// This invocation's share of `total_rate`.
     rate: u64,
     counted_at: Instant,
 }
 
 impl RateShare {
-    /// Takes a slot among the invocations with the state directory `home`, which share `total`
+    /// Takes a slot among the invocations with the state directory `home`, which share `total_rate`
     /// bytes per second.
-    pub(super) fn join(home: &Path, total: u64) -> io::Result<Self> {
-        let folder = home.join(FOLDER);
-        std::fs::create_dir_all(&folder)?;
-        let mut own = None;
+    pub(super) fn join(home: &Path, total_rate: u64) -> io::Result<Self> {
+        let slot_directory = home.join(SLOT_DIRECTORY);
+        std::fs::create_dir_all(&slot_directory)?;
+        let mut own_slot = None;
         for slot in 0..SLOTS {
             let file = File::options()
                 .create(true)
                 .truncate(false)
                 .write(true)
-                .open(folder.join(slot.to_string()))?;
+                .open(slot_directory.join(slot.to_string()))?;
             match file.try_lock() {
                 Ok(()) => {
-                    own = Some((slot, file));
+                    own_slot = Some((slot, file));
                     break;
                 }
                 Err(TryLockError::WouldBlock) => {}
@@ -96,10 +98,10 @@ impl RateShare {
             }
         }
         let mut share = Self {
-            folder,
-            own,
-            total,
-            rate: total,
+            slot_directory,
+            own_slot,
+            total_rate,
+            rate: total_rate,
             counted_at: Instant::now(),
         };
         share.recount();
@@ -116,19 +118,21 @@ impl RateShare {
 
     /// Counts the other invocations by their locks, and divides the total rate equally.
     fn recount(&mut self) {
-        let own = self.own.as_ref().map(|(slot, _)| *slot);
-        let mut others = 0;
-        for slot in (0..SLOTS).filter(|slot| Some(*slot) != own) {
-            // Slots are taken in order and their files are never removed.
-            let Ok(file) = File::open(self.folder.join(slot.to_string())) else {
+        let own_slot = self.own_slot.as_ref().map(|(slot, _)| *slot);
+        let mut other_invocations = 0;
+        for slot in (0..SLOTS).filter(|slot| Some(*slot) != own_slot) {
+            // Slots are taken in order and their files are never removed, so no slot follows a
+            // missing one.
+            let Ok(file) = File::open(self.slot_directory.join(slot.to_string())) else {
                 break;
             };
-            // Use a shared lock, so that concurrent counts do not count each other.
+            // The test uses a shared lock, so that another invocation that counts at the same time
+            // does not take this slot for occupied.
             if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
-                others += 1;
+                other_invocations += 1;
             }
         }
-        self.rate = (self.total / (others + 1)).max(1);
+        self.rate = (self.total_rate / (other_invocations + 1)).max(1);
         self.counted_at = Instant::now();
     }
 }
@@ -145,6 +149,7 @@ mod tests {
         assert_eq!(first.current_bytes_per_second(), 12);
         let mut second = RateShare::join(home.path(), 12).unwrap();
         let third = RateShare::join(home.path(), 12).unwrap();
+        // `second` has not counted again since `third` joined.
         assert_eq!((third.rate, second.rate), (4, 6));
         tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!(
@@ -158,8 +163,8 @@ mod tests {
         tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!(second.current_bytes_per_second(), 6);
         drop((second, third));
-        let elsewhere = tempfile::tempdir().unwrap();
-        let _other = RateShare::join(elsewhere.path(), 12).unwrap();
+        let other_home = tempfile::tempdir().unwrap();
+        let _other = RateShare::join(other_home.path(), 12).unwrap();
         assert_eq!(
             RateShare::join(home.path(), 12)
                 .unwrap()

@@ -1,5 +1,7 @@
-//! The arguments of `darter get`, and of `dfget`, which imitates Dragonfly v1's command of that
-//! name.
+//! The arguments of `darter get`, and of `dfget`, which imitates the command of that name in
+//! Dragonfly v1, another peer-to-peer distributor of images. Several options have dfget's names,
+//! such as `notbs` ("not back to source"). The help texts call the upstream the *source*, and an
+//! invocation a *call*.
 
 use std::fmt;
 use std::fs;
@@ -170,13 +172,13 @@ pub struct GetOptions {
     pub home: Option<PathBuf>,
 }
 
-/// The headers of one argument.
+/// The headers that one `--header` or `--header-env` supplies.
 pub type Headers = Vec<Header>;
 
 /// The agent to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentChoice {
-    /// The address of its proxy.
+    /// The `HOST:PORT` of the agent's proxy.
     At(String),
     /// No agent is used, and the file comes directly from its upstream.
     None,
@@ -189,7 +191,7 @@ impl FromStr for AgentChoice {
         if text == "none" {
             return Ok(Self::None);
         }
-        // An empty variable counts as unset.
+        // An empty `DARTER_AGENT` counts as unset.
         let text = if text.is_empty() { DEFAULT_AGENT } else { text };
         let address = text
             .strip_prefix("http://")
@@ -209,7 +211,7 @@ impl FromStr for AgentChoice {
     }
 }
 
-/// A file's URL, with its credentials split off.
+/// The URL of a file or a model, with its credentials split off.
 #[derive(Clone)]
 pub struct SourceUrl {
     pub(super) url: Url,
@@ -240,7 +242,7 @@ impl FromStr for SourceUrl {
         if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none_or(str::is_empty) {
             return Err(syntax_error());
         }
-        let authorization = authorization(&url);
+        let authorization = basic_authorization(&url);
         let user = percent_decode_str(url.username())
             .decode_utf8_lossy()
             .into_owned();
@@ -265,10 +267,11 @@ impl SourceUrl {
     /// Creates the URL of a model or one of its files.
     fn from_model(model: Model, user_hub: &UserHub) -> Result<Self, String> {
         let hub: Self = user_hub.url().parse()?;
-        let base = hub.url.as_str();
+        let hub_url = hub.url.as_str();
+        let (commit, with_sizes) = (None, false);
         let url = match model.possible_file_path() {
-            Some(file) => model.file_url(base, None, file),
-            None => model.revision_info_url(base, model.revision(), false),
+            Some(file) => model.file_url(hub_url, commit, file),
+            None => model.revision_info_url(hub_url, model.revision(), with_sizes),
         };
         let url = url
             .and_then(|url| url.to_string().parse().ok())
@@ -286,8 +289,8 @@ impl SourceUrl {
         })
     }
 
-    /// Returns this URL, unless it is a model and the user has named no hub in `HF_ENDPOINT`. The
-    /// model is then fetched from the hub that the agent is configured to use.
+    /// If this is a model and the user has named no hub in `HF_ENDPOINT`, returns the model's URL
+    /// at the hub that the agent is configured to use. Otherwise returns this URL unchanged.
     pub(super) async fn with_agent_hub_as_default(
         &self,
         agent: &AgentChoice,
@@ -302,8 +305,8 @@ impl SourceUrl {
         Self::from_model(model.clone(), &user_hub).map_err(anyhow::Error::msg)
     }
 
-    /// Returns whether this is a model whose hub URL is `/hf` on `agent` or on loopback. Under that
-    /// path, an agent mirrors its hub.
+    /// Returns whether this is a model whose hub URL has the path `/hf`, and the address of `agent`
+    /// or a loopback address. That path is the endpoint at which an agent mirrors its hub.
     pub(super) fn is_model_at_agent_endpoint(&self, agent: &AgentChoice) -> bool {
         let agent = match agent {
             AgentChoice::At(address) => Some(address.as_str()),
@@ -323,15 +326,15 @@ impl SourceUrl {
 }
 
 /// Converts a URL's `user:password@` to basic authentication, as browsers and curl do.
-fn authorization(url: &Url) -> Option<HeaderValue> {
+fn basic_authorization(url: &Url) -> Option<HeaderValue> {
     let decoded = |text: &str| percent_decode_str(text).collect::<Vec<u8>>();
     let user = url.username();
     let password = url.password().unwrap_or_default();
     if user.is_empty() && password.is_empty() {
         return None;
     }
-    let pair = [decoded(user), b":".to_vec(), decoded(password)].concat();
-    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(pair))).ok()?;
+    let user_and_password = [decoded(user), b":".to_vec(), decoded(password)].concat();
+    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(user_and_password))).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
@@ -342,8 +345,8 @@ impl GetOptions {
         self.digest.into_iter().chain(self.md5).collect()
     }
 
-    /// Returns the headers for the upstream. `caller` is appended to `User-Agent`, and is empty
-    /// unless `dfget --callsystem` names the program that has started the download.
+    /// Returns the headers for the upstream. `user_agent_suffix` is empty unless
+    /// `dfget --callsystem` names the program that has started the download.
     ///
     /// A user-supplied `Host` is ignored. Dragonfly v1's dfget ignores it too, although v1's
     /// documentation gives that header as an example.
@@ -353,12 +356,12 @@ impl GetOptions {
     pub(super) fn headers_for(
         &self,
         source: &SourceUrl,
-        caller: &str,
+        user_agent_suffix: &str,
     ) -> anyhow::Result<HeaderMap> {
         let mut headers = HeaderMap::new();
-        let program = format!("darter/{}{caller}", env!("CARGO_PKG_VERSION"));
-        if let Ok(program) = HeaderValue::try_from(program) {
-            headers.insert(USER_AGENT, program);
+        let user_agent = format!("darter/{}{user_agent_suffix}", env!("CARGO_PKG_VERSION"));
+        if let Ok(user_agent) = HeaderValue::try_from(user_agent) {
+            headers.insert(USER_AGENT, user_agent);
         }
         // Ranges and hashes refer to the file's own bytes, so the response must not be compressed.
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
@@ -381,8 +384,8 @@ impl GetOptions {
     /// Returns the netrc credentials for the URL's host, if the user has asked for them.
     fn netrc_authorization(&self, source: &SourceUrl) -> anyhow::Result<Option<HeaderValue>> {
         let default_file = || {
-            let named = std::env::var_os("NETRC").map(PathBuf::from);
-            named.or_else(|| std::env::home_dir().map(|home| home.join(".netrc")))
+            let from_environment = std::env::var_os("NETRC").map(PathBuf::from);
+            from_environment.or_else(|| std::env::home_dir().map(|home| home.join(".netrc")))
         };
         let file = match &self.netrc_file {
             Some(file) => file.clone(),
@@ -392,15 +395,15 @@ impl GetOptions {
         };
         let text = fs::read_to_string(&file)
             .with_context(|| format!("{} cannot be read", file.display()))?;
-        let found = netrc::find(
+        let credentials = netrc::find(
             &text,
             source.url.host_str().unwrap_or_default(),
             source.user.as_deref(),
         );
-        let Some(found) = found.with_context(|| file.display().to_string())? else {
+        let Some(credentials) = credentials.with_context(|| file.display().to_string())? else {
             return Ok(None);
         };
-        let mut value = HeaderValue::try_from(found.authorization())?;
+        let mut value = HeaderValue::try_from(credentials.authorization())?;
         value.set_sensitive(true);
         Ok(Some(value))
     }
@@ -408,10 +411,10 @@ impl GetOptions {
     /// Returns the URL without the query parameters of `--filter`, followed by `--identifier`. The
     /// result identifies a partial download for resuming.
     pub(super) fn resume_key(&self, url: &Url) -> String {
-        let filtered: Vec<&str> = self.filter.split('&').collect();
+        let ignored_names: Vec<&str> = self.filter.split('&').collect();
         let query = url.query().unwrap_or_default().split('&');
         let query: Vec<&str> = query
-            .filter(|pair| !filtered.contains(&pair.split('=').next().unwrap_or_default()))
+            .filter(|pair| !ignored_names.contains(&pair.split('=').next().unwrap_or_default()))
             .collect();
         let mut url = url.clone();
         url.set_query(None);
@@ -490,13 +493,13 @@ mod tests {
 
     #[test]
     fn boolean_flags_also_take_a_value_as_in_dragonfly_v1() {
-        let given = |line: &str| parse(&format!("{line} http://h/f")).unwrap().options.notbs;
+        let notbs_with = |line: &str| parse(&format!("{line} http://h/f")).unwrap().options.notbs;
         assert_eq!(
             (
-                given(""),
-                given("--notbs"),
-                given("--notbs=true"),
-                given("--notbs=false")
+                notbs_with(""),
+                notbs_with("--notbs"),
+                notbs_with("--notbs=true"),
+                notbs_with("--notbs=false")
             ),
             (false, true, true, false)
         );
@@ -504,38 +507,39 @@ mod tests {
 
     #[test]
     fn filtered_parameters_do_not_tell_files_apart() {
-        let identity = |line: &str| {
+        let resume_key_of = |line: &str| {
             let args = parse(line).unwrap();
             args.options.resume_key(&args.source.url)
         };
-        let a = identity("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig");
-        assert_eq!(identity("http://h/f?Expires=4&v=1&Sig=y -f Sig&Expires"), a);
-        assert_ne!(identity("http://h/f?v=2&Expires=3&Sig=x -f Expires&Sig"), a);
+        let first_key = resume_key_of("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig");
+        assert_eq!(resume_key_of("http://h/f?Expires=4&v=1&Sig=y -f Sig&Expires"), first_key);
+        assert_ne!(resume_key_of("http://h/f?v=2&Expires=3&Sig=x -f Expires&Sig"), first_key);
         assert_ne!(
-            identity("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig -i other"),
-            a
+            resume_key_of("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig -i other"),
+            first_key
         );
-        assert_ne!(identity("http://h/f?v=1&Expires=3&Sig=x"), a);
+        assert_ne!(resume_key_of("http://h/f?v=1&Expires=3&Sig=x"), first_key);
     }
 
     proptest! {
         #[test]
-        fn a_rate_is_its_number_times_its_unit(number in 0..1_000_000_u64, unit in 0..14_usize) {
+        fn a_rate_is_its_number_times_its_unit(number in 0..1_000_000_u64, unit_index in 0..14_usize) {
             let units = [
                 "", "B", "k", "K", "KB", "KiB", "m", "M", "MB", "MiB", "g", "G", "GB", "GiB"
             ];
-            let factor = [
+            let factors = [
                 1_u64, 1, 1 << 10, 1 << 10, 1 << 10, 1 << 10, 1 << 20, 1 << 20, 1 << 20, 1 << 20,
                 1 << 30, 1 << 30, 1 << 30, 1 << 30
             ];
             prop_assert_eq!(
-                scalar::rate(&format!("{number}{}", units[unit])), Ok(number * factor[unit])
+                scalar::rate(&format!("{number}{}", units[unit_index])), Ok(number * factors[unit_index])
             );
         }
 
         #[test]
         fn any_text_is_a_rate_or_refused(text in "\\PC{0,8}|[0-9.]{0,25}[a-zA-Z/]{0,4}") {
-            // The parser neither panics nor wraps, and accepted text starts with a digit.
+            // The parser must not panic, for example on an overflow, and accepted text starts with
+            // a digit.
             if scalar::rate(&text).is_ok() {
                 prop_assert!(
                     text.trim().starts_with(|first: char| first.is_ascii_digit()), "{}", text

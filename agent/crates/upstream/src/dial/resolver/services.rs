@@ -1,8 +1,9 @@
 //! Asks a Kubernetes cluster's DNS for Services, and remembers their addresses for the times when
 //! that DNS is down.
 //!
-//! Every query is for an absolute name below `svc.DOMAIN`. The search list in the pod's resolv.conf
-//! only supplies the cluster's domain and the agent's namespace.
+//! Every query is for an absolute name below `svc.DOMAIN`, where `DOMAIN` is the cluster's domain.
+//! The search list in the pod's resolv.conf only supplies the cluster's domain and the agent's
+//! namespace.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -20,7 +21,8 @@ use tokio::time::{Instant, timeout};
 /// Timeout for a lookup with its retries. A healthy cluster answers within milliseconds.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for one query, so that a lookup survives a lost datagram or one dead replica.
+/// Timeout for one query, so that a lookup survives a lost datagram or one dead replica of the DNS
+/// server.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// How long addresses are used without a lookup: CoreDNS's default TTL for Services.
@@ -34,13 +36,13 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// cannot be resolved while the cluster's DNS is down.
 const SERVICES_MAX: usize = 256;
 
-/// The top-level domains of public upstreams with two labels, such as quay.io and pypi.org. These
-/// never count as the namespace in `NAME.NAMESPACE`. Otherwise a lookup of such an upstream could
-/// wait for the cluster's DNS, and the owner of a namespace `io` could create a Service with the
-/// upstream's name.
-const PUBLIC_DOMAINS: [&str; 5] = ["co", "com", "io", "net", "org"];
+/// The top-level domains of those public upstreams whose names have two labels, such as quay.io and
+/// pypi.org. These never count as the namespace in `NAME.NAMESPACE`. Otherwise a lookup of such an
+/// upstream could wait for the cluster's DNS, and the owner of a namespace `io` could create a
+/// Service with the upstream's name.
+const PUBLIC_TOP_LEVEL_DOMAINS: [&str; 5] = ["co", "com", "io", "net", "org"];
 
-/// The reason that a name did not resolve as a Service. May be retried.
+/// The reason that a name did not resolve as a Service. The caller may retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
     /// The cluster has no Service of this full name, or the Service is headless and has no ready
@@ -50,15 +52,16 @@ pub enum ServiceError {
     /// The cluster's DNS is down, and no earlier address is known.
     #[error("the cluster's DNS does not answer")]
     Unanswered,
-    /// The agent does not know the cluster's DNS. The operator must fix the configuration.
+    /// The agent does not know the address of the cluster's DNS. The operator must fix the
+    /// configuration.
     #[error("a Service's name needs a usable file in node.cluster_resolv_conf")]
     NoClusterDns,
 }
 
-/// The full name of the Service that a host stands for.
+/// The full name of the Service that a host stands for: `NAME.NAMESPACE.svc.DOMAIN`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ServiceName {
-    /// The host ends in `.svc`, or in that and the cluster's domain.
+    /// The host ends in `.svc` or in `.svc.DOMAIN`.
     Certain(String),
     /// The host is `NAME` or `NAME.NAMESPACE`, which may also be the name of a machine outside the
     /// cluster's DNS.
@@ -78,7 +81,8 @@ pub(super) struct ClusterDns {
     namespace: String,
     /// The cluster's domain, such as `cluster.local`.
     domain: String,
-    known: LruTable<String, KnownService, SERVICES_MAX>,
+    /// The Services by their full names.
+    known_services: LruTable<String, KnownService, SERVICES_MAX>,
 }
 
 impl ClusterDns {
@@ -89,14 +93,16 @@ impl ClusterDns {
 
     pub(super) fn parse(resolv_conf: &[u8]) -> io::Result<Self> {
         let (config, _) = parse_resolv_conf(resolv_conf).map_err(io::Error::other)?;
-        let found = config.search().iter().find_map(|name| {
+        let namespace_and_domain = config.search().iter().find_map(|name| {
             let name = name.to_ascii().to_ascii_lowercase();
             let (namespace, rest) = name.trim_end_matches('.').split_once('.')?;
             Some((namespace.to_owned(), rest.strip_prefix("svc.")?.to_owned()))
         });
         let (namespace, domain) =
-            found.ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
-        let servers = ResolverConfig::from_parts(None, Vec::new(), config.name_servers().into());
+            namespace_and_domain.ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
+        let (local_domain, search_domains) = (None, Vec::new());
+        let servers =
+            ResolverConfig::from_parts(local_domain, search_domains, config.name_servers().into());
         let mut builder =
             TokioResolver::builder_with_config(servers, TokioRuntimeProvider::default());
         let options = builder.options_mut();
@@ -111,15 +117,17 @@ impl ClusterDns {
             resolver: builder.build().map_err(io::Error::other)?,
             namespace,
             domain,
-            known: LruTable::default(),
+            known_services: LruTable::default(),
         })
     }
 
-    /// Returns the Service that a canonical host may stand for.
+    /// Returns the Service that `host` may stand for. `host` must be in lower case, and have no
+    /// final dot.
     pub(super) fn service_name(&self, host: &str) -> Option<ServiceName> {
         let Self {
             namespace, domain, ..
         } = self;
+        // This is the host relative to the cluster's domain.
         let relative = host.strip_suffix(&format!(".{domain}")).unwrap_or(host);
         if relative
             .strip_suffix(".svc")
@@ -129,7 +137,7 @@ impl ClusterDns {
         }
         let name = match host.split_once('.') {
             None => format!("{host}.{namespace}.svc.{domain}"),
-            Some((_, rest)) if rest.contains('.') || PUBLIC_DOMAINS.contains(&rest) => return None,
+            Some((_, rest)) if rest.contains('.') || PUBLIC_TOP_LEVEL_DOMAINS.contains(&rest) => return None,
             Some(_) => format!("{host}.svc.{domain}"),
         };
         Some(ServiceName::Possible(name))
@@ -138,7 +146,7 @@ impl ClusterDns {
     /// Returns the addresses for a Service's full name. If the cluster's DNS does not answer, the
     /// last known addresses are returned.
     pub(super) async fn addresses(&self, name: &str) -> Result<Vec<IpAddr>, ServiceError> {
-        if let Some(known) = self.known.lock().get_mut(name) {
+        if let Some(known) = self.known_services.lock().get_mut(name) {
             if Instant::now() < known.next_lookup_at {
                 return Ok(known.addresses.clone());
             }
@@ -147,7 +155,7 @@ impl ClusterDns {
             known.next_lookup_at = Instant::now() + RETRY_INTERVAL;
         }
         let answer = self.look_up(name).await;
-        let mut table = self.known.lock();
+        let mut table = self.known_services.lock();
         match answer {
             Ok(addresses) => {
                 let known = KnownService {
