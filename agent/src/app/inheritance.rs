@@ -16,10 +16,12 @@ use tokio::net::TcpSocket;
 use super::activation::{ActivationError, InheritedListeners};
 use super::back_channel::BackChannel;
 
-/// The most clients that can wait in the kernel during a hot restart.
+/// The length of a listener's accept queue, which is the most clients that can wait there during a
+/// hot restart.
 const BACKLOG: u32 = 4096;
 
-/// What a successor inherits. The sockets stay open for as long as any agent has a clone of this.
+/// What a successor inherits. The sockets stay open for as long as a clone of this value exists in
+/// any agent.
 #[derive(Clone)]
 pub(super) struct Inheritance {
     /// The listeners. After [`Self::with_listeners_for`], they are those of
@@ -27,9 +29,9 @@ pub(super) struct Inheritance {
     pub(super) listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
     /// The socket pair through which retired agents reach the current agent, which has the cache.
     pub(super) back_channel: BackChannel,
-    /// A random key, from which the proxy derives the keys for the encrypted URLs that it gives to
-    /// clients. Without a cluster secret, it also protects the agent's tokens. Clients may present
-    /// such a URL or token to the successor.
+    /// A random key, from which the proxy derives the keys for the sealed URLs that it gives to
+    /// clients. Without a cluster secret, this key also takes the place of that secret for the
+    /// tokens that the agent issues. Clients may present such a URL or token to the successor.
     pub(super) sealing_key: [u8; 32],
     /// The ports for gossip and peers. Their sockets are not inherited but closed and bound again,
     /// because no client waits at them.
@@ -45,22 +47,22 @@ pub(super) struct ListenerInfo {
     /// The configured address.
     pub(super) address: SocketAddr,
     /// Whether the socket comes from systemd, which keeps it open. Its clients would wait for ever
-    /// if no agent served it.
+    /// if no agent served it, so a configuration that omits its address is refused.
     pub(super) is_activated: bool,
 }
 
 impl Inheritance {
     /// Creates the inheritance of an agent without a predecessor, from the listeners of systemd.
     pub(super) fn new(activated: InheritedListeners) -> io::Result<Self> {
-        let listener = |(address, socket)| {
-            let listen = ListenerInfo {
+        let with_info = |(address, socket)| {
+            let info = ListenerInfo {
                 address,
                 is_activated: true,
             };
-            (listen, Arc::new(socket))
+            (info, Arc::new(socket))
         };
         Ok(Self {
-            listeners: activated.into_iter().map(listener).collect(),
+            listeners: activated.into_iter().map(with_info).collect(),
             back_channel: BackChannel::new()?,
             sealing_key: rand::random(),
             member_ports: Vec::new(),
@@ -73,8 +75,8 @@ impl Inheritance {
         let listeners = self
             .listeners
             .iter()
-            .filter(|(listen, _)| listen.is_activated);
-        listeners.map(|(listen, _)| listen.address).collect()
+            .filter(|(info, _)| info.is_activated);
+        listeners.map(|(info, _)| info.address).collect()
     }
 
     /// Returns an inheritance with the listeners that `config` needs. It reuses existing sockets
@@ -84,20 +86,24 @@ impl Inheritance {
         let problem =
             |key, message| config.problems_with_file_name(vec![config.problem(key, message)]);
         let mut wanted = config.client_listeners();
-        if let Some(passed) = self
+        if let Some(from_systemd) = self
             .socket_activated_addresses()
             .into_iter()
             .find(|address| !wanted.contains(address))
         {
-            let error = ActivationError::UnexpectedAddress { passed, wanted };
+            let error = ActivationError::UnexpectedAddress {
+                passed: from_systemd,
+                wanted,
+            };
             return Err(problem("proxy.listen", error.to_string()));
         }
         // An agent without a predecessor may start without a usable cache. But an agent that has a
         // cache directory must not be replaced by an agent whose new directory is unusable.
         let dir = &config.cache.dir;
         if *dir != self.cache_dir && self.cache_dir.is_dir() {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-            made.and_then(|()| tempfile::tempfile_in(dir))
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+            created
+                .and_then(|()| tempfile::tempfile_in(dir))
                 .map_err(|error| {
                     problem(
                         "cache.dir",
@@ -112,10 +118,10 @@ impl Inheritance {
             vec![config.peer.listen, config.gossip.listen]
         };
         // The running agent still has its ports, so they are passed as the addresses that
-        // `check_ports_bindable` skips. It binds all others as a test.
-        let all = wanted.iter().chain(&member_addresses).copied();
+        // `check_ports_bindable` skips. That function binds all other addresses as a test.
+        let addresses = wanted.iter().chain(&member_addresses).copied();
         config.check_ports_bindable(&Vec::from_iter(
-            all.filter(|address| self.has_port(address.port())),
+            addresses.filter(|address| self.is_used_by_running_agent(address.port())),
         ))?;
 
         let mut unused = self.listeners.clone();
@@ -123,7 +129,7 @@ impl Inheritance {
         for address in wanted {
             let inherited = unused
                 .iter()
-                .position(|(listen, _)| listen.address == address);
+                .position(|(info, _)| info.address == address);
             if let Some(index) = inherited {
                 listeners.push(unused.remove(index));
                 continue;
@@ -132,11 +138,11 @@ impl Inheritance {
             let socket = self
                 .bind(address)
                 .map_err(|error| problem("", format!("{address} cannot be opened: {error}")))?;
-            let listen = ListenerInfo {
+            let info = ListenerInfo {
                 address,
                 is_activated: false,
             };
-            listeners.push((listen, socket.into()));
+            listeners.push((info, socket.into()));
         }
         Ok(Self {
             listeners,
@@ -146,21 +152,19 @@ impl Inheritance {
         })
     }
 
-    /// Returns whether the running agent uses `port`.
-    fn has_port(&self, port: u16) -> bool {
-        self.member_ports.contains(&port) || self.on_port(port).next().is_some()
+    fn is_used_by_running_agent(&self, port: u16) -> bool {
+        self.member_ports.contains(&port) || self.listeners_on_port(port).next().is_some()
     }
 
-    /// Returns the inherited listeners on `port`.
-    fn on_port(&self, port: u16) -> impl Iterator<Item = &TcpListener> {
+    fn listeners_on_port(&self, port: u16) -> impl Iterator<Item = &TcpListener> {
         let listeners = self.listeners.iter();
-        listeners.filter_map(move |(listen, socket)| {
-            (listen.address.port() == port).then_some(&**socket)
+        listeners.filter_map(move |(info, socket)| {
+            (info.address.port() == port).then_some(&**socket)
         })
     }
 
     /// Binds a new listener. Its address may overlap with an inherited one, as when `127.0.0.1`
-    /// changes to `0.0.0.0`. So `SO_REUSEPORT` is set on both during the bind, and cleared
+    /// changes to `0.0.0.0`. So `SO_REUSEPORT` is set on both sockets during the bind, and cleared
     /// afterwards.
     fn bind(&self, address: SocketAddr) -> io::Result<TcpListener> {
         let socket = match address {
@@ -168,14 +172,14 @@ impl Inheritance {
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
         socket.set_reuseaddr(true)?;
-        let share = |is_shared| {
-            self.on_port(address.port())
-                .try_for_each(|inherited| set_socket_reuseport(inherited, is_shared))
+        let set_reuseport_on_inherited = |is_enabled| {
+            self.listeners_on_port(address.port())
+                .try_for_each(|inherited| set_socket_reuseport(inherited, is_enabled))
         };
-        socket.set_reuseport(self.has_port(address.port()))?;
-        share(true)?;
+        socket.set_reuseport(self.is_used_by_running_agent(address.port()))?;
+        set_reuseport_on_inherited(true)?;
         let listener = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
-        share(false)?;
+        set_reuseport_on_inherited(false)?;
         let listener = listener?.into_std()?;
         set_socket_reuseport(&listener, false)?;
         Ok(listener)

@@ -27,8 +27,9 @@ const DEMO_AGENTS_MIN: i64 = 2;
 /// The maximum number of agents in a demo. Each is a process on the same machine.
 const DEMO_AGENTS_MAX: i64 = 64;
 
-/// The smallest demo image size accepted without a unit. A smaller number probably lacks its unit.
-const DEMO_BYTES_MIN: u64 = 1024 * 1024;
+/// The smallest demo image size accepted without a unit. With a smaller number, the user has
+/// probably forgotten the unit.
+const UNITLESS_DEMO_BYTES_MIN: u64 = 1024 * 1024;
 
 /// Share image pulls between nodes, so that the cluster fetches each piece from the registry once.
 #[derive(Clone, Debug, Parser)]
@@ -129,7 +130,7 @@ pub struct DemoArgs {
     )]
     pub agents: u16,
     /// The image size, such as 200MiB. Layers are scaled proportionally.
-    #[arg(long = "size", value_name = "SIZE", value_parser = demo_size)]
+    #[arg(long = "size", value_name = "SIZE", value_parser = parse_demo_size)]
     pub size_bytes: Option<u64>,
     /// Print one JSON object as the last line.
     #[arg(long)]
@@ -141,10 +142,10 @@ pub struct DemoArgs {
 }
 
 /// Parses an image size. A small number without a unit is assumed to be a mistake.
-fn demo_size(text: &str) -> Result<u64, String> {
+fn parse_demo_size(text: &str) -> Result<u64, String> {
     match scalar::size(text)? {
         0 => Err("the size must not be zero".to_owned()),
-        bytes if bytes < DEMO_BYTES_MIN && text.parse() == Ok(bytes) => Err(format!(
+        bytes if bytes < UNITLESS_DEMO_BYTES_MIN && text.parse() == Ok(bytes) => Err(format!(
             "'{text}' is {text} bytes: write {text}MiB, or {text}B if you mean bytes"
         )),
         bytes => Ok(bytes),
@@ -162,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_is_sound() {
+    fn the_command_definitions_pass_the_checks_of_clap() {
         Args::command().debug_assert();
     }
 
     /// The configuration refuses unknown environment variables that begin with `DARTER_`, so it
     /// must know those that the commands read.
     #[test]
-    fn no_variable_of_a_command_makes_the_configuration_invalid() {
+    fn no_environment_variable_of_a_command_makes_the_configuration_invalid() {
         let mut commands = vec![Args::command()];
         let mut variables = Vec::new();
         while let Some(command) = commands.pop() {
@@ -227,7 +228,7 @@ mod tests {
             parse("darter version").unwrap(),
             CliCommand::Version
         ));
-        for (line, path, expected) in [
+        for (line, path, expected_offline_and_show) in [
             ("darter config check f.yaml", "f.yaml", (false, false)),
             ("darter config check", DEFAULT_CONFIG_FILE, (false, false)),
             (
@@ -254,11 +255,11 @@ mod tests {
             };
             assert_eq!(
                 (file, (offline, show)),
-                (PathBuf::from(path), expected),
+                (PathBuf::from(path), expected_offline_and_show),
                 "{line}"
             );
         }
-        let hosts = [
+        let args_with_spaced_hosts = [
             "darter",
             "gen-ca",
             "--out",
@@ -266,7 +267,8 @@ mod tests {
             "--hosts",
             "a.org, *.b.org ,10.0.0.1",
         ];
-        let CliCommand::GenCa(ca) = Args::try_parse_from(hosts).unwrap().command else {
+        let args = Args::try_parse_from(args_with_spaced_hosts).unwrap();
+        let CliCommand::GenCa(ca) = args.command else {
             panic!()
         };
         assert_eq!(

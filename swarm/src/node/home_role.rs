@@ -28,6 +28,7 @@ pub(super) struct HomeRole {
 #[derive(Debug)]
 pub(super) struct DelayedCall {
     pub(super) from: NodeId,
+    /// The caller's number for the call, which the reply repeats.
     pub(super) number: RequestNumber,
     pub(super) task: TaskId,
     pub(super) call: Call,
@@ -50,6 +51,7 @@ impl HomeRole {
     /// layout is known.
     pub(super) fn task_wanted_by_caller(&self, call: &Call) -> Option<(TaskId, Geometry)> {
         match call {
+            // `have` lists the pieces that the caller has stored.
             Call::Register(request) if !request.have.as_ref().is_some_and(Bitmap::is_full) => {
                 Some((request.task, request.geometry?))
             }

@@ -1,8 +1,9 @@
 //! The sending side of a node: its peers' turns and the pieces sent on them.
 //!
-//! A *turn* is this node's offer to a peer to upload one batch of pieces now. A *slot* is a place
-//! among the concurrent uploads. A peer's *packet count* is the number of packets received from it.
-//! A `PeerRefusal` of `None` tells the peer that this node is not to blame for the refusal.
+//! When this node *offers* a turn, it lets a peer download one batch of pieces now. A *ticket*
+//! identifies a turn, from the peer's request for it onwards. A *slot* is a place among the
+//! concurrent uploads. A peer's *packet count* is the number of packets received from it. A
+//! `PeerRefusal` of `None` tells the peer that this node is not to blame for the refusal.
 
 use std::time::{Duration, Instant};
 
@@ -18,16 +19,16 @@ use crate::{batch, times};
 /// An upload is stopped after this long, so that no peer can hold a slot indefinitely.
 const UPLOAD_TIMEOUT: Duration = times::FORGET_AFTER;
 
-/// Limit on the uploads to silent peers that continue without a slot. Together with the slots, this
-/// bounds the piece bytes in memory.
+/// Limit on the *lingering* uploads, which continue without a slot because their peer is silent.
+/// Together with the slots, this bounds the piece bytes in memory.
 pub(super) const LINGERING_MAX: usize = 4 * Tuning::DEFAULT.uploads;
 
 /// Limit on the unused turns that a peer may hold for one task. Beyond this it loses the oldest.
 /// The request for a turn's piece travels on another stream, and may arrive after the request for
-/// the next turn.
+/// the next turn, so a peer may have more than one.
 pub(super) const UNUSED_TURNS_MAX: usize = Tuning::DEFAULT.uploads;
 
-/// A peer's request for a turn, until its piece is sent.
+/// One turn, from the peer's request for it until its pieces have been sent.
 #[derive(Debug)]
 pub(super) struct UploadTurn {
     pub(super) to: NodeId,
@@ -38,9 +39,10 @@ pub(super) struct UploadTurn {
     phase: TurnPhase,
     /// The time of the offer, and later the time of the peer's choice.
     since: Instant,
-    /// The peer's packet count at the last check.
-    packets: u64,
-    /// The time since which that count has been unchanged.
+    /// The peer's packet count at the last check for silence.
+    packet_count: u64,
+    /// The time from which the peer's silence is measured: when `packet_count` last changed, or
+    /// when the offer or the upload began.
     last_seen: Instant,
 }
 
@@ -62,9 +64,9 @@ enum TurnPhase {
 impl UploadTurn {
     /// Whether no packet has arrived from the peer for [`times::SILENCE`].
     fn is_silent(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        let packets = view.received(self.to);
-        if packets != self.packets {
-            self.packets = packets;
+        let packet_count = view.received(self.to);
+        if packet_count != self.packet_count {
+            self.packet_count = packet_count;
             self.last_seen = now;
         }
         now >= self.last_seen + times::SILENCE
@@ -72,8 +74,8 @@ impl UploadTurn {
 }
 
 impl Node {
-    /// Queues a peer for a turn. `holds` is the number of pieces that it has, and fewer give it a
-    /// higher priority. A [`NodeMessage::Turn`] with the returned ticket follows.
+    /// Queues a peer for a turn. The fewer pieces it has, the higher is its priority. A
+    /// [`NodeMessage::Turn`] with the returned ticket follows.
     ///
     /// # Errors
     /// This node neither pulls nor stores the task, its queue is full, or the peer is already in
@@ -82,7 +84,7 @@ impl Node {
         &mut self,
         from: NodeId,
         task: TaskId,
-        holds: u32,
+        peer_piece_count: u32,
         view: &dyn NodeView,
         now: Instant,
     ) -> Result<TurnTicket, PeerRefusal> {
@@ -93,11 +95,14 @@ impl Node {
                 None => return Err(Some(ErrorKind::NotFound)),
             },
         };
-        let Some((ticket, steps)) = self.uploads.queue_turn_request(task, from, holds) else {
+        let Some((ticket, steps)) = self
+            .uploads
+            .queue_turn_request(task, from, peer_piece_count)
+        else {
             // The queue is full or already has the peer, which is no reason to blame this node.
             return Err(None);
         };
-        // An idle node resumes its frequent checks for silent peers.
+        // An idle node resumes its *pulses*, which are its frequent checks for silent peers.
         self.resume_pulses(now);
         let turn = UploadTurn {
             to: from,
@@ -106,16 +111,17 @@ impl Node {
             chosen_pieces: None,
             phase: TurnPhase::Queued,
             since: now,
-            packets: 0,
+            packet_count: 0,
             last_seen: now,
         };
         self.turns.insert(ticket, turn);
-        self.run_steps(steps, view, now);
+        self.run_upload_steps(steps, view, now);
         Ok(ticket)
     }
 
-    /// Records that the offer of a turn has not left yet, because of this node's limit on its
-    /// upload bandwidth. Call this every [`times::PULSE`] of the delay, and at its end.
+    /// Records that the offer of a turn has not been sent yet, because of this node's limit on its
+    /// upload bandwidth. Call this once per [`times::PULSE`] during the delay, and at its end, so
+    /// that the delay does not count against the peer.
     pub fn handle_turn_delayed(&mut self, ticket: TurnTicket, now: Instant) {
         if let Some(turn) = self.turns.get_mut(&ticket)
             && turn.phase == TurnPhase::Offered
@@ -137,9 +143,9 @@ impl Node {
         }
     }
 
-    /// Uses a peer's turn for `pieces`, or for only the first ones: the batch ends before a piece
-    /// that this node lacks or that another peer can pass on. A [`NodeOutput::Serve`] follows when
-    /// a slot is free.
+    /// Uses a peer's turn for `pieces`, or for only the first of them: the batch ends before a
+    /// piece that this node lacks or that another peer can pass on. A [`NodeOutput::Serve`] follows
+    /// when a slot is free.
     ///
     /// # Errors
     /// The peer does not hold this turn, or this node lacks the first piece.
@@ -152,12 +158,12 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) -> Result<(), PeerRefusal> {
-        let active = self.pull_index(&task).map(|at| &mut self.pulls[at]);
+        let running_pull = self.pull_index(&task).map(|index| &mut self.pulls[index]);
         let stored = view.stored(&task);
-        let is_held = |piece| {
-            active
+        let has_piece = |piece| {
+            running_pull
                 .as_ref()
-                .is_some_and(|active| active.pull.downloader.have().contains(piece))
+                .is_some_and(|running| running.pull.downloader.have().contains(piece))
                 || stored
                     .as_ref()
                     .is_some_and(|blob| blob.have.contains(piece))
@@ -170,7 +176,7 @@ impl Node {
             // The turn may have expired, which is no reason to blame this node.
             return Err(None);
         };
-        if !is_held(pieces.first) {
+        if !has_piece(pieces.first) {
             self.end_turn(ticket, view, now);
             return Err(Some(ErrorKind::NotFound));
         }
@@ -178,21 +184,24 @@ impl Node {
         // End the batch before a piece that another peer can pass on. The uplink is better spent on
         // pieces that only this node has.
         let pieces = batch::trim(&turn.geometry, pieces, |piece| {
-            is_held(piece)
+            has_piece(piece)
                 && !self
                     .uploads
                     .can_other_peer_pass_on(ticket, pieces.first, piece)
         });
-        // The batch's further pieces count as suggested, so later turns prefer other pieces.
-        if let Some(active) = active {
-            active.pieces_no_neighbour_has.record_batch(pieces);
+        // Each offer of a turn suggests a piece to the peer. The batch's pieces after the first now
+        // count as suggested too, so that later offers suggest other pieces.
+        if let Some(running_pull) = running_pull {
+            running_pull.pieces_no_neighbour_has.record_batch(pieces);
         }
         turn.chosen_pieces = Some(pieces);
         turn.phase = TurnPhase::Taken;
         turn.since = now;
-        let bytes = turn.geometry.piece_size().bytes();
-        let steps = self.uploads.take_turn(ticket, pieces, bytes, response_time);
-        self.run_steps(steps, view, now);
+        let piece_bytes = turn.geometry.piece_size().bytes();
+        let steps = self
+            .uploads
+            .take_turn(ticket, pieces, piece_bytes, response_time);
+        self.run_upload_steps(steps, view, now);
         Ok(())
     }
 
@@ -211,12 +220,13 @@ impl Node {
             let length = batch::length_in_bytes(&turn.geometry, pieces);
             self.uploads
                 .record_upload(length, duration, self.download_slots.bytes_per_second(now));
-            // Most members both send and receive, so the latency of uploads also sets the number of
-            // download slots.
+            // Most members both send and receive, so the time that peers take to respond to this
+            // node's turns also sets the number of its concurrent downloads, the *download slots*.
             self.download_slots
                 .adapt_to_latency(self.uploads.turn_response_time(), now);
-            // Waiting pulls may take the download slots that this has added.
-            self.execute_pull_actions([], now);
+            // If that has added download slots, waiting pulls may take them.
+            let changed_pulls = [];
+            self.execute_pull_actions(changed_pulls, now);
             self.with_downloader(&turn.task, now, |downloader| {
                 downloader.handle_uploaded(pieces, now)
             });
@@ -234,34 +244,34 @@ impl Node {
     /// only this node has.
     pub(super) fn expire_turns(&mut self, view: &dyn NodeView, now: Instant) {
         let is_lingering = |turn: &&UploadTurn| turn.phase == TurnPhase::Lingering;
-        let mut lingering = self.turns.values().filter(is_lingering).count();
-        let mut ended = Vec::new();
-        let mut freed = Vec::new();
+        let mut lingering_count = self.turns.values().filter(is_lingering).count();
+        let mut turns_to_end = Vec::new();
+        let mut slots_to_free = Vec::new();
         for (ticket, turn) in &mut self.turns {
             let age = now.saturating_duration_since(turn.since);
             let phase = turn.phase;
             let is_over = match phase {
                 TurnPhase::Queued => false,
-                // A peer has `times::GONE` to choose a piece, even if it is not silent.
+                // Even a peer that is not silent has only `times::GONE` to choose a piece.
                 TurnPhase::Offered => age >= times::GONE || turn.is_silent(view, now),
                 // The peer may only be slow, so its upload continues. Its slot goes to another
                 // peer.
                 TurnPhase::Serving if age < UPLOAD_TIMEOUT && turn.is_silent(view, now) => {
                     turn.phase = TurnPhase::Lingering;
-                    freed.push(*ticket);
-                    lingering += 1;
-                    lingering > LINGERING_MAX
+                    slots_to_free.push(*ticket);
+                    lingering_count += 1;
+                    lingering_count > LINGERING_MAX
                 }
                 _ => age >= UPLOAD_TIMEOUT,
             };
             if is_over {
-                ended.push(*ticket);
+                turns_to_end.push(*ticket);
             }
         }
-        for ticket in ended {
+        for ticket in turns_to_end {
             self.end_turn(ticket, view, now);
         }
-        for ticket in freed {
+        for ticket in slots_to_free {
             self.free_slot(ticket, view, now);
         }
     }
@@ -289,11 +299,11 @@ impl Node {
 
     fn free_slot(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
         let steps = self.uploads.finish(ticket);
-        self.run_steps(steps, view, now);
+        self.run_upload_steps(steps, view, now);
     }
 
-    /// Offers the turns and starts the uploads that the scheduler has chosen.
-    fn run_steps(&mut self, steps: Vec<UploadStep>, view: &dyn NodeView, now: Instant) {
+    /// Offers the turns and starts the uploads that `self.uploads`, the scheduler, has chosen.
+    fn run_upload_steps(&mut self, steps: Vec<UploadStep>, view: &dyn NodeView, now: Instant) {
         for step in steps {
             let (UploadStep::GiveTurn(ticket) | UploadStep::Serve(ticket)) = step;
             let Some(turn) = self.turns.get_mut(&ticket) else {
@@ -301,7 +311,7 @@ impl Node {
             };
             let to = turn.to;
             let task = turn.task;
-            turn.packets = view.received(to);
+            turn.packet_count = view.received(to);
             turn.last_seen = now;
             if let Some(pieces) = turn.chosen_pieces {
                 turn.phase = TurnPhase::Serving;
@@ -331,21 +341,21 @@ impl Node {
         }
     }
 
-    /// Returns the piece to suggest with a turn. During a pull, no neighbour is known to have that
-    /// piece.
+    /// Returns the piece to suggest with a turn. If this node is pulling the task, that is a piece
+    /// which no neighbour is known to have.
     fn suggest_piece(
         &mut self,
         task: &TaskId,
         ticket: TurnTicket,
         view: &dyn NodeView,
     ) -> Option<PieceIndex> {
-        let Some(at) = self.pull_index(task) else {
+        let Some(index) = self.pull_index(task) else {
             return self.uploads.suggest(ticket, &view.stored(task)?.have);
         };
-        let active = &mut self.pulls[at];
-        active
+        let running_pull = &mut self.pulls[index];
+        running_pull
             .pieces_no_neighbour_has
-            .set(active.pull.downloader.pieces_only_this_node_has());
-        active.pieces_no_neighbour_has.suggest()
+            .set(running_pull.pull.downloader.pieces_only_this_node_has());
+        running_pull.pieces_no_neighbour_has.suggest()
     }
 }

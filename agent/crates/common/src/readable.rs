@@ -8,8 +8,8 @@ use darter_tracker::TaskId;
 /// Maximum number of list items shown. The rest are only counted.
 const ITEMS_MAX: usize = 8;
 
-/// Returns the start of a task's ID, for the prefix of log lines. For a layer, that is the twelve
-/// digits that container runtimes show.
+/// Returns the start of a task's ID, for the prefix of log lines. For a layer, that is `sha256:`
+/// and the twelve hex digits that container runtimes show.
 #[must_use]
 pub fn short_task_id(task: &TaskId) -> String {
     let mut id = task.to_string();
@@ -17,17 +17,17 @@ pub fn short_task_id(task: &TaskId) -> String {
     id
 }
 
-/// A number of bytes.
+/// A number of bytes, which is displayed in a binary unit, as in `1.5 MiB`.
 pub struct ByteSize(pub u64);
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [(1_u64 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB")];
-        let (unit, name) = units
+        let (unit_bytes, name) = units
             .into_iter()
-            .find(|(unit, _)| self.0 >= *unit)
+            .find(|(unit_bytes, _)| self.0 >= *unit_bytes)
             .unwrap_or((1 << 10, "KiB"));
-        write!(f, "{:.1} {name}", self.0 as f64 / unit as f64)
+        write!(f, "{:.1} {name}", self.0 as f64 / unit_bytes as f64)
     }
 }
 
@@ -65,7 +65,8 @@ pub fn sanitized_and_indented(text: &str) -> String {
     Vec::from_iter(text.lines().map(sanitized)).join(&format!("\n{INDENT}"))
 }
 
-/// Serialises JSON, escaping the characters that [`sanitized`] replaces. The value is unchanged.
+/// Serialises JSON, escaping the characters that [`sanitized`] replaces. The text still parses to
+/// the same value.
 pub fn sanitized_json(data: &serde_json::Value) -> String {
     // Hidden characters occur only inside strings, and none needs a UTF-16 surrogate pair.
     let escaped = |c: char| {
@@ -78,7 +79,7 @@ pub fn sanitized_json(data: &serde_json::Value) -> String {
     data.to_string().chars().map(escaped).collect()
 }
 
-/// Returns whether a character is invisible and affects how others appear: controls, line
+/// Returns whether a character is invisible and affects how others appear: control characters, line
 /// separators and direction marks (Unicode's Bidi_Control).
 fn is_hidden(c: char) -> bool {
     c.is_control()

@@ -2,12 +2,13 @@
 //! each other.
 //!
 //! Each invalid key records a problem in the [`TreeReader`]. A configuration is only built if there
-//! are none. The reader's methods return `None` for an invalid value, and
-//! `nullable_value_or_default` and `field` also for a null or unset one. `non_null_at_path` only
-//! tests whether a key is present and not null.
+//! are none. The reader's methods return `None` for an invalid value. `nullable_value_or_default`
+//! and `field` also return `None` for a null or unset one.
 //!
 //! With `reader.is_for_another_machine`, the configuration is checked for another machine, so the
 //! files and addresses that it names are skipped.
+//!
+//! A parameter `path` is the dotted path of a key, such as `proxy.tls`. `map` is a YAML mapping.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,8 +43,8 @@ const UNPACK_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The smallest cache: one piece of the largest size, so that the node can serve peers at all.
 const CACHE_BYTES_MIN: u64 = darter_tracker::PieceSize::MAX_BYTES as u64;
 
-/// The lowest rate limit. Below it, a large piece would time out and fail its pull.
-const RATE_MIN: u64 = 256 << 10;
+/// The lowest bandwidth limit. Below it, a large piece would time out and fail its pull.
+const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 
 /// The warning for rules that send nothing to the swarm.
 const ALL_DIRECT_WARNING: &str = "every one of the rules is direct, and proxy clients share only what a rule matches, so \
@@ -55,7 +56,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
     // This reports unknown and duplicate keys.
     reader.check_sections();
-    let mirrors = reader.read_list_items(
+    let mirror_listeners = reader.read_list_items(
         reader.yaml_node("registry_mirror.listeners"),
         "registry_mirror.listeners",
         read_mirror_listener,
@@ -65,7 +66,10 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         peer: check::member_listen_address(reader, "peer.listen"),
         gossip: check::member_listen_address(reader, "gossip.listen"),
         admin: reader.value_or_default("admin.listen", scalar::listen),
-        mirrors: mirrors.iter().map(|mirror| mirror.listen).collect(),
+        mirrors: mirror_listeners
+            .iter()
+            .map(|mirror| mirror.listen)
+            .collect(),
         endpoints: reader.nullable_value_or_default("endpoints.listen", scalar::listen),
     };
     check::validate_listeners(reader, &listeners);
@@ -77,8 +81,8 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         Some(file) => read_secrets(reader, file),
         None => Vec::new(),
     };
-    // This tests for the key and not its value, so that an invalid value causes no further problems
-    // in the checks that depend on `has_peers`.
+    // `has_peers` is true even if the value of `secret_file` is invalid, so that this one mistake
+    // causes no further problems in the checks that depend on `has_peers`.
     let has_peers = reader.is_set("secret_file");
     if !has_peers {
         warnings.push(
@@ -89,7 +93,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let node = read_node(reader, &listeners, has_peers);
     let tls = reader.yaml_node("proxy.tls").and_then(|node| {
         let map = reader.mapping_with_known_keys(node, "proxy.tls", &["cert", "key"])?;
-        read_identity(reader, map, "proxy.tls")
+        read_tls_identity(reader, map, "proxy.tls")
     });
     let transport = reader.value_or_default("peer.transport", scalar::transport);
     let discovery = sources::read_discovery_sources(reader, listeners.gossip);
@@ -103,8 +107,9 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let cache = read_cache(reader);
     let unpack = read_unpack(reader);
     let limits = read_limits(reader);
-    let remote = reader.nullable_value_or_default("registry_mirror.remote", scalar::registry_url);
-    let direct = reader.value_or_default("registry_mirror.direct", scalar::boolean);
+    let mirror_registry_url =
+        reader.nullable_value_or_default("registry_mirror.remote", scalar::registry_url);
+    let is_mirror_direct = reader.value_or_default("registry_mirror.direct", scalar::boolean);
     let hf = reader.nullable_value_or_default("endpoints.hf", scalar::hub);
     let pypi = reader.nullable_value_or_default("endpoints.pypi", scalar::package_index_url);
     let endpoints = EndpointsConfig {
@@ -119,14 +124,15 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         ),
     };
     let rules = reader.read_list_items(reader.yaml_node("rules"), "rules", read_rule);
+    // A `direct` rule sends the requests that it matches straight to the upstream.
     if !rules.is_empty() && rules.iter().all(|rule| rule.direct) {
         warnings.push(ALL_DIRECT_WARNING.to_owned());
     }
     let hijack = read_hijack(reader, &mut warnings);
     let mut registries = read_registries(reader);
     let repositories = RepositoryPolicies::read(reader);
-    // A registry that `repositories` names is trusted like one in `registries`, so it gets an
-    // entry.
+    // A registry that `repositories` names is trusted like one in `registries`, so it gets an entry
+    // in `registries`.
     for host in repositories.registries() {
         // An entry for `host:port` takes precedence over one for `host`. The new entry would hide
         // an existing entry for `host`, so it copies that entry's settings.
@@ -134,13 +140,13 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
             port: None,
             ..host.clone()
         };
-        let inherited = registries.get(&without_port).cloned();
+        let portless_settings = registries.get(&without_port).cloned();
         // Spellings of one registry count as equal here, such as `host` and `host:443`.
         let has_entry = registries
             .keys()
             .any(|listed| listed.image_name_host() == host.image_name_host());
         if !has_entry {
-            registries.insert(host.clone(), inherited.unwrap_or_default());
+            registries.insert(host.clone(), portless_settings.unwrap_or_default());
         }
     }
     let when_registry_down =
@@ -152,14 +158,15 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let manifest_ttl = reader.value_or_default("manifest_ttl", scalar::manifest_ttl);
     let piece_size = reader.value_or_default("piece_size", scalar::piece_size);
     let verify = reader.value_or_default("verify", scalar::verify_mode);
-    let drain = reader.value_or_default("drain", |text| match quantity::duration(text)? {
+    let drain_timeout = reader.value_or_default("drain", |text| match quantity::duration(text)? {
         drain if (DRAIN_MIN..=DRAIN_MAX).contains(&drain) => Ok(drain),
         _ => Err("must be 4s to 1h".to_owned()),
     });
-    let log = reader.nullable_value_or_default("log", scalar::log);
+    let log_filter = reader.nullable_value_or_default("log", scalar::log);
     let log_file = reader.nullable_value_or_default("log_file", scalar::absolute_path);
     let trace_collector_url = reader.nullable_value_or_default("traces", scalar::collector);
-    // No key above returns early, so that all problems are reported together.
+    // No invalid key above makes this function return early, so that all problems are reported
+    // together.
     if !reader.problems.is_empty() {
         return None;
     }
@@ -189,15 +196,15 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         unpack: unpack?,
         limits: limits?,
         registry_mirror: RegistryMirror {
-            remote,
-            direct: direct?,
-            listeners: mirrors,
+            remote: mirror_registry_url,
+            direct: is_mirror_direct?,
+            listeners: mirror_listeners,
         },
         endpoints,
         rules,
         hijack,
         registries,
-        // `Config::with_node_state` loads these CAs of the container runtime.
+        // `Config::with_node_state` fills these in later.
         imported_cas: ImportedCas::default(),
         repositories,
         hold,
@@ -210,8 +217,8 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         // These thresholds, such as the length of a part, have no configuration key.
         sizes: Sizes::DEFAULT,
         verify: verify?,
-        drain_timeout: drain?,
-        log_filter: log,
+        drain_timeout: drain_timeout?,
+        log_filter,
         log_file,
         trace_collector_url,
         warnings,
@@ -272,7 +279,7 @@ fn read_node(
     let kubernetes_node =
         reader.nullable_value_or_default("node.kubernetes_node", sources::dns_name);
     let startup_taint = reader.nullable_value_or_default("node.startup_taint", scalar::name);
-    let image = reader.nullable_value_or_default("node.image", scalar::image);
+    let agent_image = reader.nullable_value_or_default("node.image", scalar::image);
     let cluster_resolv_conf =
         reader.nullable_value_or_default("node.cluster_resolv_conf", scalar::file);
     let role = reader.value_or_default("node.role", scalar::role);
@@ -292,7 +299,7 @@ fn read_node(
         labels,
         kubernetes_node,
         startup_taint,
-        agent_image: image,
+        agent_image,
         cluster_resolv_conf,
         role,
     })
@@ -312,34 +319,34 @@ fn read_labels(reader: &mut TreeReader<'_>) -> Labels {
 }
 
 /// Loads the TLS certificate and key that a mapping names. It must name both or neither.
-fn read_identity(
+fn read_tls_identity(
     reader: &mut TreeReader<'_>,
     map: &YamlNode,
     path: &str,
 ) -> Option<Arc<TlsIdentity>> {
-    const MISSING: &str = "a certificate and its key belong together";
+    const WHY_REQUIRED: &str = "a certificate and its key belong together";
     // If only `cert` or only `key` is set, the missing one is reported at the position of the
     // other.
     let location = &map
         .non_null_at_path("cert")
         .or(map.non_null_at_path("key"))?
         .location;
-    let cert = reader.required(map, location, path, "cert", MISSING, scalar::file);
-    let key = reader.required(map, location, path, "key", MISSING, scalar::file);
-    let cert = cert?;
-    let key = key?;
-    // When the check is for another machine (offline), both calls run, so that both files are
-    // listed as unchecked.
-    if reader.skip_if_for_another_machine(cert.display())
-        && reader.skip_if_for_another_machine(key.display())
+    let cert_file = reader.required(map, location, path, "cert", WHY_REQUIRED, scalar::file);
+    let key_file = reader.required(map, location, path, "key", WHY_REQUIRED, scalar::file);
+    let cert_file = cert_file?;
+    let key_file = key_file?;
+    // For another machine, the first call returns true, so the second runs too. Each call lists its
+    // file as unchecked.
+    if reader.skip_if_for_another_machine(cert_file.display())
+        && reader.skip_if_for_another_machine(key_file.display())
     {
         return None;
     }
-    match files::read_tls_identity(&cert, &key) {
+    match files::read_tls_identity(&cert_file, &key_file) {
         Ok(identity) => Some(Arc::new(identity)),
         Err(problems) => {
-            for (key, message) in problems {
-                reader.report_field_problem(map, path, key, message);
+            for (field, message) in problems {
+                reader.report_field_problem(map, path, field, message);
             }
             None
         }
@@ -380,7 +387,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         });
     let held_folders_dir = reader.nullable_value_or_default("cache.folders", scalar::absolute_path);
     let mount_table = reader.nullable_value_or_default("cache.mount_table", scalar::absolute_path);
-    let write_buffer = reader.value_or_default("cache.write_buffer", scalar::size);
+    let write_buffer_bytes = reader.value_or_default("cache.write_buffer", scalar::size);
     let write_delay = reader.value_or_default("cache.write_delay", quantity::duration);
     let runtime_blobs_dir =
         reader.nullable_value_or_default("cache.runtime_blobs", scalar::absolute_path);
@@ -411,7 +418,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         min_free: min_free?,
         idle_timeout,
         scrub_interval,
-        write_buffer_bytes: write_buffer?,
+        write_buffer_bytes: write_buffer_bytes?,
         write_delay: write_delay?,
         runtime_blobs_dir,
         runtime_socket,
@@ -457,7 +464,7 @@ fn read_credential_provider(reader: &mut TreeReader<'_>) -> Option<CredentialPro
 fn read_limits(reader: &mut TreeReader<'_>) -> Option<LimitsConfig> {
     let mut read_limit = |path| {
         reader.value_or_default(path, |text| match scalar::rate(text)? {
-            1..RATE_MIN => {
+            1..BYTES_PER_SECOND_MIN => {
                 Err("less than 256K, which would make pulls time out; 0 means no limit".to_owned())
             }
             rate => Ok(rate),
@@ -478,15 +485,22 @@ fn read_mirror_listener(
     node: &YamlNode,
     path: &str,
 ) -> Option<MirrorListener> {
-    const MISSING: &str = "each mirror needs its own port and one registry";
+    const WHY_REQUIRED: &str = "each mirror needs its own port and one registry";
     let map = reader.mapping_with_known_keys(node, path, &["listen", "remote"])?;
-    let listen = reader.required(map, &node.location, path, "listen", MISSING, scalar::listen);
+    let listen = reader.required(
+        map,
+        &node.location,
+        path,
+        "listen",
+        WHY_REQUIRED,
+        scalar::listen,
+    );
     let remote = reader.required(
         map,
         &node.location,
         path,
         "remote",
-        MISSING,
+        WHY_REQUIRED,
         scalar::registry_url,
     );
     Some(MirrorListener {
@@ -496,13 +510,20 @@ fn read_mirror_listener(
 }
 
 fn read_rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<RuleConfig> {
-    const MISSING: &str = "the regular expression to match URLs against";
+    const WHY_REQUIRED: &str = "the regular expression to match URLs against";
     let map = reader.mapping_with_known_keys(
         node,
         path,
         &["regex", "direct", "use_https", "redirect", "filter"],
     )?;
-    let regex = reader.required(map, &node.location, path, "regex", MISSING, scalar::regex);
+    let regex = reader.required(
+        map,
+        &node.location,
+        path,
+        "regex",
+        WHY_REQUIRED,
+        scalar::regex,
+    );
     let direct = reader
         .field(map, path, "direct", scalar::boolean)
         .unwrap_or(false);
@@ -532,13 +553,13 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
     }
     let identity = reader
         .yaml_node("hijack")
-        .and_then(|map| read_identity(reader, map, "hijack"));
-    let checked = identity
+        .and_then(|map| read_tls_identity(reader, map, "hijack"));
+    let findings = identity
         .as_ref()
         .map(|identity| interception::warnings_and_excluded_hosts(identity, &hosts));
     // `unsignable_hosts` has the hosts that the CA's name constraints exclude. They are not
     // intercepted.
-    let (certificate_warnings, unsignable_hosts) = checked.unwrap_or_default();
+    let (certificate_warnings, unsignable_hosts) = findings.unwrap_or_default();
     warnings.extend(certificate_warnings);
     HijackConfig {
         identity,
@@ -550,7 +571,7 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
 fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryConfig> {
     const PATH: &str = "registries";
     let mut registries = BTreeMap::new();
-    let mut spellings = BTreeMap::new();
+    let mut first_spellings = BTreeMap::new();
     for entry in reader.named_entries(PATH) {
         let path = join_key_path(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
@@ -564,7 +585,7 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
         };
         registries.insert(host.clone(), registry);
         // `named_entries` has reported the keys that are repeated letter for letter.
-        let first_spelling = spellings.entry(host).or_insert(&entry.key);
+        let first_spelling = first_spellings.entry(host).or_insert(&entry.key);
         if **first_spelling != entry.key {
             reader.report_problem_at(
                 &entry.location,
@@ -601,11 +622,12 @@ fn read_registry(
     let tag_ttl = reader.field(map, path, "tag_ttl", scalar::tag_ttl);
     let when_registry_down =
         reader.field(map, path, "when_registry_down", scalar::when_registry_down);
+    // `via` is the URL of a pull-through cache.
     let via = reader.field(map, path, "via", scalar::via);
     let client_tls_identity = map.non_null_at_path("client").and_then(|node| {
         let path = join_key_path(path, "client");
         let map = reader.mapping_with_known_keys(node, &path, &["cert", "key"])?;
-        read_identity(reader, map, &path)
+        read_tls_identity(reader, map, &path)
     });
     for (key, is_set) in [
         ("ca_file", ca_file.is_some()),
@@ -626,7 +648,7 @@ fn read_registry(
         }
     }
     let via_credentials_file = reader.field(map, path, "credentials_file", scalar::file);
-    let checked = match (&via_credentials_file, &via) {
+    let credentials_check = match (&via_credentials_file, &via) {
         (Some(_), None) if map.non_null_at_path("via").is_none() => {
             Err("needs `via`, the registry that the credentials are for".to_owned())
         }
@@ -635,7 +657,7 @@ fn read_registry(
         }
         _ => Ok(()),
     };
-    if let Err(message) = checked {
+    if let Err(message) = credentials_check {
         reader.report_field_problem(map, path, "credentials_file", message);
     }
     Some(RegistryConfig {

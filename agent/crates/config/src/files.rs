@@ -17,26 +17,28 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::text;
 use super::types::{Redacted, TlsIdentity};
 
-/// The size limit for a file with the cluster's secrets or the admin token. It has room for all
-/// secrets that a rotation needs.
+/// The size limit for a file with the cluster's secrets or the admin token. It is enough for all
+/// the secrets that the file has during a rotation.
 const SECRET_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// The minimum token length, long enough to resist guessing.
+/// The minimum length of the admin token, long enough to resist guessing.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// The size limit for a PEM file, three times a system's CA bundle.
+/// The size limit for a PEM file, three times the size of an operating system's CA bundle.
 const PEM_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The world read and write bits.
 const WORLD_READ_WRITE: u32 = 0o006;
 
 /// The group write bit, which is forbidden for private keys. Group read is allowed, because the
-/// files of a Kubernetes Secret belong to root and the agent's group.
+/// files of a Kubernetes Secret belong to root and to the agent's group, through which the agent
+/// reads them.
 const GROUP_WRITE: u32 = 0o020;
 
 /// Reads a file's secrets, one per line in base64, or returns all of its problems.
 pub(super) fn read_secrets_file(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, Vec<String>> {
-    let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX).map_err(|message| vec![message])?;
+    let (bytes, mode) =
+        read_with_mode(path, SECRET_FILE_BYTES_MAX).map_err(|message| vec![message])?;
     let mut problems: Vec<String> = permission_problem(path, mode, WORLD_READ_WRITE)
         .into_iter()
         .collect();
@@ -78,7 +80,7 @@ pub(super) fn read_secrets_file(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, V
 
 /// Reads a one-word token from a file.
 pub(super) fn read_token_file(path: &Path) -> Result<Redacted<String>, String> {
-    let (bytes, mode) = read(path, SECRET_FILE_BYTES_MAX)?;
+    let (bytes, mode) = read_with_mode(path, SECRET_FILE_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {
         return Err(problem);
     }
@@ -96,21 +98,22 @@ pub(super) fn read_token_file(path: &Path) -> Result<Redacted<String>, String> {
 /// Checks that a file has credentials for the pull-through cache at `via`, and that the file is not
 /// world-readable or world-writable.
 pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), String> {
-    let (bytes, mode) = read(path, darter_upstream::CREDENTIALS_BYTES_MAX)?;
+    let (bytes, mode) = read_with_mode(path, darter_upstream::CREDENTIALS_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {
         return Err(problem);
     }
-    let failed = |why: &str| format!("{}: {why}", path.display());
-    let text = str::from_utf8(&bytes).map_err(|_| failed("the file is not UTF-8"))?;
+    let with_path = |why: &str| format!("{}: {why}", path.display());
+    let text = str::from_utf8(&bytes).map_err(|_| with_path("the file is not UTF-8"))?;
     darter_upstream::basic_credentials(text, via)
         .map(drop)
-        .map_err(|why| failed(docker_config_problem(text).as_deref().unwrap_or(why)))
+        .map_err(|why| with_path(docker_config_problem(text).as_deref().unwrap_or(why)))
 }
 
-/// Explains why docker's `config.json` yields no password. Returns `None` for another kind of file,
-/// or if the file is valid JSON and names no credential helper.
+/// Explains why `text`, if it is docker's `config.json`, yields no password. Returns `None` for
+/// another kind of file, or if the file is valid JSON and names no credential helper.
 fn docker_config_problem(text: &str) -> Option<String> {
-    let text = text.trim_start_matches('\u{feff}');
+    let byte_order_mark = '\u{feff}';
+    let text = text.trim_start_matches(byte_order_mark);
     if !text.trim_start().starts_with('{') {
         return None;
     }
@@ -129,10 +132,10 @@ fn docker_config_problem(text: &str) -> Option<String> {
 /// Reads the certificates of a PEM file. There must be at least one, and each must be a valid trust
 /// anchor.
 pub fn read_ca_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates = certificates(path)?;
+    let certificates = read_pem_certificates(path)?;
     for (at, certificate) in (1..).zip(&certificates) {
-        let usable = rustls::RootCertStore::empty().add(certificate.clone());
-        usable.map_err(|error| {
+        let added = rustls::RootCertStore::empty().add(certificate.clone());
+        added.map_err(|error| {
             format!(
                 "certificate {at} of {} cannot be used: {error}",
                 path.display()
@@ -148,7 +151,7 @@ pub fn read_tls_identity(
     cert_file: &Path,
     key_file: &Path,
 ) -> Result<TlsIdentity, Vec<(&'static str, String)>> {
-    let (chain, key) = match (certificates(cert_file), private_key(key_file)) {
+    let (chain, key) = match (read_pem_certificates(cert_file), read_private_key(key_file)) {
         (Ok(chain), Ok(key)) => (chain, key),
         (chain, key) => {
             let mut problems = Vec::new();
@@ -189,12 +192,12 @@ pub fn read_tls_identity(
 }
 
 /// Reads the certificates of a PEM file, of which there must be at least one.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let (bytes, _) = read(path, PEM_FILE_BYTES_MAX)?;
+fn read_pem_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let (bytes, _) = read_with_mode(path, PEM_FILE_BYTES_MAX)?;
     let found: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(text::decode_lossy(&bytes).as_bytes()).collect();
-    // The parser's error quotes a line. In a file that has lost its line breaks, that line may
-    // include a private key.
+    // The parser's error is left out, because it quotes a line. In a file that has lost its line
+    // breaks, that line may include a private key.
     let found = found.map_err(|_| {
         format!(
             "{} is not PEM: check its line breaks, and its BEGIN and END lines",
@@ -208,10 +211,10 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-/// Reads the private key of a PEM file. Only the file's owner may be able to write it, and only its
-/// owner and group to read it.
-fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let (bytes, mode) = read(path, PEM_FILE_BYTES_MAX)?;
+/// Reads the private key of a PEM file. It fails if anyone but the file's owner can write it, or
+/// anyone but its owner and group can read it.
+fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    let (bytes, mode) = read_with_mode(path, PEM_FILE_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE | GROUP_WRITE) {
         return Err(problem);
     }
@@ -227,7 +230,7 @@ fn missing_pem_message(path: &Path, wanted: &str, bytes: &[u8]) -> String {
     format!("{} holds no PEM {wanted}{instead}", path.display())
 }
 
-/// Returns a message if `mode` has any of the `forbidden` bits.
+/// Returns a message if the permission bits `mode` include any of the `forbidden` bits.
 fn permission_problem(path: &Path, mode: u32, forbidden: u32) -> Option<String> {
     let who = match mode & forbidden {
         bits if bits & WORLD_READ_WRITE != 0 => "read or written by everybody",
@@ -241,18 +244,20 @@ fn permission_problem(path: &Path, mode: u32, forbidden: u32) -> Option<String> 
     ))
 }
 
-/// Reads a file of at most `max` bytes, and its permissions.
-fn read(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
-    let failed = |error: io::Error| describe_read_error(path, &error);
+/// Reads a file of at most `max` bytes, and returns its bytes and its permission bits.
+fn read_with_mode(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
+    let to_message = |error: io::Error| describe_read_error(path, &error);
     // Check before opening, because opening a pipe blocks until there is a writer.
-    if !std::fs::metadata(path).map_err(failed)?.is_file() {
+    if !std::fs::metadata(path).map_err(to_message)?.is_file() {
         return Err(format!("{} is not a file", path.display()));
     }
-    let file = File::open(path).map_err(failed)?;
-    let mode = file.metadata().map_err(failed)?.mode() & 0o7777;
+    let file = File::open(path).map_err(to_message)?;
+    let mode = file.metadata().map_err(to_message)?.mode() & 0o7777;
     let mut bytes = Vec::new();
     // One byte beyond the limit shows that the file is too large.
-    file.take(max + 1).read_to_end(&mut bytes).map_err(failed)?;
+    file.take(max + 1)
+        .read_to_end(&mut bytes)
+        .map_err(to_message)?;
     if bytes.len() as u64 > max {
         return Err(format!("{} is larger than {max} bytes", path.display()));
     }
@@ -273,7 +278,7 @@ pub(super) fn describe_read_error(path: &Path, error: &io::Error) -> String {
 
 /// Reads a configuration file of at most `max` bytes as text.
 pub(super) fn read_bounded_text(path: &Path, max: u64) -> Result<String, String> {
-    let (bytes, _) = read(path, max)?;
+    let (bytes, _) = read_with_mode(path, max)?;
     text::decode(&bytes)
 }
 
@@ -286,7 +291,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let one_line = "-----BEGIN PRIVATE KEY----- c2VjcmV0 -----END PRIVATE KEY-----";
         std::fs::write(&file, one_line).unwrap();
-        let message = certificates(file.path()).unwrap_err();
+        let message = read_pem_certificates(file.path()).unwrap_err();
         assert_eq!(
             message.replace(&file.path().display().to_string(), "FILE"),
             "FILE is not PEM: check its line breaks, and its BEGIN and END lines"

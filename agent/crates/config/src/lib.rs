@@ -6,8 +6,8 @@
 //! Start with [`defaults`] (every key and its reason) and [`types`] (the result). The other
 //! modules, in reading order:
 //!
-//! - `inputs` has the default file and the environment.
-//! - `tree` parses YAML with positions, and `env` applies overrides.
+//! - `inputs` has the default file's path, and reads the environment variables.
+//! - `tree` parses YAML with positions, and `env` overrides its values with environment variables.
 //! - `read` walks the tree and collects [`problems`].
 //! - `scalar` and `quantity` parse values, and `names` lists the host names that local clients may
 //!   use for this machine.
@@ -19,12 +19,13 @@
 //!   validity periods of certificates.
 //! - `check` and `interception` validate values against each other, and `mistakes` warns of values
 //!   that cannot work.
-//! - `build` assembles the result, and `show` prints it.
-//! - [`dfdaemon`] imports a Dragonfly v1 configuration, and `dfget` reads that of v1's `dfget`.
+//! - `build` assembles the result, and `show` prints it as YAML.
+//! - [`dfdaemon`] imports a Dragonfly v1 configuration, and `dfget` reads the configuration of
+//!   Dragonfly v1's downloader, also named `dfget`.
 //!
 //! An *offline* check validates a file for another machine, so it skips the files and addresses
-//! that the configuration names. This crate starts nothing. It only opens sockets briefly to test
-//! them.
+//! that the configuration names. This crate starts nothing. It opens sockets only briefly, to test
+//! addresses.
 
 mod build;
 mod check;
@@ -80,8 +81,8 @@ pub use types::{
 
 use check::{ListenAddresses, Protocol};
 
-/// The minimum `drain`, which is the time that a stopping agent gives its clients' transfers. The
-/// agent leaves the cluster at the latest when this much of the drain remains.
+/// The minimum `drain`, which is the time that a stopping agent gives its clients' transfers. This
+/// much at the end of a drain is reserved for leaving the cluster.
 pub const DRAIN_MIN: Duration = Duration::from_secs(4);
 
 /// The size limit for the configuration file, a hundred times what a long list of registries needs.
@@ -92,12 +93,12 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 pub struct Config {
     /// The node's name, cluster, address and role.
     pub node: NodeConfig,
-    /// The file with the secrets; `None` for an agent that joins no cluster.
+    /// The file with the cluster's secrets; `None` for an agent that joins no cluster.
     pub secret_file: Option<PathBuf>,
-    /// The cluster's secrets, starting with the one used for sending. Empty exactly if there is no
-    /// secret file.
+    /// The cluster's secrets, of which there are several during a rotation. The agent uses the
+    /// first for what it sends. Empty exactly if there is no secret file.
     pub secrets: Vec<Redacted<Vec<u8>>>,
-    /// The port for container runtimes.
+    /// The main port for clients, such as container runtimes.
     pub proxy: ProxyConfig,
     /// The port on which members exchange pieces and call a blob's home.
     pub peer: PeerConfig,
@@ -111,24 +112,25 @@ pub struct Config {
     pub cache: CacheConfig,
     /// The extraction of images into containerd's snapshots ahead of their pulls.
     pub unpack: UnpackConfig,
-    /// The rate limits.
+    /// The bandwidth limits.
     pub limits: LimitsConfig,
     /// The registries for clients that use the agent as a mirror, and not as a proxy.
     pub registry_mirror: RegistryMirror,
     /// The endpoints such as `/hf`, to which users point programs with a variable such as
     /// `HF_ENDPOINT`.
     pub endpoints: EndpointsConfig,
-    /// The routing rules for URLs. The first match wins.
+    /// The rules that decide by a request's URL whether it goes to the swarm, and may rewrite that
+    /// URL. The first match wins.
     pub rules: Vec<RuleConfig>,
-    /// The hosts whose TLS the agent intercepts.
+    /// The settings for TLS interception: the CA, and the hosts to intercept.
     pub hijack: HijackConfig,
     /// The settings of individual registries. A registry that only `repositories` names has an
     /// entry too.
     pub registries: BTreeMap<HostPort, RegistryConfig>,
     /// The CAs that the container runtime trusts for its registries. The agent trusts them too.
     pub imported_cas: imported_cas::ImportedCas,
-    /// The settings of individual repositories: whether their images are served without a registry,
-    /// kept on several nodes, or unpacked in advance.
+    /// The settings of individual repositories: whether their images are served even if the
+    /// registry lacks them, kept on several nodes, or unpacked in advance.
     pub repositories: RepositoryPolicies,
     /// The images, models and files that selected nodes must always have.
     pub hold: Vec<hold::HoldEntry>,
@@ -137,8 +139,8 @@ pub struct Config {
     /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
     /// How long credentials that a registry has accepted remain valid for stale responses: the key
-    /// `login_ttl`. `None` means without a limit for the images that they have pulled, and a day
-    /// for other content.
+    /// `login_ttl`. With `None`, they remain valid indefinitely for the images that were pulled
+    /// with them, and for a day for other content.
     pub credentials_ttl: Option<Duration>,
     /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
@@ -146,8 +148,8 @@ pub struct Config {
     pub manifest_ttl: Duration,
     /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
-    /// Thresholds, such as the length from which a file is split into parts, and the limits of
-    /// tables. They have no configuration key, and only tests change them.
+    /// Thresholds, such as the length from which a file is split into parts, and the capacities of
+    /// tables in memory. They have no configuration key, and only tests change them.
     pub sizes: Sizes,
     /// The verification required before bytes are sent to a client.
     pub verify: VerifyMode,
@@ -157,7 +159,7 @@ pub struct Config {
     pub log_filter: Option<String>,
     /// The log file, or `None` for stderr.
     pub log_file: Option<PathBuf>,
-    /// The trace collector, if any.
+    /// The collector to which the agent exports its traces, if any.
     pub trace_collector_url: Option<http::Uri>,
     /// Warnings about valid but probably unintended settings, to be logged once.
     pub warnings: Vec<String>,
@@ -165,8 +167,8 @@ pub struct Config {
     document: ConfigDocument,
 }
 
-/// The YAML document that a configuration was read from. It gives a position to problems that only
-/// appear at run time.
+/// The YAML document that a configuration was read from. It supplies the line and column for
+/// problems that only appear at run time.
 #[derive(Clone, Debug, Default)]
 struct ConfigDocument {
     file: String,
@@ -181,7 +183,8 @@ pub struct OfflineReport {
     pub warnings: Vec<String>,
     /// The files and addresses that were not checked.
     pub unchecked: Vec<String>,
-    /// As [`Config::show`], without the values that depend on the machine.
+    /// The effective settings as [`Config::show`] prints them, but without the values that depend
+    /// on the machine.
     pub effective_yaml: String,
 }
 
@@ -190,7 +193,8 @@ impl Config {
     /// to.
     ///
     /// # Errors
-    /// Returns every problem, with its line and column or its variable. Retrying does not help.
+    /// Returns every problem, with its line and column or its environment variable. Retrying does
+    /// not help.
     pub fn load(
         path: &Path,
         env: impl Iterator<Item = (String, String)>,
@@ -221,7 +225,8 @@ impl Config {
         text: &str,
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, Problems> {
-        read(file, text, env, false).map(|(config, _)| config)
+        let is_offline = false;
+        read(file, text, env, is_offline).map(|(config, _)| config)
     }
 
     /// Returns the same settings, after reading the files that they refer to again. The
@@ -293,8 +298,8 @@ impl Config {
         self.document.root.at_path(key).is_some()
     }
 
-    /// Returns the position at which a key was set, or `ConfigLocation::NoPosition` if it was not
-    /// set.
+    /// Returns the position in the file, or the environment variable, at which a key was set, or
+    /// `ConfigLocation::NoPosition` if it was not set.
     fn location(&self, key: &str) -> ConfigLocation {
         self.document
             .root
@@ -303,7 +308,7 @@ impl Config {
             .unwrap_or_default()
     }
 
-    /// Creates a run-time problem at the position of a key.
+    /// Creates a problem that was found at run time, and locates it where `key` was set.
     #[must_use]
     pub fn problem(&self, key: &str, message: impl Into<String>) -> Problem {
         Problem::new(self.location(key), key, message)
@@ -333,8 +338,8 @@ impl Config {
     /// `inherited` lists the addresses that are open already, or whose sockets this agent will
     /// inherit from the agent that it replaces.
     ///
-    /// Use this at startup to report all taken addresses at once. It is unsuitable for checking a
-    /// file, because the agent that is already running has bound all the addresses.
+    /// Use this at startup to report all taken addresses at once. It is unsuitable for `darter
+    /// config check`, because the agent that is already running has bound all the addresses.
     ///
     /// # Errors
     /// Returns a problem for each address that cannot be bound.
@@ -354,8 +359,8 @@ impl Config {
             endpoints: self.endpoints.listen,
         };
         // The sockets stay open until the end, so that conflicts among them show too.
-        let mut tcp = Vec::new();
-        let mut udp = Vec::new();
+        let mut open_tcp_listeners = Vec::new();
+        let mut open_udp_sockets = Vec::new();
         let mut problems = Vec::new();
         let quic_only = self.peer.transport == Transport::Quic;
         for (key, protocol, listen) in listeners.sockets() {
@@ -364,8 +369,12 @@ impl Config {
                 continue;
             }
             let opened = match protocol {
-                Protocol::Tcp => TcpListener::bind(listen).map(|listener| tcp.push(listener)),
-                Protocol::Udp => UdpSocket::bind(listen).map(|socket| udp.push(socket)),
+                Protocol::Tcp => {
+                    TcpListener::bind(listen).map(|listener| open_tcp_listeners.push(listener))
+                }
+                Protocol::Udp => {
+                    UdpSocket::bind(listen).map(|socket| open_udp_sockets.push(socket))
+                }
             };
             if let Err(error) = opened {
                 problems.push(self.problem(key, format!("{listen} cannot be opened: {error}")));
@@ -379,18 +388,19 @@ impl Config {
     }
 
     /// Returns the entries of `hijack.hosts` that the CA may sign for, followed by each entry of
-    /// `registries` that one of them matches, but does not name with its exact host and port.
+    /// `registries` that one of those patterns matches, unless a pattern already names its exact
+    /// host and port.
     ///
     /// A pattern without a port matches every port, but intercepts only 443. A registry on another
     /// port is thus intercepted only if the configuration names that port. `darter node configure`
     /// needs the port, because runtimes trust a CA for each port separately.
     #[must_use]
     pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
-        let covered = self.hijack.signable_hosts();
-        let mut hosts = covered.clone();
+        let signable_hosts = self.hijack.signable_hosts();
+        let mut hosts = signable_hosts.clone();
         for registry in self.registries.keys() {
             let port = registry.port.unwrap_or(443);
-            let mut patterns = covered.iter();
+            let mut patterns = signable_hosts.iter();
             let is_matched = patterns.any(|pattern| pattern.matches(&registry.host, port));
             let is_listed = hosts.iter().any(|pattern| {
                 !pattern.matches_subdomains && pattern.intercepts(&registry.host, port)
@@ -416,27 +426,27 @@ pub fn read_text(path: &Path) -> Result<String, Problems> {
     })
 }
 
-/// Reads a configuration, and returns it with the items that were not checked. With `offline`,
-/// values that come from referenced files are placeholders.
+/// Parses and validates a configuration, and returns it with the files and addresses that were not
+/// checked. In an offline check, values that come from referenced files are placeholders.
 fn read(
     file: &str,
     text: &str,
     env: impl Iterator<Item = (String, String)>,
-    offline: bool,
+    is_offline: bool,
 ) -> Result<(Config, Vec<String>), Problems> {
     let mut problems = Vec::new();
     let mut root = tree::parse(text).map_err(|problem| Problems::new(file, vec![problem]))?;
-    let is_empty = matches!(root.value, tree::YamlValue::Null);
+    let is_file_empty = matches!(root.value, tree::YamlValue::Null);
     env::overlay(&mut root, env, &mut problems);
     let mut reader = read::TreeReader::new(&root);
     reader.problems = problems;
-    reader.is_for_another_machine = offline;
+    reader.is_for_another_machine = is_offline;
     let Some(mut config) = build::build_config(&mut reader) else {
         return Err(Problems::new(file, reader.problems));
     };
     let unchecked = reader.unchecked;
     config.warnings.extend(mistakes::warnings(&config));
-    if is_empty {
+    if is_file_empty {
         config.warnings.push(
             "the file is empty: all keys that the environment does not set have their \
              defaults"

@@ -5,14 +5,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::fact::{Grantee, MANIFEST_GET_PREFIX, Subject};
 
-/// With this many bytes per word, the rate of false positives is 1 in 32.
+/// The filter's size for each *word*, which is a string that is put into it. With this size, the
+/// rate of false positives is 1 in 32.
 const BYTES_PER_WORD: usize = 4;
 
 /// The largest filter, which fits into a frame. Beyond 25,000 words, false positives become more
 /// frequent.
 const FILTER_BYTES_MAX: usize = 100_000;
 
-/// Selects facts by *words*: names of repositories, tags and digests. Each word sets one bit.
+/// Selects facts by words: repository names, tags and manifests' digests. Each word sets one bit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FactFilter {
     bits: Vec<u8>,
@@ -25,8 +26,8 @@ impl FactFilter {
             bits: vec![0; FILTER_BYTES_MAX.min(words.len() * BYTES_PER_WORD)],
         };
         for word in words {
-            if let Some((byte, bit)) = filter.position(word) {
-                filter.bits[byte] |= bit;
+            if let Some((index, mask)) = filter.position(word) {
+                filter.bits[index] |= mask;
             }
         }
         filter
@@ -43,31 +44,32 @@ impl FactFilter {
     /// Returns the index of a word's byte, and the mask of its bit. An empty filter has neither.
     fn position(&self, word: &str) -> Option<(usize, u8)> {
         let [a, b, c, d, bit, ..] = *blake3::hash(word.as_bytes()).as_bytes();
-        let byte = (u32::from_le_bytes([a, b, c, d]) as usize).checked_rem(self.bits.len())?;
-        Some((byte, 1 << (bit % 8)))
+        let index = (u32::from_le_bytes([a, b, c, d]) as usize).checked_rem(self.bits.len())?;
+        Some((index, 1 << (bit % 8)))
     }
 
     pub(crate) fn may_contain(&self, word: &str) -> bool {
         self.position(word)
-            .is_some_and(|(byte, bit)| self.bits[byte] & bit != 0)
+            .is_some_and(|(index, mask)| self.bits[index] & mask != 0)
     }
 
     /// Returns whether a fact about this subject may matter when `darter images` predicts what an
-    /// outage would do to the filter's images. The caller tests the name of the fact's repository.
+    /// outage would do to the filter's images. The caller checks separately that the name of the
+    /// fact's repository is in the filter.
     pub(crate) fn passes(&self, subject: &Subject) -> bool {
         match subject {
-            // The prediction is for a new node, which would not have another node's token.
+            // `Access` is a grant for the repository. The prediction is for a new node, which would
+            // not have another node's token.
             Subject::Access(grantee) => !matches!(grantee, Grantee::Token(_)),
-            // A `TagForNoIndexClients` is a tag for clients that accept no index. A `NarrowAccess`
-            // is a grant for less than the repository. For one image, its word is the manifest's
-            // digest.
+            // A `NarrowAccess` is a grant for less than the repository. If it is for one image, its
+            // text is the digest of that image's manifest.
             Subject::Tag(word)
             | Subject::TagForNoIndexClients(word)
             | Subject::NarrowAccess(_, word) => self.may_contain(word),
             Subject::Manifest(digest) => self.may_contain(&digest.to_string()),
-            // This is the repository as image names spell it.
             Subject::TrustedRepositoryName => true,
-            // This is a `Subject::manifest_get`, which records whether the manifest is blocked.
+            // With the prefix, the fact is about a GET of one manifest, and says whether the
+            // registry has blocked that manifest.
             Subject::RealmOrBaselineOrManifestGet(text) => text
                 .strip_prefix(MANIFEST_GET_PREFIX)
                 .is_some_and(|digest| self.may_contain(digest)),
@@ -83,15 +85,19 @@ mod tests {
 
     #[test]
     fn a_filter_passes_all_its_words_and_few_others() {
-        for (count, percent_max) in [(0, 0), (5000, 4), (100_000, 13)] {
+        for (count, false_positive_percent_max) in [(0, 0), (5000, 4), (100_000, 13)] {
             let words = Vec::from_iter((0..count).map(|number| format!("v{number}")));
             let filter = FactFilter::new(&words);
             assert!(
                 filter.bits.len() <= FILTER_BYTES_MAX
                     && words.iter().all(|word| filter.may_contain(word))
             );
-            let others = (0..10_000).filter(|number| filter.may_contain(&format!("other{number}")));
-            assert!(others.count() <= percent_max * 100, "{count}");
+            let false_positives =
+                (0..10_000).filter(|number| filter.may_contain(&format!("other{number}")));
+            assert!(
+                false_positives.count() <= 10_000 * false_positive_percent_max / 100,
+                "{count}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Translates between images and the facts that are recorded about them.
+//! Translates between images and the facts that are recorded about them. Facts are grouped by their
+//! *scope*, which is a server and one of its repositories, or the server as a whole.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +12,9 @@ use darter_tracker::Digest;
 use crate::image::{Image, ImageContent, ImageName};
 use crate::naming::ImageRecord;
 
-/// Returns the manifests of the wanted repositories, by tag and by digest. They include those
-/// that the registry has lost, which a node may still have.
+/// Returns a record for each tag and each manifest digest that the facts know in the wanted
+/// repositories of trusted registries. That includes the manifests that the registry has withdrawn,
+/// which a node may still have.
 pub(crate) fn manifests(
     fact_store: &FactStore,
     is_wanted: impl Fn(&str) -> bool,
@@ -20,14 +22,13 @@ pub(crate) fn manifests(
     fact_store.read_all(|scopes| {
         let mut records = Vec::new();
         for facts in scopes.values() {
-            let Some((registry, path)) = trusted_image_repository(facts)
+            let Some((registry, repository_path)) = trusted_image_repository(facts)
                 .filter(|repository| is_wanted(repository))
                 .and_then(|repository| repository.split_once('/'))
             else {
                 continue;
             };
             records.extend(facts.iter().filter_map(|(subject, fact)| {
-                // A narrow tag is a tag as it resolves for clients that accept no index.
                 let reference = match subject {
                     Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => tag.clone(),
                     Subject::Manifest(digest) => digest.to_string(),
@@ -38,7 +39,7 @@ pub(crate) fn manifests(
                     return None;
                 };
                 Some(ImageRecord {
-                    name: ImageName::new(registry, path, &reference)?,
+                    name: ImageName::new(registry, repository_path, &reference)?,
                     named_at: fact.confirmed_at.into(),
                     root: resolved.into(),
                 })
@@ -48,7 +49,8 @@ pub(crate) fn manifests(
     })
 }
 
-/// Returns whether the repository, as image names spell it, has ever had the blob.
+/// Returns whether a fact says that `repository` has or once had the blob. `repository` is spelled
+/// as in image names, such as `docker.io/library/alpine`.
 pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest) -> bool {
     fact_store.read_all(|scopes| {
         scopes
@@ -59,15 +61,16 @@ pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest)
     })
 }
 
-/// Records an image that a client pulls from other nodes, so that this node can serve it in turn.
-/// The image is in a *shared repository*, whose images the nodes serve even if the registry lacks
-/// them. The image keeps the time at which it got its name.
+/// Records an image that a client pulls from other nodes, so that this node can serve it too. The
+/// image is in a shared repository. The facts get the time at which the image got its name, and not
+/// the current time.
 pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     // These facts come from other nodes and not from a registry, so their scope has no server.
     let scope = Scope {
         server: String::new(),
         repository: image.name.qualified_repository().to_owned(),
     };
+    // Other members get locally recorded facts only if they ask for them.
     let record = |subject, value| {
         fact_store.record_locally(&scope, subject, value, image.named_at.into());
     };
@@ -78,14 +81,16 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     );
     for item in &image.contents {
         let digest = item.digest;
+        // A `ResolvedTag` describes a manifest, whether or not a tag names it.
         match item.resolved_tag() {
             Some(resolved) => record(Subject::Manifest(digest), FactValue::Manifest(resolved)),
             None => record(Subject::Blob(digest), FactValue::Blob(digest, item.length)),
         }
     }
-    let root: Option<ResolvedTag> = image.contents.first().and_then(ImageContent::resolved_tag);
-    if let Some((tag, root)) = image.name.tag().zip(root) {
-        record(Subject::Tag(tag.to_owned()), FactValue::Manifest(root));
+    let top_manifest: Option<ResolvedTag> =
+        image.contents.first().and_then(ImageContent::resolved_tag);
+    if let Some((tag, manifest)) = image.name.tag().zip(top_manifest) {
+        record(Subject::Tag(tag.to_owned()), FactValue::Manifest(manifest));
     }
 }
 
@@ -94,32 +99,34 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
 /// registry accepts a password are left out.
 pub(crate) async fn send_facts_to(fact_store: &FactStore, member: Member, image: &Image) {
     let digests: BTreeSet<Digest> = image.contents.iter().map(|item| item.digest).collect();
-    let belongs = |subject: &&Subject| match subject {
+    let concerns_image = |subject: &&Subject| match subject {
         Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => image.name.tag() == Some(tag),
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
         Subject::TrustedRepositoryName => true,
         subject => {
             // Of the remaining facts, only the kinds that members replicate anyway are sent. Of the
             // grants for single images, only those for this image are sent.
-            let pulled = subject.granted_image();
-            subject.is_replicated() && pulled.is_none_or(|image| digests.contains(&image))
+            let granted_manifest = subject.granted_image();
+            subject.is_replicated()
+                && granted_manifest.is_none_or(|manifest| digests.contains(&manifest))
         }
     };
-    let mut copies: BTreeMap<Scope, Vec<Subject>> = BTreeMap::new();
+    let mut subjects_to_send: BTreeMap<Scope, Vec<Subject>> = BTreeMap::new();
     fact_store.read_all(|scopes| {
-        let of_repository = scopes.iter().filter(|(_, facts)| {
+        let repository_scopes = scopes.iter().filter(|(_, facts)| {
             trusted_image_repository(facts) == Some(image.name.qualified_repository())
         });
-        for scope in of_repository.flat_map(|(scope, _)| [scope.clone(), scope.server_scope()]) {
+        for scope in repository_scopes.flat_map(|(scope, _)| [scope.clone(), scope.server_scope()])
+        {
             let facts = scopes.get(&scope).into_iter();
-            let subjects = facts.flat_map(BTreeMap::keys).filter(belongs);
+            let subjects = facts.flat_map(BTreeMap::keys).filter(concerns_image);
             let subjects =
                 subjects.filter(|subject| subject.server_password_grantee(&scope).is_none());
             let subjects = subjects.cloned().collect();
-            copies.insert(scope, subjects);
+            subjects_to_send.insert(scope, subjects);
         }
     });
-    for (scope, subjects) in copies {
+    for (scope, subjects) in subjects_to_send {
         fact_store.copy_to(member, &scope, subjects).await;
     }
 }

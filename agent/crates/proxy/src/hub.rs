@@ -1,13 +1,22 @@
 //! The adapter for a model hub. With `HF_ENDPOINT=http://AGENT/hf`, the cluster downloads each file
 //! from the hub once.
 //!
-//! The agent checks each file with the hub for each client, using the client's token. The hub
-//! reports the SHA-256 and length, and the swarm serves the bytes. The hub redirects the downloads
-//! of large files to another server, its *storage*. The agent removes those redirects from its
-//! responses, and also the hints that point to Xet (the hub's chunk-based protocol). Clients would
-//! follow both, and bypass the swarm. Some clients resume a download at a redirect's target,
-//! because that URL names one version of the file. Those are redirected to the file's URL at its
-//! commit instead (`file_url`).
+//! For each client and file, the agent asks the hub whether the client may read the file, using the
+//! client's token. The hub reports the SHA-256 and length, and the swarm serves the bytes. The hub
+//! redirects the downloads of large files to another server, its *storage*. The agent removes those
+//! redirects from its responses, and also the hints that point to Xet (the hub's chunk-based
+//! protocol). Otherwise clients would follow the redirects and the hints, and bypass the swarm.
+//! Some clients resume a download at a redirect's target, because that URL names one version of the
+//! file. The agent redirects such a client to its own URL for the file at its commit (`file_url`).
+//!
+//! - `paths` and `resource` parse URLs.
+//! - `head` asks the hub to describe a file, `metadata` has the result, and `grants` caches it.
+//! - `redirect` follows redirects within the hub, and `listing` rewrites the API's responses.
+//! - `outage` records the hub's responses as facts, and `refs` reads the commits that they name.
+//! - `prepare` saves a commit's list of files and its description before an outage.
+//! - `stale` finds stale responses. For that, `tree` searches a saved list of files, and
+//!   `description` composes a commit's description from it.
+//! - `saved` lets the agent's own downloads use the saved responses.
 
 mod description;
 mod file_url;
@@ -67,33 +76,35 @@ use crate::{body, documents};
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The domain separator for the task names of a hub's files.
-const CONTEXT: &str = "darter: a repository of a hub of models";
+const TASK_HASH_CONTEXT: &str = "darter: a repository of a hub of models";
 
 /// The hub's `X-Error-Message` for a token that it does not know, in lower case.
-const BAD_TOKEN: &str = "invalid credentials in authorization header";
+const UNKNOWN_TOKEN_MESSAGE: &str = "invalid credentials in authorization header";
 
 /// A request to a hub.
 pub(crate) struct HubRequest<'a> {
     services: &'a Arc<Services>,
+    /// The cache of the hub's descriptions of files, per client. Each says whether the client's
+    /// access has been checked.
     grants: &'a HubGrants,
     hub: &'a Arc<Endpoint>,
     client_request: &'a ClientRequest,
     /// Records the hub's responses as facts for an outage. It is `None` unless the request is one
-    /// of the reads with which a client loads a model. Even then, `may_save` is false if
-    /// `when_registry_down` is `deny`, or if the query has an unknown parameter, which may be a
-    /// credential.
+    /// of the reads with which a client loads a model. Even for such a read, `HubFacts::may_save`
+    /// is false if `when_registry_down` is `deny`, or if the query has an unknown parameter, which
+    /// may be a credential.
     hub_facts: Option<HubFacts>,
 }
 
-/// The head of a refusal by the hub itself. It is attached to a [`Failure`], which alone does not
-/// tell the hub's refusal from that of its storage.
+/// The status and headers of a refusal by the hub itself. It is attached to a [`Failure`], which
+/// alone does not tell the hub's refusal from that of its storage.
 #[derive(Clone)]
 struct HubRefusal {
     status: StatusCode,
     headers: HeaderMap,
-    /// When the agent began to handle the client's request. This dates the facts that follow from
-    /// the refusal.
-    asked_at: WallTime,
+    /// When the agent began to handle the client's request. The facts that follow from the refusal
+    /// get this timestamp.
+    requested_at: WallTime,
 }
 
 impl HubRefusal {
@@ -181,8 +192,8 @@ impl Adapter for HubRequest<'_> {
     ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             let client_request = self.client_request;
-            // A client that may resume a download from a branch could join the bytes of an older
-            // commit to those that it has, so it gets no stale response.
+            // A client that may resume a download from a branch could append the bytes of an older
+            // commit to those that it already has, so it gets no stale response.
             if client_request.needs_revalidation()
                 || paths::is_file(self.hub, client_request.url())
                     && file_url::may_mix_commits(client_request)
@@ -190,7 +201,8 @@ impl Adapter for HubRequest<'_> {
                 return None;
             }
             let stale = self.find_stale(policy).await?;
-            // The swarm does not serve a short file, so a GET needs its saved body.
+            // The swarm does not serve a short file, so a GET needs the file's saved body. The
+            // `None` means that no fact says where that body is.
             if let StaleContent::File(file, None) = &stale.content
                 && client_request.is_get()
                 && file.length < SWARM_FILE_BYTES_MIN
@@ -245,7 +257,7 @@ impl Adapter for HubRequest<'_> {
             }
             // A token that the hub does not know loses its grants in all of the hub's repositories.
             if list_elements(&headers, &HUB_ERROR_MESSAGE_HEADER)
-                .any(|message| message == BAD_TOKEN)
+                .any(|message| message == UNKNOWN_TOKEN_MESSAGE)
             {
                 let outage_grants = &self.services.authorizer.outage_grants;
                 outage_grants
@@ -253,19 +265,19 @@ impl Adapter for HubRequest<'_> {
                     .await;
             }
             let mut hub_facts = hub_facts.clone();
-            hub_facts.requested_at = refusal.asked_at;
-            // This asks whether this very client has had access, so it searches with the policy
-            // `seen`, which needs a grant for this client or for anonymous ones, even if
-            // `when_registry_down` is `allow`. A 404 for a client that never had access says
-            // nothing about what other clients have seen.
+            hub_facts.requested_at = refusal.requested_at;
+            // `was_served` finds out whether this very client has had access. So even if
+            // `when_registry_down` is `allow`, it searches with the policy `seen`, which needs a
+            // grant for this client or for anonymous ones. A 404 for a client that never had access
+            // says nothing about what other clients have seen.
             let was_served = async {
                 let stale = self.find_stale(WhenRegistryDown::Seen).await;
                 stale.is_some_and(|stale| !matches!(stale.content, StaleContent::Absent(_)))
             };
-            if hub_facts
+            let is_client_refused = hub_facts
                 .learn_whether_refused(status, &headers, was_served)
-                .await
-            {
+                .await;
+            if is_client_refused {
                 self.grants.revoke(
                     &hub_facts.resource.repository_url_path,
                     &client_request.upstream_request,
@@ -281,8 +293,8 @@ impl Adapter for HubRequest<'_> {
     ) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             // huggingface_hub 2.8.0 takes a 401 for a missing repository if the URL matches a
-            // pattern for the hub's API, or else if this header says so. The pattern requires
-            // `https`, so it misses an agent without TLS.
+            // pattern for the hub's API, or else if the header `X-Error-Code` says so. The pattern
+            // requires `https`, so it misses an agent without TLS, and the agent adds the header.
             // <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/utils/_http.py>
             let url = client_request.url();
             if let Failure::ErrorResponse {
@@ -292,7 +304,7 @@ impl Adapter for HubRequest<'_> {
             } = &mut failure
                 && (paths::is_file(self.hub, url) || paths::is_repository_api_url(self.hub, url))
                 && !list_elements(response.headers(), &HUB_ERROR_MESSAGE_HEADER)
-                    .any(|message| message == BAD_TOKEN)
+                    .any(|message| message == UNKNOWN_TOKEN_MESSAGE)
             {
                 let code = HeaderValue::from_static("RepoNotFound");
                 response
@@ -325,7 +337,9 @@ impl<'a> HubRequest<'a> {
     async fn serve_stale(&self, stale: StaleHubResponse) -> Option<Outcome> {
         let repository = &self.hub_facts.as_ref()?.repository;
         Some(match stale.content {
-            StaleContent::File(file, body) => self.serve_stale_file(*file, body).await?,
+            StaleContent::File(file, body_location) => {
+                self.serve_stale_file(*file, body_location).await?
+            }
             StaleContent::Absent(headers) => {
                 let mut response = Response::new(Bytes::new());
                 *response.status_mut() = StatusCode::NOT_FOUND;
@@ -333,6 +347,7 @@ impl<'a> HubRequest<'a> {
                 Err(Failure::refused_by_upstream(response))
             }
             StaleContent::ComposedJson(text) => Ok(Reply::json(StatusCode::OK, text)),
+            // `documents` stores the bodies of the responses that were saved for an outage.
             StaleContent::Saved(saved) => {
                 let chunks = documents::open(&self.services.blobs, repository, &saved).await?;
                 let mut reply = Reply::head(documents::headers(&saved), saved.length);
@@ -359,7 +374,7 @@ impl<'a> HubRequest<'a> {
     async fn serve_stale_file(
         &self,
         file: HubFile,
-        body: Option<FileBodyLocation>,
+        body_location: Option<FileBodyLocation>,
     ) -> Option<Outcome> {
         let client_request = self.client_request;
         if let Some(location) = file_url::commit_location(client_request, &file.headers) {
@@ -368,19 +383,19 @@ impl<'a> HubRequest<'a> {
         if !client_request.is_get() {
             return Some(Ok(Reply::head(file.headers, file.length)));
         }
-        let bytes = match body {
+        let bytes = match body_location {
             Some(FileBodyLocation::Empty) => Bytes::new(),
-            // A *document* is a short response whose body was saved in the cache for an outage.
             Some(FileBodyLocation::Document(saved)) => {
                 documents::read(self.services, &self.hub_facts.as_ref()?.repository, &saved).await?
             }
             Some(FileBodyLocation::Task(_)) | None => {
                 let mut content = self.content(client_request, file);
-                if let Some(FileBodyLocation::Task(task)) = body {
+                if let Some(FileBodyLocation::Task(task)) = body_location {
                     content.task = Some(task);
                 }
                 let outcome = open::open(self.services, &content).await;
-                // The swarm asks the hub only if no node has the file, and the hub is down.
+                // A failure of the hub means that no node has the file, or the swarm would not have
+                // asked the hub.
                 if outcome.as_ref().is_err_and(Failure::stems_from_upstream) {
                     return None;
                 }
@@ -394,8 +409,9 @@ impl<'a> HubRequest<'a> {
         ))
     }
 
-    /// Records the commit that a successful response names. Only the hub itself names a commit, so
-    /// such a response also ends any outage. Failures are left to `learn_whether_refused`.
+    /// Records the commit that a successful response names. No gateway in front of the hub would
+    /// name a commit, so such a response also ends any outage. Failures are left to
+    /// `learn_whether_refused`.
     fn record_commit(&self, upstream_response: &UpstreamResponse) {
         let Some(hub_facts) = &self.hub_facts else {
             return;
@@ -410,19 +426,20 @@ impl<'a> HubRequest<'a> {
         }
     }
 
-    /// Returns the head of a response that refuses the client. Returns `None` for any other
-    /// response, and for any request without `hub_facts`.
+    /// Returns the status and headers of a response that refuses the client. Returns `None` for any
+    /// other response, and for any request without `hub_facts`.
     fn refusal(&self, upstream_response: &UpstreamResponse) -> Option<HubRefusal> {
-        let asked_at = self.hub_facts.as_ref()?.requested_at;
+        let requested_at = self.hub_facts.as_ref()?.requested_at;
         let status = upstream_response.response.status();
         matches!(status.as_u16(), 401 | 403 | 404 | 410 | 451).then(|| HubRefusal {
             status,
             headers: upstream_response.response.headers().clone(),
-            asked_at,
+            requested_at,
         })
     }
 
-    /// Returns a successful response, or else the failure with any refusal of the hub.
+    /// Returns a successful response, or else the failure, with a `HubRefusal` attached if the hub
+    /// has refused.
     fn require_success(
         &self,
         upstream_response: UpstreamResponse,
@@ -435,24 +452,25 @@ impl<'a> HubRequest<'a> {
     /// Returns whether the hub serves the client's URL to a request without any of the client's
     /// headers. A sign-in page does not count.
     async fn is_served_to_anyone(&self) -> bool {
-        let plain = UpstreamRequest::new(self.client_request.url().clone(), HeaderMap::new());
+        let url = self.client_request.url().clone();
+        let bare_request = UpstreamRequest::new(url, HeaderMap::new());
         let forwarder = &self.services.forwarder;
-        let sent = forwarder.send(&Method::HEAD, &plain, UpstreamRequestBody::empty());
+        let sent = forwarder.send(&Method::HEAD, &bare_request, UpstreamRequestBody::empty());
         let response = match timeout(API_TIMEOUT, sent).await {
             Ok(Ok(upstream_response)) if upstream_response.error.is_none() => {
                 upstream_response.response
             }
             _ => return false,
         };
-        if paths::is_file(self.hub, &plain.url) {
+        if paths::is_file(self.hub, &bare_request.url) {
             response.headers().contains_key(file_url::COMMIT_HEADER)
         } else {
             response.status() == StatusCode::OK && is_json(response.headers())
         }
     }
 
-    /// Saves the list of files and the hub's description of the file's commit for an outage, in the
-    /// background.
+    /// Saves two responses about the file's commit for an outage, in the background: its list of
+    /// files, and the hub's description of it.
     fn prepare_for_outage(&self, file: &HubFile) {
         if let Some(hub_facts) = self
             .hub_facts
@@ -475,8 +493,8 @@ impl<'a> HubRequest<'a> {
     }
 
     /// Serves a short file, or one without a SHA-256. For an outage, it saves the body of a short
-    /// file, and the task name of any other. That name depends on the client's credentials and the
-    /// hub's redirect, so it cannot be derived later.
+    /// file, and the task name of a longer one. That name depends on the client's credentials and
+    /// the hub's redirect, so it cannot be derived later.
     async fn serve_and_save_file(&self, client_request: &ClientRequest, file: HubFile) -> Outcome {
         let mut reply =
             open::open(self.services, &self.content(client_request, file.clone())).await?;
@@ -496,8 +514,8 @@ impl<'a> HubRequest<'a> {
         Ok(reply)
     }
 
-    /// Forwards any request other than a read of a file, and rewrites the response where it would
-    /// lead the client away from the agent.
+    /// Forwards any request other than a GET or HEAD of a file, and rewrites the response where it
+    /// would lead the client away from the agent.
     async fn forward_api_call(&self, client_request: &ClientRequest) -> Outcome {
         let hub = self.hub;
         let url = client_request.url();
@@ -507,15 +525,17 @@ impl<'a> HubRequest<'a> {
         let is_api = hub
             .relative_path(url)
             .is_some_and(|path| path.starts_with("/api/"));
-        // The response to a write names its result by a URL on the hub. Clients map the public
-        // hub's URLs to their endpoint themselves, but no other hub's.
-        let names_result = is_api && !client_request.is_read() && !paths::is_public_hub(hub);
+        // The response to a write has the URL of its result, on the hub. If that is the public hub,
+        // clients replace its address with their `HF_ENDPOINT` themselves. For any other hub, the
+        // agent has to rewrite the URL.
+        let must_rewrite_result_url =
+            is_api && !client_request.is_read() && !paths::is_public_hub(hub);
         let hub_facts = self.hub_facts.clone().filter(|hub_facts| {
             hub_facts.may_save()
                 && client_request.is_get()
                 && client_request.is_whole_and_unconditional()
         });
-        if is_listing || names_result || hub_facts.is_some() {
+        if is_listing || must_rewrite_result_url || hub_facts.is_some() {
             rewrite::ask_for_rewritable_response(&mut upstream_request.headers);
         }
         let forwarder = &self.services.forwarder;
@@ -542,16 +562,17 @@ impl<'a> HubRequest<'a> {
         let mut response = self.require_success(upstream_response)?;
         listing::keep_pagination_on_server(hub, &upstream_request.url, response.headers_mut());
         let is_json = is_json(response.headers());
-        // `json(1)` finds the objects in a top-level array, and `json(0)` the top-level object.
         if is_listing {
-            response = rewrite::entries(response, EntryScanner::json(1), listing::without_xet_hint);
-        } else if names_result
+            let objects_in_array = EntryScanner::json(1);
+            response = rewrite::entries(response, objects_in_array, listing::without_xet_hint);
+        } else if must_rewrite_result_url
             && is_json
-            && let Some(links) = client_request.link_map.clone()
+            && let Some(link_map) = client_request.link_map.clone()
         {
             let hub = hub.clone();
-            let edit = move |object: &[u8]| listing::with_agent_urls(&hub, &links, object);
-            response = rewrite::entries(response, EntryScanner::json(0), edit);
+            let edit = move |object: &[u8]| listing::with_agent_urls(&hub, &link_map, object);
+            let top_level_object = EntryScanner::json(0);
+            response = rewrite::entries(response, top_level_object, edit);
         }
         if let Some(hub_facts) = hub_facts
             && is_json
@@ -562,7 +583,8 @@ impl<'a> HubRequest<'a> {
         // A GET outside the API may be a download, so it counts as a bypass. The other requests
         // have no content that the swarm could serve.
         let served_from = if client_request.is_get() && !is_api {
-            ServedFrom::Missed(MissReason::Unusual, String::new())
+            let details = String::new();
+            ServedFrom::Missed(MissReason::Unusual, details)
         } else {
             ServedFrom::NotSwarmContent
         };
@@ -571,42 +593,45 @@ impl<'a> HubRequest<'a> {
 
     /// Describes a file for `open`, which reads it from the swarm.
     fn content(&self, client_request: &ClientRequest, mut file: HubFile) -> Content {
-        // An entity tag that looks like a SHA-256 is trusted as one if a member has a copy that has
-        // matched it. `choose_task_id` serves as the test: it returns its second argument only if a
-        // member is known to hold that task. Its first argument is a name that no download has.
-        let is_held = |digest: &Digest| {
+        // An entity tag that looks like a SHA-256 is trusted as one if a member has a copy of the
+        // file that has matched that digest. `choose_task_id` serves as the test: it returns its
+        // second argument only if a member is known to have that task. Its first argument is a name
+        // that no download has.
+        let has_holder = |digest: &Digest| {
             let blobs = &self.services.blobs;
             let unused_name = name::for_any_version(&client_request.upstream_request);
-            let task = self.task(&file.url, *digest);
+            let task = self.task_for_digest(&file.url, *digest);
             task.is_some_and(|task| blobs.choose_task_id(unused_name, task) == task)
         };
         file.digest = file
             .digest
-            .or_else(|| file.etag_as_digest().filter(is_held));
+            .or_else(|| file.etag_as_digest().filter(has_holder));
         let mut upstream_request =
             raw_file_request(&client_request.upstream_request, file.url.clone());
         upstream_request.redirects_to_storage = file.redirects_to_storage;
-        // With a digest, the bytes are verified against that, so the requests need no validator.
+        // With a digest, the bytes are verified against it, so the requests need no validator such
+        // as an `ETag`.
         upstream_request.version = match file.digest {
             Some(_) => None,
             None => file.version(),
         };
         if !file.is_at_commit {
-            // The same URL may lead to another version than it did for the last client.
+            // The URL of a branch may lead to another version than it did for the last client, so a
+            // cached redirect to the storage must not be reused.
             self.services.upstream.forget_redirect(&upstream_request);
         }
         let length = Some(file.length);
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `version_guard`
-        // refuses that request. `file.is_at_commit` is about `file.url`, in which the commit that
-        // the hub has named replaces the client's branch.
+        // refuses that request. The test compares two URLs: the client's has a branch, and
+        // `file.url` has the commit that the hub has named in its place.
         let is_requested_by_branch =
             file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,
             intent: client_request.intent(),
             task: match file.digest {
-                Some(digest) => self.task(&file.url, digest),
+                Some(digest) => self.task_for_digest(&file.url, digest),
                 None => name::for_version(
                     &upstream_request,
                     &FileHints::default(),
@@ -633,33 +658,34 @@ impl<'a> HubRequest<'a> {
     /// Returns the task for a file with this digest. The task is scoped to the repository, because
     /// a repository's writers can claim any digest. A path with dot segments (`.` or `..`) has no
     /// task, because its repository is unknown.
-    fn task(&self, file: &Uri, digest: Digest) -> Option<TaskId> {
-        if has_dot_segments(file.path()) {
+    fn task_for_digest(&self, url: &Uri, digest: Digest) -> Option<TaskId> {
+        if has_dot_segments(url.path()) {
             return None;
         }
-        let mut scope = blake3::Hasher::new_derive_key(CONTEXT);
+        let mut scope = blake3::Hasher::new_derive_key(TASK_HASH_CONTEXT);
         scope
             .update(self.hub.url.to_string().as_bytes())
-            .update(file_url::repository(file.path()).as_bytes());
+            .update(file_url::repository(url.path()).as_bytes());
         per_upstream_task(digest, &scope)
     }
 }
 
-/// Returns the client's request for the file at `url` itself, and not for a compressed form or its
-/// metadata.
-fn raw_file_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
-    let mut headers = client.headers.clone();
+/// Returns a request with the headers and credentials of the client's `original` request. It asks
+/// for the plain bytes of the file at `url`, and not for compressed bytes or the file's metadata.
+fn raw_file_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
+    let mut headers = original.headers.clone();
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     UpstreamRequest {
-        auth: client.auth.clone(),
+        auth: original.auth.clone(),
         ..UpstreamRequest::new(url, headers)
     }
 }
 
-/// Returns a request to the hub that the agent makes with the client's credentials.
-fn whole_unconditional_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
-    let mut request = raw_file_request(client, url);
+/// Like `raw_file_request`, but without the client's range and conditions. The agent uses it for
+/// requests of its own with the client's credentials.
+fn whole_unconditional_request(original: &UpstreamRequest, url: Uri) -> UpstreamRequest {
+    let mut request = raw_file_request(original, url);
     for name in CONDITIONAL_HEADERS.into_iter().chain([RANGE]) {
         request.headers.remove(name);
     }
@@ -671,7 +697,7 @@ fn is_json(headers: &HeaderMap) -> bool {
     list_elements(headers, &CONTENT_TYPE).any(|kind| kind.starts_with("application/json"))
 }
 
-/// Returns whether a reply has all bytes of its file, if only as a range.
+/// Returns whether a reply has all bytes of its file, as a 200 or as a range that covers the file.
 fn is_whole(reply: &Reply) -> bool {
     let range = content_range(reply.response.headers());
     reply.response.status() == StatusCode::OK

@@ -13,7 +13,6 @@ use super::error::StoreError;
 /// that lists its pieces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FilePresence {
-    /// Whether the data file exists.
     pub(super) data_file: bool,
     pub(super) journal: bool,
 }
@@ -37,16 +36,18 @@ pub(super) struct DiskEntry {
     pub(super) in_blobs_directory: FilePresence,
 }
 
-/// Returns the regular files of every digest, ignoring other names. The directory must have just
-/// been opened, which guarantees that the algorithm subdirectories exist and that no other user can
-/// write to them.
+/// Returns the files that the cache directory has for each digest. It ignores anything but regular
+/// files that are named after a digest. `directory` must come straight from opening the cache,
+/// which guarantees that the subdirectories for the digest algorithms exist and that no other user
+/// can write to them.
 pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEntry>, StoreError> {
     let mut found: BTreeMap<Digest, DiskEntry> = BTreeMap::new();
-    let read = |dir: &Path, algorithm, suffix| {
-        files(dir, algorithm, suffix).map_err(|error| StoreError::unreadable(dir, error))
+    let list = |dir: &Path, algorithm, journal_suffix| {
+        files_named_by_digest(dir, algorithm, journal_suffix)
+            .map_err(|error| StoreError::unreadable(dir, error))
     };
     for algorithm in ALGORITHMS {
-        for (digest, is_journal) in read(
+        for (digest, is_journal) in list(
             &directory.path().join("partial").join(algorithm),
             algorithm,
             ".journal",
@@ -57,10 +58,11 @@ pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEn
                 .in_partial_directory
                 .add(is_journal);
         }
+        // `blobs/` is sharded by the first two hex digits of the digest.
         for prefix in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
             let dir = directory.path().join("blobs").join(algorithm).join(&prefix);
             require_private_or_missing(&dir)?;
-            for (digest, is_journal) in read(&dir, algorithm, ".pieces")? {
+            for (digest, is_journal) in list(&dir, algorithm, ".pieces")? {
                 if digest.hex().starts_with(&prefix) {
                     found
                         .entry(digest)
@@ -74,22 +76,23 @@ pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEn
     Ok(found)
 }
 
-/// Returns the blobs whose bytes are outside the cache, and whose journals are under `borrowed/`.
+/// Returns the blobs whose bytes are outside the cache, such as runtime blobs. It finds them by
+/// their journals, which are under `borrowed/`.
 pub(super) fn external_blobs(directory: &CacheDirectory) -> io::Result<Vec<Digest>> {
     digests(&directory.path().join("borrowed"), ".pieces")
 }
 
-/// Returns the blobs in a directory of `<algorithm>/<hex>`, the layout of container runtimes and
-/// OCI images.
-pub(super) fn runtime_blobs(runtime: &Path) -> io::Result<Vec<Digest>> {
-    digests(runtime, "")
+/// Returns the blobs in a directory whose files are named `<algorithm>/<hex>`, which is the layout
+/// of container runtimes and OCI images.
+pub(super) fn runtime_blobs(runtime_directory: &Path) -> io::Result<Vec<Digest>> {
+    digests(runtime_directory, "")
 }
 
 /// Returns the digests of the files `<algorithm>/<hex><suffix>` below `root`.
 fn digests(root: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
     let mut found = Vec::new();
     for algorithm in ALGORITHMS {
-        let files = files(&root.join(algorithm), algorithm, suffix)?;
+        let files = files_named_by_digest(&root.join(algorithm), algorithm, suffix)?;
         found.extend(
             files
                 .into_iter()
@@ -102,7 +105,11 @@ fn digests(root: &Path, suffix: &str) -> io::Result<Vec<Digest>> {
 
 /// Returns the digest that names each regular file in a directory, and whether the name ends with
 /// `suffix`.
-fn files(dir: &Path, algorithm: &str, suffix: &str) -> io::Result<Vec<(Digest, bool)>> {
+fn files_named_by_digest(
+    dir: &Path,
+    algorithm: &str,
+    suffix: &str,
+) -> io::Result<Vec<(Digest, bool)>> {
     let mut found = Vec::new();
     let entries = match std::fs::read_dir(dir) {
         // Nothing has been stored there yet.

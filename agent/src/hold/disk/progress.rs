@@ -2,9 +2,9 @@
 //! only the others, also after a restart. A *revision* is one version of the files of an entry of
 //! `hold`, the configuration's list of the content that a node must always have.
 //!
-//! The directory of each entry, which `name` selects, has a file `progress`. Its first line
-//! identifies the revision. Each further line is a `HeldFile` in JSON. The file is not synced,
-//! because a lost line only causes a further request.
+//! The directory of each entry has a file `progress`. Its first line identifies the revision. Each
+//! further line is a `HeldFile` in JSON. The file is not synced, because a lost line only causes a
+//! further request.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -14,38 +14,44 @@ use super::{FolderDisk, PUBLIC_DIRECTORY_MODE, ignore_not_found, make_directory}
 use crate::hold::record::HeldFile;
 
 impl FolderDisk {
-    fn progress(&self, name: &str) -> PathBuf {
-        self.entry_directory(name).join("progress")
+    fn progress_file(&self, entry_name: &str) -> PathBuf {
+        self.entry_directory(entry_name).join("progress")
     }
 
-    /// Returns the files that earlier attempts have completed of the revision that `revision_id`
-    /// identifies. The progress of any other revision is discarded.
+    /// Returns those files of the revision `revision_id` that earlier attempts have completed. The
+    /// progress of any other revision is discarded.
     pub(in crate::hold) fn resume(
         &self,
-        name: &str,
+        entry_name: &str,
         revision_id: &str,
     ) -> io::Result<Vec<HeldFile>> {
-        let text = fs::read_to_string(self.progress(name)).unwrap_or_default();
+        let text = fs::read_to_string(self.progress_file(entry_name)).unwrap_or_default();
         let mut lines = text.lines();
         if lines.next() == Some(revision_id) {
             return Ok(lines
                 .filter_map(|line| serde_json::from_str(line).ok())
                 .collect());
         }
-        make_directory(&self.entry_directory(name), PUBLIC_DIRECTORY_MODE)?;
-        fs::write(self.progress(name), revision_id)?;
+        make_directory(&self.entry_directory(entry_name), PUBLIC_DIRECTORY_MODE)?;
+        fs::write(self.progress_file(entry_name), revision_id)?;
         Ok(Vec::new())
     }
 
     /// Records a complete file of the revision that [`Self::resume`] was called for.
-    pub(in crate::hold) fn record_progress(&self, name: &str, file: &HeldFile) -> io::Result<()> {
+    pub(in crate::hold) fn record_progress(
+        &self,
+        entry_name: &str,
+        file: &HeldFile,
+    ) -> io::Result<()> {
         // The line break comes first, so that it ends a line which a crash has cut short.
         let line = format!("\n{}", serde_json::to_string(file)?);
-        let mut progress = File::options().append(true).open(self.progress(name))?;
+        let mut progress = File::options()
+            .append(true)
+            .open(self.progress_file(entry_name))?;
         progress.write_all(line.as_bytes())
     }
 
-    pub(super) fn clear_progress(&self, name: &str) -> io::Result<()> {
-        ignore_not_found(fs::remove_file(self.progress(name)))
+    pub(super) fn clear_progress(&self, entry_name: &str) -> io::Result<()> {
+        ignore_not_found(fs::remove_file(self.progress_file(entry_name)))
     }
 }

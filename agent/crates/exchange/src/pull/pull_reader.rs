@@ -22,24 +22,25 @@ use super::prefetch::LayerRequestGuard;
 use super::request::BlobStream;
 use super::running::{PullHandle, ReadPosition};
 
-/// How long before the response's headers are due the first read may fail.
+/// The time between an early failure (see `PullReader::early_failure_at`) and the deadline for the
+/// response's headers.
 const EARLY_FAILURE_MARGIN: Duration = times::SILENCE;
 
 /// A client's registration as a reader of a pull. Dropping it removes the reader.
 struct ReaderRegistration {
     handle: Arc<PullHandle>,
     id: ReaderId,
-    wanted: WantedPieces,
-    /// The piece that the pull has last been told of.
-    piece: Option<PieceIndex>,
+    wanted_pieces: WantedPieces,
+    /// The piece that this reader has last reported to the pull as its position.
+    reported_piece: Option<PieceIndex>,
 }
 
 impl ReaderRegistration {
     fn set_position(&mut self, piece: PieceIndex) {
-        if self.piece.replace(piece) != Some(piece) {
+        if self.reported_piece.replace(piece) != Some(piece) {
             let position = ReadPosition {
                 piece,
-                wanted: self.wanted.clone(),
+                wanted: self.wanted_pieces.clone(),
             };
             lock(&self.handle.readers).insert(self.id, position);
             self.handle.readers_changed.notify_one();
@@ -59,16 +60,16 @@ pub(super) struct PullReader {
     reader: BlobReader,
     /// Set while the reader depends on a pull.
     registration: Option<ReaderRegistration>,
-    /// The time at which the first read fails if nobody is likely to deliver its piece. That is
-    /// just before the proxy has to send the response's headers, so the client can still get the
-    /// upstream's own status. With `None`, reads wait as long as the pull does, even at a rate
-    /// limit.
+    /// The time at which the first read *fails early*, without waiting for the pull to give up, if
+    /// no peer offers its piece and the upstream keeps failing. That time is just before the proxy
+    /// has to send the response's headers, so the client can still get the upstream's own status.
+    /// With `None`, reads wait as long as the pull does, even at a rate limit.
     early_failure_at: Option<Instant>,
     /// Whether the upstream's rate limit fails the first read even before `early_failure_at`. The
     /// client then gets the 429.
     fails_at_rate_limit: bool,
-    /// Whether the two fields above apply to every read until `early_failure_at`, and not only to
-    /// the first.
+    /// Whether every read that starts before `early_failure_at` may fail early, and not only the
+    /// first.
     may_every_read_fail_early: bool,
     /// If this is set, the stream ends early when the cache truncates the blob, which means that a
     /// slow disk stops it from storing further pieces. The channel then receives the offset.
@@ -88,20 +89,20 @@ impl PullReader {
         }
     }
 
-    /// Reads `range` of a blob that is being pulled. The pull fetches the ranges `needed` for this
-    /// reader.
+    /// Reads `range` of a blob that is being pulled. The pull fetches the pieces of `needed_ranges`
+    /// on behalf of this reader.
     pub(super) fn pulled(
         handle: Arc<PullHandle>,
         range: Range<u64>,
-        needed: &[Range<u64>],
+        needed_ranges: &[Range<u64>],
     ) -> Self {
         Self {
             reader: handle.blob.reader(range),
             registration: Some(ReaderRegistration {
-                wanted: handle.pieces_needed_for(needed),
+                wanted_pieces: handle.pieces_needed_for(needed_ranges),
                 id: ReaderId(handle.next_reader_id.fetch_add(1, Ordering::Relaxed)),
                 handle,
-                piece: None,
+                reported_piece: None,
             }),
             early_failure_at: Some(Instant::now() + HEADERS_DELAY_MAX - EARLY_FAILURE_MARGIN),
             fails_at_rate_limit: true,
@@ -115,7 +116,8 @@ impl PullReader {
         self.early_failure_at = None;
     }
 
-    /// Lets later reads fail early too, because the first one does not begin the client's response.
+    /// Lets later reads fail early too. Use this if the first read does not begin the client's
+    /// response.
     pub(super) fn extend_early_failure_to_all_reads(&mut self) {
         self.may_every_read_fail_early = true;
     }
@@ -141,20 +143,21 @@ impl PullReader {
         }
     }
 
-    /// Returns the bytes. The prefetcher counts `request` as open until the stream ends.
-    pub(super) fn into_stream(self, request: Option<LayerRequestGuard>) -> BlobStream {
-        stream::try_unfold((self, request), |(mut pull_reader, mut request)| async {
-            let piece = pull_reader.reader.current_piece();
+    /// Returns the bytes. The prefetcher counts `layer_request` as open until the stream ends.
+    pub(super) fn into_stream(self, layer_request: Option<LayerRequestGuard>) -> BlobStream {
+        let state = (self, layer_request);
+        stream::try_unfold(state, |(mut pull_reader, mut layer_request)| async {
+            let piece_before_read = pull_reader.reader.current_piece();
             let Some(bytes) = pull_reader.next().await? else {
                 return Ok(None);
             };
             // Prefetching waits until the client has a whole piece of each layer that it reads.
-            if pull_reader.reader.current_piece() != piece
-                && let Some(request) = &mut request
+            if pull_reader.reader.current_piece() != piece_before_read
+                && let Some(layer_request) = &mut layer_request
             {
-                request.record_first_piece();
+                layer_request.record_first_piece();
             }
-            Ok(Some((bytes, (pull_reader, request))))
+            Ok(Some((bytes, (pull_reader, layer_request))))
         })
         .boxed()
     }
@@ -177,7 +180,7 @@ impl PullReader {
         let piece = self.reader.current_piece();
         let offset = self.reader.offset();
         let offset_in_piece = || offset - handle.blob.geometry().offset(piece);
-        let may_stream = self.reader.may_stream_unverified();
+        let may_stream_unverified = self.reader.may_stream_unverified();
         let early_failure_at = if self.may_every_read_fail_early {
             self.early_failure_at.filter(|at| Instant::now() < *at)
         } else {
@@ -192,15 +195,14 @@ impl PullReader {
                         return "the source limits the rate of requests, and no peer has the bytes";
                     }
                 }
-                // These are the awaited pieces that no peer offers while the upstream keeps
-                // failing.
+                // A piece is unavailable if no peer offers it while the upstream keeps failing.
                 if lock(&handle.unavailable_pieces).contains(&piece) {
                     return "the source keeps failing, and no peer has the first bytes";
                 }
             }
             std::future::pending().await
         };
-        let ended = tokio::select! {
+        let pull_error = tokio::select! {
             // Stored bytes are served even if the pull has failed since.
             biased;
             bytes = self.reader.next() => match bytes {
@@ -219,14 +221,16 @@ impl PullReader {
             },
             // A piece that is arriving from the upstream is passed on before it is stored. The
             // reader compares these bytes with the stored piece later.
-            bytes = handle.arriving.wait_for_bytes(piece, offset_in_piece()), if may_stream => {
+            bytes = handle.arriving.wait_for_bytes(piece, offset_in_piece()),
+                if may_stream_unverified =>
+            {
                 handle.has_client_received_bytes.store(true, Ordering::Release);
                 return Ok(Some(self.reader.stream_unverified(bytes)));
             }
-            ended = handle.wait_for_end() => ended,
+            error = handle.wait_for_end() => error,
             reason = early_failure => Some(PullError::unavailable(reason)),
         };
-        match ended {
+        match pull_error {
             Some(error) => Err(error),
             // The pull ended without an error, and everything is stored.
             None if self.reader.has_complete_copy() => Ok(self.reader.next().await?),

@@ -1,13 +1,15 @@
-//! Files of unknown length. One member reads such a file and splits it into segments as it arrives.
-//! Each segment is a task with a known length, which other members fetch from the swarm.
+//! Files of unknown length. One member reads such a file from the upstream and splits it into
+//! segments as it arrives. Each segment is a task with a known length, which other members fetch
+//! from the swarm.
 //!
-//! [`source`] implements the member that reads the upstream. `proxy::file` decides which files may
-//! be shared.
+//! [`source`] reads the upstream and stores the segments. The home lets one member at a time do
+//! that, and its permission is the *claim*. `readers` lists this node's running reads of upstreams.
+//! `proxy::file` decides which files may be shared.
 //!
 //! A segment's offset determines its length, so every member splits a file alike. Only the last
-//! segment is shorter. A short segment thus marks the end of the file. Each segment ends with one
-//! padding byte, so that the last segment is never empty, even if the file ends exactly where a
-//! full segment does.
+//! segment is shorter than its offset implies. A short segment thus marks the end of the file. Each
+//! segment ends with one padding byte, so that the last segment is never empty, even if the file
+//! ends exactly where a full segment does.
 
 pub(super) mod readers;
 mod source;
@@ -37,35 +39,37 @@ use super::pulls::Pulls;
 use super::request::BlobStream;
 use super::{clients, ended};
 
-/// Pairs of an offset and the length of the segments that begin below it, both in units of
-/// [`Sizes::first_segment_bytes`]. Early segments are short, so that clients get their first bytes
-/// soon. Later ones are longer, so that a large file has only a few thousand. All releases must
-/// split alike, so new values need a new [`CONTEXT`].
-const LENGTHS: [(u64, u64); 3] = [(4, 1), (32, 4), (4096, 8)];
+/// Pairs of an end offset and a length. A segment has the length of the first pair whose end offset
+/// lies beyond its start. Both numbers are in units of [`Sizes::first_segment_bytes`]. Early
+/// segments are short, so that clients get their first bytes soon. Later ones are longer, so that a
+/// large file has only a few thousand. All releases of darter must split alike, so new values need
+/// a new [`SEGMENT_ID_CONTEXT`].
+const SEGMENT_LENGTHS: [(u64, u64); 3] = [(4, 1), (32, 4), (4096, 8)];
 /// The length of all later segments, in the same unit.
-const LENGTH_MAX: u64 = 16;
+const SEGMENT_LENGTH_MAX: u64 = 16;
 
-/// Separates segment IDs from every other use of the hash, and from segments of different lengths.
-const CONTEXT: &str = "darter: a segment of a file of unknown length";
+/// The hash's domain separator for segment IDs. It also stands for this way of splitting a file.
+const SEGMENT_ID_CONTEXT: &str = "darter: a segment of a file of unknown length";
 
-/// Segments fetched concurrently for one client.
+/// The number of segments that are fetched concurrently for one client.
 const CONCURRENT_SEGMENTS_MAX: usize = 3;
 
-/// The failed attempts to fetch a segment from peers, after which this node asks the home for the
-/// *claim*: the permission to read the upstream for the cluster.
-const ATTEMPTS_MAX: u32 = 3;
+/// The number of failed attempts to fetch a segment from peers, after which this node asks the home
+/// for the claim.
+const PEER_ATTEMPTS_MAX: u32 = 3;
 
 /// The number of reads of the upstream that may fail after a client has received the first bytes.
-const FAILURES_MAX: u32 = 4;
+const UPSTREAM_FAILURES_MAX: u32 = 4;
 
-/// Chunks that are read from the store ahead of a client.
+/// The number of chunks that are read from the store ahead of a client.
 const CHUNKS_AHEAD: usize = 4;
 
 /// The delay before a failed read of the upstream is repeated, which doubles with each further
-/// failure. It is also the fixed delay after a pull from peers that could not start.
+/// failure. It is also the fixed delay after an attempt at the peers has returned an error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Opens a file of unknown length. `task` identifies the version that `upstream_request` refers to.
+/// Opens a file of unknown length. `task` identifies the file's version that `upstream_request`
+/// refers to.
 pub(super) fn open(
     pulls: Arc<Pulls>,
     task: TaskId,
@@ -84,12 +88,13 @@ pub(super) fn open(
     stream::poll_fn(move |cx| chunks.poll_recv(cx)).boxed()
 }
 
-/// Returns the length of the segment at `offset`, unless it is the last.
+/// Returns the full length of the segment at `offset`, including its padding byte. The file's last
+/// segment is shorter than that.
 fn segment_length(offset: u64, sizes: &Sizes) -> u64 {
-    let units = LENGTHS
+    let units = SEGMENT_LENGTHS
         .iter()
         .find(|(end, _)| offset < end * sizes.first_segment_bytes)
-        .map_or(LENGTH_MAX, |(_, length)| *length);
+        .map_or(SEGMENT_LENGTH_MAX, |(_, length)| *length);
     units * sizes.first_segment_bytes
 }
 
@@ -109,16 +114,18 @@ impl SegmentedFile {
         let pulls = &self.pulls;
         let started_at = Instant::now();
         let delivery = Arc::new(SegmentDelivery::new(self.clone()));
-        let ended = tokio::select! {
+        let result = tokio::select! {
             () = pulls.running.stopping().cancelled() => Err(PullError::Stopping),
             () = client.closed() => Err(PullError::Abandoned),
-            ended = delivery.clone().run(client) => ended,
+            result = delivery.clone().run(client) => result,
         };
         let was_reading = lock(&delivery.upstream_read).take().is_some();
-        let has_read_upstream = was_reading || delivery.failures.load(Ordering::Relaxed) > 0;
-        // The stored segments are discarded only if nobody continues the read. The successor of a
-        // stopping agent continues it, and so does another client's delivery.
-        let is_unfinished = ended
+        let has_read_upstream =
+            was_reading || delivery.failed_upstream_reads.load(Ordering::Relaxed) > 0;
+        // The stored segments are discarded only if nobody continues the read of the upstream. The
+        // successor of a stopping agent continues it, and so does a delivery of the same file to
+        // another client.
+        let is_unfinished = result
             .as_ref()
             .is_err_and(|error| *error != PullError::Stopping);
         if is_unfinished
@@ -132,13 +139,15 @@ impl SegmentedFile {
             let file = self.clone();
             drop(tokio::task::spawn_blocking(move || file.discard()).await);
         }
-        let length = *ended.as_ref().unwrap_or(&0);
-        let outcome = ended.map(|_| ());
+        let length = *result.as_ref().unwrap_or(&0);
+        let outcome = result.map(|_| ());
         let name = clients::file_name(&self.upstream_request);
         let account = &self.download.account;
-        // A file has one name, which serves as both the short and the full one.
+        // The summary takes a short and a full name. A file has only one name, which serves as
+        // both.
         let summary = account.summarize([name.clone(), name], length, started_at.elapsed());
-        ended::report(pulls, &self.task, summary, &outcome, None);
+        let snapshot = None;
+        ended::report(pulls, &self.task, summary, &outcome, snapshot);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -147,7 +156,7 @@ impl SegmentedFile {
 
     /// Discards the stored segments of a file that has not been read from the upstream to its end.
     /// If the upstream builds the file anew for each request, a later read would yield other bytes,
-    /// which do not continue these segments. Blocking.
+    /// which do not continue these segments. This function blocks.
     fn discard(&self) {
         let store = &self.pulls.context.store;
         let mut offset = 0;
@@ -160,7 +169,7 @@ impl SegmentedFile {
 
     /// Returns the ID of the segment at `offset`.
     fn segment_id(&self, offset: u64) -> TaskId {
-        let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
+        let mut hasher = blake3::Hasher::new_derive_key(SEGMENT_ID_CONTEXT);
         hasher
             .update(self.task.to_string().as_bytes())
             .update(&offset.to_le_bytes());
@@ -175,13 +184,11 @@ impl SegmentedFile {
             return Some(blob.geometry().length());
         }
         let home = context.tracker.home(&segment)?;
-        // A registration without a geometry asks the home for the one that it knows.
-        let known = context
-            .tracker
-            .register(home, RegisterRequest::new(segment, None, None))
-            .await
-            .ok()?;
-        known.geometry.map(|geometry| geometry.length())
+        // A registration without a geometry asks the home for the geometry that it knows.
+        let (geometry, stored_pieces) = (None, None);
+        let request = RegisterRequest::new(segment, geometry, stored_pieces);
+        let reply = context.tracker.register(home, request).await.ok()?;
+        reply.geometry.map(|geometry| geometry.length())
     }
 }
 
@@ -190,8 +197,7 @@ struct SegmentDelivery {
     file: SegmentedFile,
     /// This node's read of the upstream, kept alive while the client is connected.
     upstream_read: Mutex<Option<Arc<UpstreamRead>>>,
-    /// The number of reads of the upstream that have failed.
-    failures: AtomicU32,
+    failed_upstream_reads: AtomicU32,
     /// The offset of the first segment that the client has not received.
     next_offset: AtomicU64,
     /// How long this node waits for the claim, before it reads the upstream without one.
@@ -203,7 +209,7 @@ impl SegmentDelivery {
         Self {
             file,
             upstream_read: Mutex::default(),
-            failures: AtomicU32::new(0),
+            failed_upstream_reads: AtomicU32::new(0),
             next_offset: AtomicU64::new(0),
             // The member with the claim may wait `LONGEST_WAIT` for the upstream's response. Jitter
             // prevents the other members from all reading the upstream at once after that.
@@ -216,9 +222,9 @@ impl SegmentDelivery {
         self: Arc<Self>,
         client: &mpsc::Sender<Result<Bytes, PullError>>,
     ) -> Result<u64, PullError> {
-        let finder = self.clone();
+        let delivery = self.clone();
         let segments = stream::try_unfold(Some(0), move |offset| {
-            let this = finder.clone();
+            let this = delivery.clone();
             async move {
                 let Some(offset) = offset else {
                     return Ok(None);
@@ -228,8 +234,8 @@ impl SegmentDelivery {
                 if length > full_length {
                     return Err(PullError::unsuited("members split the file differently"));
                 }
-                // Spawned so that it continues while the client is not reading. Other jobs may be
-                // waiting for resources that the fetch holds.
+                // The fetch is spawned so that it continues while the client is not reading. Other
+                // Tokio tasks may be waiting for resources that it holds.
                 let pulls = this.file.pulls.clone();
                 let fetch = async move { this.fetch_segment(offset, length).await };
                 let job = AbortOnDropHandle::new(pulls.running.spawn_uncancelled(fetch));
@@ -242,15 +248,16 @@ impl SegmentDelivery {
         let mut segments = std::pin::pin!(segments.try_buffered(CONCURRENT_SEGMENTS_MAX));
         let mut delivered_bytes = 0;
         while let Some(segment) = segments.try_next().await? {
-            let end = segment.geometry().length() - 1;
-            let mut bytes = segment.reader(0..end);
-            while let Some(bytes) = bytes.next().await? {
+            let unpadded_length = segment.geometry().length() - 1;
+            let mut reader = segment.reader(0..unpadded_length);
+            while let Some(bytes) = reader.next().await? {
                 // If the client is gone, `deliver` notices that and drops this future.
                 let _ = client.send(Ok(bytes)).await;
             }
-            delivered_bytes += end;
+            delivered_bytes += unpadded_length;
             self.next_offset.store(delivered_bytes, Ordering::Relaxed);
             if let Some(read) = &*lock(&self.upstream_read) {
+                // The read protects its segments from eviction until they are delivered.
                 read.release_segments_before(delivered_bytes);
             }
         }
@@ -259,22 +266,23 @@ impl SegmentDelivery {
 
     /// Waits until this node or another member has the segment at `offset`, and returns its length.
     async fn wait_for_segment_length(&self, offset: u64) -> Result<u64, PullError> {
-        let since = Instant::now();
+        let waiting_since = Instant::now();
         loop {
             if let Some(length) = self.file.stored_segment_length(offset).await {
                 return Ok(length);
             }
-            if self.wait_for_upstream_read(offset).await? {
+            let is_stored = self.wait_for_upstream_read(offset).await?;
+            if is_stored {
                 continue;
             }
-            let Some(claim) = self.try_claim(since).await else {
+            let Some(claim) = self.try_claim(waiting_since).await else {
                 continue;
             };
             // The member that had the claim before may have stored the segment in the meantime.
             if let Some(length) = self.file.stored_segment_length(offset).await {
                 return Ok(length);
             }
-            // A member may have the segment although the home does not know, so all are asked.
+            // A member may have the segment without the home's knowledge, so all members are asked.
             let tracker = &self.file.pulls.context.tracker;
             if let Some(length) = tracker
                 .search_cluster_for_length(self.file.segment_id(offset))
@@ -289,7 +297,7 @@ impl SegmentDelivery {
     /// Fetches a segment that a member has or once had.
     async fn fetch_segment(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
         let segment = self.file.segment_id(offset);
-        let since = Instant::now();
+        let waiting_since = Instant::now();
         let pulls = &self.file.pulls;
         let mut attempts = 0;
         loop {
@@ -301,7 +309,7 @@ impl SegmentDelivery {
                 }
                 return Ok(blob);
             }
-            if attempts < ATTEMPTS_MAX {
+            if attempts < PEER_ATTEMPTS_MAX {
                 attempts += 1;
                 match pulls
                     .fetch_from_peers_for_file(segment, length, Some(self.file.download.clone()))
@@ -318,17 +326,16 @@ impl SegmentDelivery {
             }
             // This allows one more attempt at the peers. If another member has the claim, it may
             // have stored the segment by then.
-            attempts = ATTEMPTS_MAX - 1;
-            if !self.wait_for_upstream_read(offset).await?
-                && let Some(claim) = self.try_claim(since).await
-            {
+            attempts = PEER_ATTEMPTS_MAX - 1;
+            let is_stored = self.wait_for_upstream_read(offset).await?;
+            if !is_stored && let Some(claim) = self.try_claim(waiting_since).await {
                 self.start_upstream_read(claim)?;
             }
         }
     }
 
-    /// Waits until this node has read a segment from the upstream. Returns `false` if no read of
-    /// this node is going to store that segment.
+    /// Waits until this node has read the segment at `offset` from the upstream, and returns
+    /// `true`. Returns `false` if no read of this node is going to store that segment.
     async fn wait_for_upstream_read(&self, offset: u64) -> Result<bool, PullError> {
         let read = {
             let mut current = lock(&self.upstream_read);
@@ -349,16 +356,19 @@ impl SegmentDelivery {
             Ok(is_stored) => return Ok(is_stored),
             Err(error) => error,
         };
-        // Several segments wait at once, so each failure is counted only by the first to see it.
-        let is_new = lock(&self.upstream_read)
+        // The calls for several segments wait at once, so each failure is counted only by the first
+        // call to see it.
+        let is_new_failure = lock(&self.upstream_read)
             .take_if(|current| Arc::ptr_eq(current, &read))
             .is_some();
         let earlier_failures = self
-            .failures
-            .fetch_add(u32::from(is_new), Ordering::Relaxed);
+            .failed_upstream_reads
+            .fetch_add(u32::from(is_new_failure), Ordering::Relaxed);
         // If the client has received nothing yet, the proxy can forward its request to the
         // upstream.
-        if self.next_offset.load(Ordering::Relaxed) == 0 || earlier_failures >= FAILURES_MAX {
+        if self.next_offset.load(Ordering::Relaxed) == 0
+            || earlier_failures >= UPSTREAM_FAILURES_MAX
+        {
             return Err(error);
         }
         sleep(RETRY_DELAY * 2u32.pow(earlier_failures)).await;
@@ -366,10 +376,10 @@ impl SegmentDelivery {
     }
 
     /// Returns the claim to read the upstream if the home grants it, or if this node has waited for
-    /// `claim_timeout`, counted from `since`. Otherwise sleeps before it returns, and the longer
-    /// the more members may be polling the home.
-    async fn try_claim(&self, since: Instant) -> Option<UpstreamClaim> {
-        if since.elapsed() >= self.claim_timeout {
+    /// `claim_timeout`, counted from `waiting_since`. Otherwise sleeps, and then returns `None`.
+    /// The sleep grows with the number of members, because they may all be polling the home.
+    async fn try_claim(&self, waiting_since: Instant) -> Option<UpstreamClaim> {
+        if waiting_since.elapsed() >= self.claim_timeout {
             let account = &self.file.download.account;
             account.record_upstream_reason(UpstreamReason::PeersSlow);
             return Some(UpstreamClaim::without_home(&self.file));
@@ -377,8 +387,8 @@ impl SegmentDelivery {
         let claim = UpstreamClaim::acquire(&self.file).await;
         if claim.is_none() {
             let gossip = self.file.pulls.context.gossip.as_ref();
-            let members = gossip.map_or(0, |gossip| gossip.current_roster().other_members.len());
-            sleep(times::REPEAT_DELAY_MIN.max(times::POLL_INTERVAL_PER_MEMBER * members as u32))
+            let peer_count = gossip.map_or(0, |gossip| gossip.current_roster().other_members.len());
+            sleep(times::REPEAT_DELAY_MIN.max(times::POLL_INTERVAL_PER_MEMBER * peer_count as u32))
                 .await;
         }
         claim
@@ -414,14 +424,15 @@ mod tests {
             let mut count = 0;
             loop {
                 let full_length = segment_length(offset, &Sizes::DEFAULT);
-                let segment = full_length.min(length - offset + 1);
-                offset += segment - 1;
+                let padded_length = full_length.min(length - offset + 1);
+                offset += padded_length - 1;
                 count += 1;
-                if segment < full_length {
+                if padded_length < full_length {
                     break;
                 }
             }
             prop_assert_eq!(offset, length);
+            // There are at most 5 segments of 256 KiB and 8 of 1 MiB. The later ones have 2 MiB.
             prop_assert!(count <= 5 + 8 + length / (2 * MIB), "{} segments", count);
         }
     }

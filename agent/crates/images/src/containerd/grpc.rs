@@ -23,12 +23,14 @@ use tokio_util::task::AbortOnDropHandle;
 /// 50,000 images.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// A gRPC message begins with a flag for compression and its length.
+/// A gRPC message begins with one byte that says whether it is compressed, and four bytes with its
+/// length.
 const PREFIX_BYTES: usize = 5;
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// A connection, and the namespace and lease that its calls apply to.
+/// A connection, and the containerd namespace and lease that its calls apply to. Such a lease
+/// protects what the calls create from containerd's garbage collection.
 #[derive(Clone)]
 pub(super) struct Channel {
     sender: SendRequest<RequestBody>,
@@ -51,8 +53,9 @@ impl Channel {
         })
     }
 
-    /// Calls a method with one request, and merges its responses. The error's kind is `NotFound`,
-    /// `AlreadyExists` or `Unsupported` for the matching status.
+    /// Calls a method with one request, and merges its responses into one message. The gRPC
+    /// statuses `NOT_FOUND`, `ALREADY_EXISTS` and `UNIMPLEMENTED` become errors of the kinds
+    /// `NotFound`, `AlreadyExists` and `Unsupported`.
     pub(super) async fn call<T: Message + Default>(
         &self,
         method: &str,
@@ -104,9 +107,10 @@ impl Channel {
 fn encode(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
-    bytes.push(0);
+    let is_compressed = false;
+    bytes.push(u8::from(is_compressed));
     bytes.extend((length as u32).to_be_bytes());
-    // A vector has room for any message.
+    // Encoding fails only if the buffer is full, and a vector grows.
     let _ = message.encode(&mut bytes);
     bytes.into()
 }
@@ -115,6 +119,7 @@ fn encode(message: &impl Message) -> Bytes {
 fn decode<T: Message + Default>(mut body: Bytes) -> io::Result<T> {
     let mut merged = T::default();
     while body.len() >= PREFIX_BYTES {
+        // Skip the compression flag.
         body.advance(1);
         let length = body.get_u32() as usize;
         let message = body.split_to(length.min(body.len()));
@@ -123,7 +128,7 @@ fn decode<T: Message + Default>(mut body: Bytes) -> io::Result<T> {
     Ok(merged)
 }
 
-/// Converts a gRPC status into an error.
+/// Fails unless the gRPC status in `headers` is `OK`.
 fn check_status(headers: &HeaderMap) -> io::Result<()> {
     let kind = match headers.get("grpc-status").map(|code| code.as_bytes()) {
         Some(b"0") => return Ok(()),

@@ -3,8 +3,9 @@
 //!
 //! Requests count as one client's if they have the same URL and headers, apart from the range. A
 //! request is always checked if it has no range, an open-ended one, ranges of over 1 MiB in all, or
-//! `no-cache`. It then also discards the cached check for its URL and credentials, as does any
-//! request other than a GET.
+//! `no-cache`. Such a request also discards the cached check for its URL and credentials. Callers
+//! do that with `forget` too, as when a forwarded request may have shown a newer version of the
+//! file.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -23,8 +24,8 @@ use super::grant_cache::{CachedGrant, GrantCache};
 use super::query::AccessResult;
 use crate::range;
 
-/// How long a check is valid, counted from its request. A change or a revocation shows within this
-/// time.
+/// How long a check is valid, counted from its start. A change of the file, or a revocation of the
+/// client's access, takes effect within this time.
 const CHECK_TTL: Duration = Duration::from_secs(3);
 
 /// The number of cached checks, each of at most 4 KiB. The least recently used is forgotten.
@@ -36,16 +37,16 @@ pub(crate) struct FileChecks {
     checks: Mutex<GrantCache<blake3::Hash, Arc<FileCheck>>>,
     /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
     /// has accepted those credentials. An [`UpstreamRequest::url_and_credentials_hash`] maps to
-    /// `false` if the last check of that request was refused. The table grants nothing: it only
-    /// chooses between HEAD and GET for a check.
+    /// `false` if the last check of that request was refused. The table grants nothing:
+    /// `file::access` only uses it to choose between HEAD and GET for a check.
     pub(crate) head_or_get_hints: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 
 /// One check, which may still be in flight.
 struct FileCheck {
-    /// See [`fingerprint`].
+    /// The hash of the check's method and the client's headers. See [`fingerprint`].
     fingerprint: blake3::Hash,
-    /// Completes with the grant, or with `None` if the result covers no other request.
+    /// Is set to the grant when the check ends, or to `None` if the result covers no other request.
     grant: OnceCell<Option<AccessResult>>,
 }
 
@@ -60,12 +61,11 @@ impl Default for FileChecks {
 
 impl FileChecks {
     /// Returns a grant that covers the request, or else the result of `ask`, which checks with the
-    /// upstream. `by_get` says whether the check must be a GET, in which case no earlier HEAD
-    /// covers it.
+    /// upstream. If `must_check_by_get` is true, no earlier check by HEAD covers the request.
     pub(crate) async fn reuse_grant_or_check(
         &self,
         request: &UpstreamRequest,
-        by_get: bool,
+        must_check_by_get: bool,
         ask: impl Future<Output = AccessResult>,
     ) -> AccessResult {
         if !range::requested(&request.headers).is_short()
@@ -74,15 +74,15 @@ impl FileChecks {
             self.forget(request);
             return ask.await;
         }
-        let (check, expires_at) = self.join_check(
+        let (check, expires_at) = self.join_or_start_check(
             request.url_and_credentials_hash(),
-            fingerprint(request, by_get),
+            fingerprint(request, must_check_by_get),
         );
         let mut ask = Box::pin(ask);
         // Only the first of concurrent requests asks here, and the others wait for its grant.
         let mut own_result = None;
-        let first = async || reusable(own_result.insert(ask.as_mut().await));
-        let grant = check.grant.get_or_init(first).await.clone();
+        let ask_as_first = async || reusable_grant(own_result.insert(ask.as_mut().await));
+        let grant = check.grant.get_or_init(ask_as_first).await.clone();
         match (own_result, grant) {
             (Some(access_result), _) => access_result,
             (None, Some(access_result)) if Instant::now() < expires_at => access_result,
@@ -96,14 +96,14 @@ impl FileChecks {
     }
 
     /// Returns the check that covers a request, or else a new one, and the time that it expires.
-    fn join_check(
+    fn join_or_start_check(
         &self,
-        key: blake3::Hash,
+        url_and_credentials_hash: blake3::Hash,
         fingerprint: blake3::Hash,
     ) -> (Arc<FileCheck>, Instant) {
         let mut checks = lock(&self.checks);
         let now = Instant::now();
-        if let Some(cached) = checks.get(&key, now)
+        if let Some(cached) = checks.get(&url_and_credentials_hash, now)
             && cached.value.fingerprint == fingerprint
         {
             return (cached.value.clone(), cached.expires_at);
@@ -118,13 +118,13 @@ impl FileChecks {
             decided_at: now,
             expires_at,
         };
-        checks.insert(key, cached);
+        checks.insert(url_and_credentials_hash, cached);
         (check, expires_at)
     }
 }
 
 /// Returns the result if it is a grant that may cover further requests.
-fn reusable(access_result: &AccessResult) -> Option<AccessResult> {
+fn reusable_grant(access_result: &AccessResult) -> Option<AccessResult> {
     let AccessResult::Granted { headers, .. } = access_result else {
         return None;
     };
@@ -140,22 +140,23 @@ fn reusable(access_result: &AccessResult) -> Option<AccessResult> {
 }
 
 /// Hashes the check's method, and the headers that all ranges of one client have in common.
-fn fingerprint(request: &UpstreamRequest, by_get: bool) -> blake3::Hash {
+fn fingerprint(request: &UpstreamRequest, must_check_by_get: bool) -> blake3::Hash {
     let fields = request
         .headers
         .iter()
         .filter(|(name, _)| ![RANGE, CACHE_CONTROL, PRAGMA].contains(name));
     let mut fields: Vec<_> = fields.collect();
     fields.sort_by_key(|(name, _)| name.as_str());
-    // No header can contain a line break, so that separates them unambiguously.
-    let mut key = blake3::Hasher::new();
+    // No header can contain a line break, so line breaks separate the headers unambiguously.
+    let mut hasher = blake3::Hasher::new();
     for (name, value) in fields {
-        key.update(b"\n")
+        hasher
+            .update(b"\n")
             .update(name.as_ref())
             .update(b":")
             .update(value.as_bytes());
     }
-    key.update(&[by_get.into()]).finalize()
+    hasher.update(&[must_check_by_get.into()]).finalize()
 }
 
 #[cfg(test)]
@@ -172,8 +173,9 @@ mod tests {
         fields.iter().map(parse).collect()
     }
 
-    /// Returns whether the upstream, which grants with the headers `response`, is asked.
-    async fn asks(checks: &FileChecks, request: Fields<'_>, response: Fields<'_>) -> bool {
+    /// Checks a request with the headers `request`, and returns whether that asks the upstream. The
+    /// upstream grants access, with the headers `response`.
+    async fn asks_upstream(checks: &FileChecks, request: Fields<'_>, response: Fields<'_>) -> bool {
         let sent = UpstreamRequest::new("http://files/a".parse().unwrap(), headers(request));
         let mut is_asked = false;
         let ask = async {
@@ -183,7 +185,10 @@ mod tests {
                 headers: headers(&[response, &[("etag", "\"1\"")]].concat()),
             }
         };
-        checks.reuse_grant_or_check(&sent, false, ask).await;
+        let must_check_by_get = false;
+        checks
+            .reuse_grant_or_check(&sent, must_check_by_get, ask)
+            .await;
         is_asked
     }
 
@@ -208,12 +213,13 @@ mod tests {
             (&[], true),
             (&[range], true),
         ] {
-            assert_eq!(asks(&checks, request, &[]).await, is_asked, "{request:?}");
+            let was_asked = asks_upstream(&checks, request, &[]).await;
+            assert_eq!(was_asked, is_asked, "{request:?}");
         }
         for response in [("cache-control", "no-cache"), ("set-cookie", "a=b")] {
             tokio::time::advance(CHECK_TTL).await;
-            assert!(asks(&checks, &[range], &[response]).await);
-            assert!(asks(&checks, &[range], &[response]).await);
+            assert!(asks_upstream(&checks, &[range], &[response]).await);
+            assert!(asks_upstream(&checks, &[range], &[response]).await);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Connection slots of a port: admits, queues and evicts clients.
+//! Admits, queues and evicts the clients of a port. A *slot* is the permission to have one
+//! connection served. Each connection counts as one client.
 //!
 //! This module does no I/O. The port's loop accepts clients, spawns their Tokio tasks, and tells
 //! this module when those end.
@@ -21,13 +22,15 @@ pub struct ConnectionLimits {
     /// the kernel's backlog.
     pub slots: usize,
     /// Maximum number of slots per remote address, so that one host cannot starve the others. As
-    /// many again can be queued; further connections are closed at once.
+    /// many again can be queued; further connections are closed at once. Loopback addresses are
+    /// exempt.
     pub slots_per_address: usize,
-    /// Returns since when a client has been idle. Idle clients are evicted when others are waiting.
+    /// Returns since when a client has been idle, or `None` if it is busy. Idle clients are evicted
+    /// when others are waiting.
     pub idle_since: fn(&Activity) -> Option<Instant>,
     /// How long a client must be idle before it can be evicted. For a keep-alive connection between
-    /// two requests, [`REQUEST_GAP_MAX`] applies instead, because a client in the middle of a job
-    /// sends its next request within that time.
+    /// two requests, [`REQUEST_GAP_MAX`] applies instead, because a client in the middle of a job,
+    /// such as an image pull, sends its next request within that time.
     pub evictable_after: Duration,
     /// How long a client may stop reading before it is disconnected, even if no others are waiting.
     pub stall_timeout: Duration,
@@ -37,9 +40,9 @@ pub struct ConnectionLimits {
 #[derive(Debug)]
 pub(crate) struct ConnectionSlots<C> {
     limits: ConnectionLimits,
+    /// The occupied slots, by the ID of the Tokio task that serves the client.
     occupied: HashMap<Id, ConnectionSlot>,
-    /// The number of occupied slots per address.
-    slots_per_address: HashMap<IpAddr, usize>,
+    occupied_per_address: HashMap<IpAddr, usize>,
     waiting: VecDeque<(SocketAddr, C)>,
     /// Whether an eviction has been logged. Logging each one would flood the log under load.
     eviction_logged: bool,
@@ -50,7 +53,7 @@ struct ConnectionSlot {
     client: IpAddr,
     activity: Activity,
     task: AbortHandle,
-    /// Whether the task has been aborted.
+    /// Whether the Tokio task has been aborted.
     evicted: bool,
 }
 
@@ -59,7 +62,7 @@ impl<C> ConnectionSlots<C> {
         Self {
             limits,
             occupied: HashMap::new(),
-            slots_per_address: HashMap::new(),
+            occupied_per_address: HashMap::new(),
             waiting: VecDeque::new(),
             eviction_logged: false,
         }
@@ -72,12 +75,12 @@ impl<C> ConnectionSlots<C> {
 
     /// Queues a client, or drops it if its address has too many queued already.
     pub(crate) fn enqueue(&mut self, client: SocketAddr, connection: C) {
-        let waiting = self
+        let waiting_from_address = self
             .waiting
             .iter()
             .filter(|(other, _)| other.ip() == client.ip())
             .count();
-        if waiting < self.limits.slots_per_address || is_loopback(client.ip()) {
+        if waiting_from_address < self.limits.slots_per_address || is_loopback(client.ip()) {
             self.waiting.push_back((client, connection));
         } else {
             tracing::debug!(
@@ -105,9 +108,9 @@ impl<C> ConnectionSlots<C> {
         self.waiting
     }
 
-    /// Gives a slot to the task that serves a client.
+    /// Gives a slot to the Tokio task that serves a client.
     pub(crate) fn occupy(&mut self, client: IpAddr, activity: Activity, task: AbortHandle) {
-        *self.slots_per_address.entry(client).or_default() += 1;
+        *self.occupied_per_address.entry(client).or_default() += 1;
         self.occupied.insert(
             task.id(),
             ConnectionSlot {
@@ -119,12 +122,12 @@ impl<C> ConnectionSlots<C> {
         );
     }
 
-    /// Frees the slot of a finished task.
+    /// Frees the slot of a finished Tokio task.
     pub(crate) fn release(&mut self, task: Id) {
         let Some(slot) = self.occupied.remove(&task) else {
             return;
         };
-        if let Entry::Occupied(mut count) = self.slots_per_address.entry(slot.client) {
+        if let Entry::Occupied(mut count) = self.occupied_per_address.entry(slot.client) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -135,7 +138,8 @@ impl<C> ConnectionSlots<C> {
     /// Evicts the longest-idle client if another is waiting for its slot. Returns when to call this
     /// again if nothing else happens.
     pub(crate) fn evict_idle(&mut self, now: Instant) -> Option<Instant> {
-        // Evict one client at a time. The loop calls this again once its task has ended.
+        // Evict one client at a time. The port's loop calls this again once the evicted client's
+        // task has ended.
         if self.waiting.is_empty() || self.occupied.values().any(|slot| slot.evicted) {
             return None;
         }
@@ -149,24 +153,24 @@ impl<C> ConnectionSlots<C> {
             .values()
             .filter(|slot| any_waiting_below_limit || !self.is_below_limit(slot.client));
         let evictable_at = |slot: &ConnectionSlot| {
-            let unused = slot
+            let keep_alive_deadline = slot
                 .activity
                 .between_requests_since()
                 .map(|since| since + REQUEST_GAP_MAX);
-            let idle = (self.limits.idle_since)(&slot.activity)
+            let idle_deadline = (self.limits.idle_since)(&slot.activity)
                 .map(|since| since + self.limits.evictable_after);
-            Some((unused.or(idle)?, slot.task.id()))
+            Some((keep_alive_deadline.or(idle_deadline)?, slot.task.id()))
         };
-        // A client that becomes idle later cannot be evictable before this.
+        // A client that becomes idle later cannot be evictable before `next_check`.
         let next_check = now + self.limits.evictable_after.min(REQUEST_GAP_MAX);
-        let Some((at, task)) = candidates
+        let Some((earliest, task)) = candidates
             .filter_map(evictable_at)
             .min_by_key(|(at, _)| *at)
         else {
             return Some(next_check);
         };
-        if at > now {
-            return Some(at.min(next_check));
+        if earliest > now {
+            return Some(earliest.min(next_check));
         }
         if let Some(slot) = self.occupied.get_mut(&task) {
             let client = slot.client;
@@ -184,12 +188,12 @@ impl<C> ConnectionSlots<C> {
         None
     }
 
-    /// Returns whether an address is below its limit of slots. All local clients share the loopback
-    /// address, so that has no limit.
+    /// Returns whether an address is below its limit of slots. Loopback addresses have no limit,
+    /// because all local clients share them.
     fn is_below_limit(&self, client: IpAddr) -> bool {
         is_loopback(client)
             || self
-                .slots_per_address
+                .occupied_per_address
                 .get(&client)
                 .is_none_or(|count| *count < self.limits.slots_per_address)
     }
@@ -219,11 +223,11 @@ mod tests {
         stall_timeout: Duration::from_secs(1800),
     };
 
-    /// A port with scripted clients.
+    /// A port with scripted clients. A client's connection is just its number.
     struct TestPort {
         slots: ConnectionSlots<u32>,
         tasks: JoinSet<()>,
-        /// The clients being served, in order of admission.
+        /// The number, Tokio task and activity of each client being served, in order of admission.
         served: Vec<(u32, Id, Activity)>,
     }
 
@@ -277,6 +281,12 @@ mod tests {
             evicted_client
         }
 
+        fn activity(&self, client: u32) -> &Activity {
+            let found = self.served.iter().find(|(number, ..)| *number == client);
+            let (_, _, activity) = found.unwrap();
+            activity
+        }
+
         fn served(&self) -> Vec<u32> {
             self.served.iter().map(|(client, ..)| *client).collect()
         }
@@ -287,11 +297,11 @@ mod tests {
         let mut port = TestPort::new(LIMITS);
         port.enqueue("127.0.0.1", 0..8);
         let start = Instant::now();
-        for at in [5, 2] {
-            port.served[at].2.record_stall();
+        for client in [5, 2] {
+            port.activity(client).record_stall();
             advance(Duration::from_secs(10)).await;
         }
-        // No client needs their slots for an hour.
+        // The two stalled clients stay for an hour, because no other client needs a slot.
         advance(Duration::from_secs(3600)).await;
         assert_eq!(port.slots.evict_idle(Instant::now()), None);
         port.enqueue("127.0.0.1", 8..10);
@@ -304,7 +314,7 @@ mod tests {
         // All other clients are reading, or waiting for data.
         port.enqueue("127.0.0.1", 10..11);
         advance(Duration::from_secs(3600)).await;
-        port.served[0].2.record_stall();
+        port.activity(0).record_stall();
         assert_eq!(port.next_eviction().await, 0);
         assert_eq!(
             start.elapsed().as_secs(),
@@ -313,7 +323,7 @@ mod tests {
         );
     }
 
-    // S30
+    // Security rule S30: connections have caps, in total and per address.
     #[tokio::test(start_paused = true)]
     async fn one_address_cannot_starve_others() {
         let mut port = TestPort::new(LIMITS);
@@ -327,17 +337,19 @@ mod tests {
         port.enqueue("::ffff:127.0.0.1", 21..22);
         assert_eq!(port.served()[6..], [20, 21]);
         // A client at its per-address limit does not evict a client of another address.
-        port.served[6].2.record_stall();
+        port.activity(20).record_stall();
         advance(Duration::from_secs(600)).await;
-        port.served[3].2.record_stall();
-        assert_eq!((port.next_eviction().await, port.served()[7]), (3, 6));
+        port.activity(3).record_stall();
+        assert_eq!(port.next_eviction().await, 3);
+        assert_eq!(port.served()[7..], [6]);
         // A client from a new address evicts the longest-idle client of any address.
         port.enqueue("10.0.0.3", 30..31);
-        assert_eq!((port.next_eviction().await, port.served()[7]), (20, 30));
+        assert_eq!(port.next_eviction().await, 20);
+        assert_eq!(port.served()[7..], [30]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn zero_idle_timeout_admits_new_clients_at_once() {
+    async fn new_clients_are_admitted_at_once_if_evictable_after_is_zero() {
         let mut port = TestPort::new(ConnectionLimits {
             idle_since: Activity::last_io_at,
             evictable_after: Duration::ZERO,
@@ -345,7 +357,7 @@ mod tests {
         });
         port.enqueue("127.0.0.1", 0..8);
         advance(Duration::from_secs(1)).await;
-        port.served[0].2.record_write();
+        port.activity(0).record_write();
         let start = Instant::now();
         port.enqueue("127.0.0.1", 8..9);
         let evicted_client = port.next_eviction().await;

@@ -1,4 +1,4 @@
-//! Points the links of an index page at the agent.
+//! Rewrites the links in a page of a Python package index, so that they lead through the agent.
 
 use std::sync::Arc;
 
@@ -13,24 +13,24 @@ use crate::endpoint::Endpoint;
 use crate::rewrite;
 
 /// A placeholder for the agent's host, for resolving a relative link as the client would.
-const ANY_AGENT: &str = "agent.invalid";
+const PLACEHOLDER_AGENT_HOST: &str = "agent.invalid";
 
-/// The number of linked servers that are remembered. For an evicted one, the agent reads the index
-/// page again.
-const HOSTS_MAX: usize = 64;
+/// The number of linked servers that are remembered. If a client asks for a package on an evicted
+/// one, the agent reads the linking page again.
+const LINKED_SERVERS_MAX: usize = 64;
 
 /// The suffixes of the packages that installers accept.
-const ARCHIVES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".tar.xz"];
+const PACKAGE_SUFFIXES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".tar.xz"];
 
 /// The HTML elements that indicate a page with prose, which an uploader may have written. A list of
 /// files (PEP 503) needs neither element.
 const TEXT_ELEMENTS: [&str; 2] = ["p", "div"];
 
-/// The servers to which the index's lists of files link. *Remote* clients, which are not known to
-/// be on this machine, may download packages only from these.
+/// The servers that the index's lists of files link to. A *remote* client, which is one that is not
+/// known to be on this machine, may download packages only from these servers.
 #[derive(Default)]
 pub(crate) struct LinkedHosts {
-    servers: LruTable<String, (), HOSTS_MAX>,
+    servers: LruTable<String, (), LINKED_SERVERS_MAX>,
 }
 
 impl LinkedHosts {
@@ -41,6 +41,7 @@ impl LinkedHosts {
 
 /// An index page whose links are being rewritten.
 pub(super) struct IndexPage {
+    /// The agent's endpoint for the package index.
     index: Arc<Endpoint>,
     /// The scheme, host and port of the index.
     index_origin: Origin,
@@ -49,7 +50,8 @@ pub(super) struct IndexPage {
     path: String,
     /// The URL that relative links start from.
     base: Url,
-    /// The page's URL as the client sees it. It is `None` once the page has a `<base>` of its own.
+    /// The page's URL as the client sees it, but with a placeholder for the agent's host. It is
+    /// `None` once the page has a `<base>` of its own.
     client_base: Option<Url>,
     /// The agent's scheme and host as the client sees them.
     agent_origin: String,
@@ -62,21 +64,22 @@ pub(super) struct IndexPage {
 }
 
 impl IndexPage {
-    /// Describes the page that was requested at `url`, and has come from `base` after redirects.
+    /// Describes the page that was requested at `requested_url`, and has come from `final_url`
+    /// after redirects. Returns `None` if `requested_url` is outside the index's base path.
     pub(super) fn new(
         index: &Arc<Endpoint>,
         hosts: &Arc<LinkedHosts>,
-        [url, base]: [&Uri; 2],
+        [requested_url, final_url]: [&Uri; 2],
         agent_origin: &str,
     ) -> Option<Self> {
-        let path = index.relative_path(url)?;
+        let path = index.relative_path(requested_url)?;
         Some(Self {
             index: index.clone(),
             index_origin: Url::parse(&index.url.to_string()).ok()?.origin(),
             hosts: hosts.clone(),
             path: path.to_owned(),
-            base: Url::parse(&base.to_string()).ok()?,
-            client_base: Url::parse(&format!("http://{ANY_AGENT}{PREFIX}{path}")).ok(),
+            base: Url::parse(&final_url.to_string()).ok()?,
+            client_base: Url::parse(&format!("http://{PLACEHOLDER_AGENT_HOST}{PREFIX}{path}")).ok(),
             agent_origin: agent_origin.to_owned(),
             is_in_comment: false,
             has_user_text: false,
@@ -86,7 +89,7 @@ impl IndexPage {
     /// Returns the client's URL for a link, or `None` if the link can stay as it is. A link with
     /// credentials, or to another host without TLS, does not lead through the agent. `digest` is
     /// the SHA-256 that the page gives for the link, in hexadecimal.
-    fn link(&self, digest: Option<&str>, link: &str) -> Option<String> {
+    fn rewritten_link(&self, digest: Option<&str>, link: &str) -> Option<String> {
         let url = self.base.join(link).ok()?;
         let digest = digest.and_then(|hex| format!("sha256:{hex}").parse().ok());
         // A link with a digest is always rewritten, because the agent's path must carry the digest.
@@ -100,11 +103,12 @@ impl IndexPage {
         };
         let has_credentials = !url.username().is_empty() || url.password().is_some();
         // An uploader's text must not open a new server to remote clients.
-        let is_unlisted =
+        let is_new_server_in_user_text =
             self.has_user_text && url.origin() != self.index_origin && !self.hosts.contains(server);
-        // The agent's path has no scheme, so the link's must be the one that the agent would use.
+        // The agent's path has no scheme, so the link's scheme must be the one that the agent would
+        // use for this server.
         if has_credentials
-            || is_unlisted
+            || is_new_server_in_user_text
             || url.scheme() != scheme_of(&self.index, server)
             || server.parse::<HostPort>().is_err()
         {
@@ -112,14 +116,14 @@ impl IndexPage {
             let is_relative = Url::parse(link).is_err();
             return is_relative.then(|| url.to_string());
         }
-        // Only a link to a package adds its server to `LinkedHosts`. A page may also link to its
-        // help, or be a sign-in page.
-        if digest.is_some() || ARCHIVES.iter().any(|suffix| url.path().ends_with(suffix)) {
+        // Only a link to a package adds its server to `LinkedHosts`. Other links may lead to help
+        // pages, or be those of a sign-in page.
+        if digest.is_some() || PACKAGE_SUFFIXES.iter().any(|suffix| url.path().ends_with(suffix)) {
             self.hosts.servers.insert(server.to_owned(), ());
         }
         // `agent_path_prefix()` gives the start of the package's path on the agent. It encodes the
-        // digest, the server, and this page, which the agent reads again if it has forgotten the
-        // server.
+        // digest, the server, and this page's path. The agent reads the page again if `LinkedHosts`
+        // no longer has the server.
         let package = PackagePath {
             digest,
             page: self.path.clone(),
@@ -131,9 +135,9 @@ impl IndexPage {
         Some(format!("{origin}{}{rest}", package.agent_path_prefix()))
     }
 
-    /// Returns whether a client that resolves `link` against the agent's URL reaches `url`. Any
-    /// other relative link may lead to another path of the agent, which mirrors another upstream.
-    /// The client would send the index's credentials there too.
+    /// Returns whether a client that resolves `link` against the agent's URL reaches `url`. A
+    /// relative link for which that is not so may lead to another endpoint of the agent, and thus
+    /// to another upstream. The client would send the index's credentials there too.
     fn resolves_through_agent(&self, link: &str, url: &Url) -> bool {
         let Some(resolved) = self
             .client_base
@@ -142,7 +146,8 @@ impl IndexPage {
         else {
             return false;
         };
-        if resolved.host_str() != Some(ANY_AGENT) || url.origin() != self.index_origin {
+        if resolved.host_str() != Some(PLACEHOLDER_AGENT_HOST) || url.origin() != self.index_origin
+        {
             return false;
         }
         let Some(path) = resolved.path().strip_prefix(PREFIX) else {
@@ -168,11 +173,11 @@ impl IndexPage {
                 .iter()
                 .any(|element| name.eq_ignore_ascii_case(element))
         });
-        let (at, link) = html::find_href(tag)?;
-        let is_base = tag
+        let (link_range, link) = html::find_href(tag)?;
+        let is_base_element = tag
             .get(..5)
             .is_some_and(|start| start.eq_ignore_ascii_case("<base"));
-        if is_base {
+        if is_base_element {
             if !is_comment && let Ok(base) = self.base.join(&link) {
                 self.base = base;
                 self.client_base = None;
@@ -180,8 +185,9 @@ impl IndexPage {
             return None;
         }
         let digest = link.trim().split_once("#sha256=").map(|(_, digest)| digest);
-        let link = html::escape(&self.link(digest, &link)?);
-        Some([&tag[..at.start], &link, &tag[at.end..]].concat().into())
+        let link = html::escape(&self.rewritten_link(digest, &link)?);
+        let (before, after) = (&tag[..link_range.start], &tag[link_range.end..]);
+        Some([before, &link, after].concat().into())
     }
 
     /// Points the link of a file in a JSON page (PEP 691) at the agent. Returns `None` if the entry
@@ -190,7 +196,7 @@ impl IndexPage {
         rewrite::json_entry(file, |file| {
             let digest = file["hashes"]["sha256"].as_str();
             let url = file["url"].as_str();
-            let Some(link) = url.and_then(|url| self.link(digest, url)) else {
+            let Some(link) = url.and_then(|url| self.rewritten_link(digest, url)) else {
                 return false;
             };
             file["url"] = link.into();
@@ -205,7 +211,8 @@ mod tests {
     use super::*;
     use crate::endpoint::EndpointSettings;
 
-    /// Returns the page of the project `a`, after any redirect.
+    /// Returns the page of the project `a` at the index with this URL. `redirect` is the URL to
+    /// which the index has redirected the request, if any.
     fn page_of(index: &str, redirect: Option<&str>) -> IndexPage {
         let url = format!("{index}/simple/a/");
         let settings = EndpointSettings {
@@ -213,11 +220,11 @@ mod tests {
             is_url_configured: true,
         };
         let index = Arc::new(Endpoint::new(PREFIX, &settings).unwrap());
-        let [url, base] = [&url, redirect.unwrap_or(&url)].map(|it| it.parse().unwrap());
+        let [url, final_url] = [&url, redirect.unwrap_or(&url)].map(|it| it.parse().unwrap());
         IndexPage::new(
             &index,
             &Arc::new(LinkedHosts::default()),
-            [&url, &base],
+            [&url, &final_url],
             "http://h:1",
         )
         .unwrap()
@@ -288,14 +295,16 @@ mod tests {
             ),
         ] {
             let page = page_of("http://idx:8080/pip", redirect);
-            assert_eq!(page.link(None, link).as_deref(), expected, "{link}");
+            let digest = None;
+            let actual = page.rewritten_link(digest, link);
+            assert_eq!(actual.as_deref(), expected, "{link}");
         }
     }
 
     #[test]
     fn package_links_point_at_the_agent() {
-        let mut index = page_of("https://index.example", None);
-        for (page, rewritten) in [
+        let mut page = page_of("https://index.example", None);
+        for (original, rewritten) in [
             (
                 r#"<a href="https://f.example/p/a-1.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
                 r#"<a href="http://h:1/pypi/files/DIGEST/f.example/p/a-1.whl#sha256=DIGEST" data-x="https://f.example/">a</a>"#,
@@ -309,14 +318,14 @@ mod tests {
                 r#"<a href="http://h:1/pypi/files/DIGEST/index.example/simple/a/1/a-1.whl#sha256=DIGEST">a</a>"#,
             ),
         ] {
-            let [page, rewritten] =
-                [page, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
-            let entry = page.as_bytes();
-            let edited = index.rewrite_html_tag(entry);
-            let edited = edited.or_else(|| index.rewrite_json_file_entry(entry));
+            let [original, rewritten] =
+                [original, rewritten].map(|text| text.replace("DIGEST", &"ab".repeat(32)));
+            let entry = original.as_bytes();
+            let edited = page.rewrite_html_tag(entry);
+            let edited = edited.or_else(|| page.rewrite_json_file_entry(entry));
             assert_eq!(edited.as_deref().unwrap_or(entry), rewritten.as_bytes());
         }
-        index.rewrite_html_tag(br#"<a href="https://g.example/help">"#);
-        assert!(index.hosts.contains("f.example:8443") && !index.hosts.contains("g.example"));
+        page.rewrite_html_tag(br#"<a href="https://g.example/help">"#);
+        assert!(page.hosts.contains("f.example:8443") && !page.hosts.contains("g.example"));
     }
 }

@@ -22,7 +22,7 @@ use crate::client::RegistryClient;
 /// demo's configuration sets.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How much of its log is shown when an agent fails.
+/// How much of the end of an agent's log is shown when the agent fails.
 const LOG_TAIL_BYTES: u64 = 4096;
 
 /// The response of `/api/v1/sources`: where an agent's blob bytes came from.
@@ -30,20 +30,21 @@ const LOG_TAIL_BYTES: u64 = 4096;
 pub struct AgentTraffic {
     /// The bytes from registries.
     pub registry_bytes: u64,
-    /// The bytes from each peer, by its name or its peer address.
+    /// The bytes from each peer, by its name or the address of its port for peers.
     #[serde(default)]
     pub peers: BTreeMap<String, u64>,
 }
 
-/// An agent of a cluster. It is killed when dropped.
+/// An agent of the demo's cluster. It is killed when dropped.
 #[derive(Debug)]
 pub struct AgentProcess {
     name: String,
     addresses: Addresses,
     /// The directory with this agent's configuration, CA, cache and log.
     directory: PathBuf,
+    /// The darter binary.
     program: PathBuf,
-    tls: Arc<rustls::ClientConfig>,
+    client_tls_config: Arc<rustls::ClientConfig>,
     child: Option<Child>,
 }
 
@@ -53,14 +54,14 @@ impl AgentProcess {
         addresses: Addresses,
         directory: PathBuf,
         program: PathBuf,
-        tls: Arc<rustls::ClientConfig>,
+        client_tls_config: Arc<rustls::ClientConfig>,
     ) -> Self {
         Self {
             name,
             addresses,
             directory,
             program,
-            tls,
+            client_tls_config,
             child: None,
         }
     }
@@ -80,7 +81,7 @@ impl AgentProcess {
     /// Returns a TLS client configuration that trusts the CA with which this agent intercepts TLS.
     #[must_use]
     pub fn client_tls_config(&self) -> Arc<rustls::ClientConfig> {
-        Arc::clone(&self.tls)
+        Arc::clone(&self.client_tls_config)
     }
 
     /// Returns the path of the configuration file.
@@ -126,16 +127,17 @@ impl AgentProcess {
             .append(true)
             .open(&path)
             .and_then(|log| Ok((log.try_clone()?, log)));
-        let (out, err) = log.with_context(|| format!("cannot write {}", path.display()))?;
+        let (stdout, stderr) = log.with_context(|| format!("cannot write {}", path.display()))?;
         let mut command = command_without_user_env(&self.program);
         command.arg("agent").arg("--config").arg(self.config_file());
-        // The user's log filter is the one variable of darter's that the agents inherit.
+        // The user's log filter is the only one of the user's `DARTER_` variables that the agents
+        // inherit.
         command.envs(std::env::var_os("DARTER_LOG").map(|filter| ("DARTER_LOG", filter)));
         command.envs(environment.iter().copied());
         command
             .stdin(Stdio::null())
-            .stdout(out)
-            .stderr(err)
+            .stdout(stdout)
+            .stderr(stderr)
             .kill_on_drop(true);
         self.child = Some(
             command
@@ -148,7 +150,8 @@ impl AgentProcess {
     /// Sends SIGTERM and waits for the process, killing it after a timeout.
     pub async fn stop(&mut self) {
         let Some(child) = &mut self.child else { return };
-        // The ID cannot be reused until the process is reaped.
+        // The signal cannot hit another process, because the ID is not reused until this one is
+        // reaped.
         if let Some(id) = child
             .id()
             .and_then(|id| i32::try_from(id).ok())
@@ -169,7 +172,7 @@ impl AgentProcess {
         self.kill().await;
     }
 
-    /// Kills the process to simulate a crash, and waits for it.
+    /// Sends SIGKILL, which simulates a crash, and waits for the process.
     pub async fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             // This only fails if the process has already exited.
@@ -177,13 +180,12 @@ impl AgentProcess {
         }
     }
 
-    /// Fails if the process has exited.
     pub(super) fn fail_if_exited(&mut self) -> anyhow::Result<()> {
-        let exited = self
+        let exit_status = self
             .child
             .as_mut()
             .and_then(|child| child.try_wait().ok().flatten());
-        match exited {
+        match exit_status {
             Some(status) => bail!(
                 "{} ended by itself: {status}\n{}",
                 self.name,
@@ -193,7 +195,8 @@ impl AgentProcess {
         }
     }
 
-    /// Checks that the agent is ready and knows `members` members, including itself.
+    /// Checks that the agent is ready, and that the number of members that it knows is `members`,
+    /// including itself.
     pub(super) async fn fail_unless_joined(&self, members: u64) -> anyhow::Result<()> {
         self.admin_get("/readyz").await?;
         match self.metric("darter_members").await? {
@@ -209,7 +212,7 @@ impl AgentProcess {
     pub async fn metric(&self, name: &str) -> anyhow::Result<u64> {
         const PATH: &str = "/metrics";
         let body = self.admin_get(PATH).await?;
-        let value = sample(&String::from_utf8_lossy(&body), name);
+        let value = sample_value(&String::from_utf8_lossy(&body), name);
         value.ok_or_else(|| self.request_error(PATH, format!("{name} is missing")))
     }
 
@@ -231,7 +234,8 @@ impl AgentProcess {
 
     /// Returns the body of a successful GET at the agent's admin port.
     async fn admin_get(&self, path: &str) -> anyhow::Result<Bytes> {
-        let client = RegistryClient::direct(self.addresses.admin, None);
+        let tls = None;
+        let client = RegistryClient::direct(self.addresses.admin, tls);
         let reply = client.request(Method::GET, path, HeaderMap::new()).await;
         let reply = reply.map_err(|error| self.request_error(path, error))?;
         match reply.status() {
@@ -245,8 +249,8 @@ impl AgentProcess {
     }
 }
 
-/// Finds an unlabelled sample in OpenMetrics text.
-fn sample(text: &str, name: &str) -> Option<u64> {
+/// Returns the value of the unlabelled metric `name` in OpenMetrics text.
+fn sample_value(text: &str, name: &str) -> Option<u64> {
     let value = text
         .lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
@@ -272,8 +276,8 @@ fn tail(path: &Path) -> std::io::Result<String> {
     Ok(text.trim_end().to_owned())
 }
 
-/// Creates a command that does not inherit the user's environment variables for a real agent, a
-/// model hub or a proxy.
+/// Creates a command that does not inherit the variables with which the user may have configured an
+/// installed agent, a model hub or an HTTP proxy.
 pub fn command_without_user_env(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -295,19 +299,19 @@ mod tests {
         let text = "# HELP darter_members Live members.\n# TYPE darter_members gauge\ndarter_members 3\n\
              darter_members_max 9\ndarter_pieces_total{source=\"Peer\"} 4\ndarter_x_bytes_total 7 \
              123.4\n# EOF\n";
-        assert_eq!(sample(text, "darter_members"), Some(3));
-        assert_eq!(sample(text, "darter_x_bytes_total"), Some(7));
-        assert_eq!(sample(text, "darter_pieces_total"), None);
-        assert_eq!(sample(text, "darter"), None);
-        // Use the real exposition, to notice format changes.
+        assert_eq!(sample_value(text, "darter_members"), Some(3));
+        assert_eq!(sample_value(text, "darter_x_bytes_total"), Some(7));
+        assert_eq!(sample_value(text, "darter_pieces_total"), None);
+        assert_eq!(sample_value(text, "darter"), None);
+        // Parse the agent's real output too, so that this test notices a change of its format.
         let metrics = darter_common::metrics::Metrics::default();
         metrics.members.set(5);
         metrics.registry_bytes.inc_by(1 << 40);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
-        assert_eq!(sample(&text, "darter_members"), Some(5));
+        assert_eq!(sample_value(&text, "darter_members"), Some(5));
         assert_eq!(
-            sample(&text, "darter_registry_received_bytes_total"),
+            sample_value(&text, "darter_registry_received_bytes_total"),
             Some(1 << 40)
         );
     }
