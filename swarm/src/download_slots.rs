@@ -16,37 +16,38 @@ use std::time::{Duration, Instant};
 use crate::tuning::{SAMPLES_PER_ESTIMATE, Tuning};
 use crate::{batch, latency, times};
 
-/// The limit on bytes in flight, unless the link is very fast. The current limit is called the
-/// *window*. It reduces the number of large pieces, but one piece is always allowed.
+/// The *window* is the limit on the bytes in flight, and this is its size unless the link is very
+/// fast. If pieces are large, the window allows fewer of them than there are slots. One piece is
+/// always allowed.
 pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the window grows up to
 /// this. More batches are then decrypted, hashed and written in parallel.
 const WINDOW_BYTES_MAX: u64 = 4 * BYTES_MAX;
 
-/// The time for which the bytes in flight should keep the link busy. It only shares its value with
-/// `REPEAT_DELAY_MIN`: nothing is delayed or repeated here.
+/// The time for which the bytes in flight should keep the link busy. It borrows only the value of
+/// `REPEAT_DELAY_MIN`, and not its meaning.
 const WINDOW_TIME: Duration = times::REPEAT_DELAY_MIN;
 
 /// The download slots in use and the pulls waiting for one. `W` identifies a pull.
 #[derive(Debug)]
 pub struct DownloadSlots<W> {
     tuning: Tuning,
-    /// The number of slots in use.
     used_slots: usize,
-    /// The bytes that those slots have reserved.
-    bytes: u64,
+    /// The bytes that the slots in use have reserved.
+    bytes_in_flight: u64,
     /// The current limit on `bytes_in_flight`.
     window_bytes: u64,
     /// The slots that are added because peers take long to respond.
     extra_slots: usize,
-    /// Arrival times and sizes of the latest batches.
+    /// The arrival time and the bytes of each of the latest batches.
     arrivals: VecDeque<(Instant, u32)>,
-    /// The waiting pulls in FIFO order, each with the size of its largest piece.
+    /// The waiting pulls in FIFO order, each with the bytes of its largest piece.
     waiting: VecDeque<(W, u32)>,
-    /// Free slots that have not been offered to a waiting pull.
-    unoffered_slots: usize,
-    /// The bytes of the slots that [`Self::poll_next_waiting_pull`] has offered since it last
+    /// The free slots that have not been promised to a waiting pull. `poll_next_waiting_pull`
+    /// *promises* a slot to each pull that it returns, but the pull must still take the slot.
+    unpromised_slots: usize,
+    /// The bytes of the slots that [`Self::poll_next_waiting_pull`] has promised since it last
     /// returned `None`.
     promised_bytes: u64,
 }
@@ -64,12 +65,12 @@ impl<W> DownloadSlots<W> {
         Self {
             tuning,
             used_slots: 0,
-            bytes: 0,
+            bytes_in_flight: 0,
             window_bytes: BYTES_MAX,
             extra_slots: 0,
             arrivals: VecDeque::new(),
             waiting: VecDeque::new(),
-            unoffered_slots: 0,
+            unpromised_slots: 0,
             promised_bytes: 0,
         }
     }
@@ -77,15 +78,14 @@ impl<W> DownloadSlots<W> {
 
 impl<W: PartialEq> DownloadSlots<W> {
     /// Takes a slot for a piece of at most `bytes`, to be returned with [`Self::release`]. Returns
-    /// false if none is free, in which case the caller declines the turn, which is the sender's
-    /// offer to upload.
+    /// false if none is free, in which case the caller declines the sender's turn.
     #[must_use]
     pub fn try_take(&mut self, bytes: u32) -> bool {
         let available = self.free_slots() > 0 && self.fits(bytes);
         if available {
             self.used_slots += 1;
-            self.bytes += u64::from(bytes);
-            self.unoffered_slots = self.unoffered_slots.min(self.free_slots());
+            self.bytes_in_flight += u64::from(bytes);
+            self.unpromised_slots = self.unpromised_slots.min(self.free_slots());
         }
         available
     }
@@ -93,18 +93,19 @@ impl<W: PartialEq> DownloadSlots<W> {
     /// The bytes in flight.
     #[must_use]
     pub fn bytes_in_flight(&self) -> u64 {
-        self.bytes
+        self.bytes_in_flight
     }
 
-    /// The bytes by which a slot may grow.
+    /// The unused bytes of the window, which `grow` may add to a slot.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
-        self.window_bytes.saturating_sub(self.bytes)
+        self.window_bytes.saturating_sub(self.bytes_in_flight)
     }
 
-    /// Adds the further pieces of a batch to a slot. [`Self::release`] must include their `bytes`.
+    /// Adds `bytes` to a slot, for the pieces of a batch after the first. The argument of
+    /// [`Self::release`] must include these bytes.
     pub fn grow(&mut self, bytes: u32) {
-        self.bytes += u64::from(bytes);
+        self.bytes_in_flight += u64::from(bytes);
     }
 
     /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_next_waiting_pull`]
@@ -117,9 +118,9 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// Removes `pull` from the queue and returns whether it was waiting.
     pub fn leave_queue(&mut self, pull: &W) -> bool {
-        let before = self.waiting.len();
+        let waiting_before = self.waiting.len();
         self.waiting.retain(|(other, _)| other != pull);
-        self.waiting.len() < before
+        self.waiting.len() < waiting_before
     }
 
     /// Returns the next pull that may request a piece. Call this after every change until it
@@ -132,35 +133,36 @@ impl<W: PartialEq> DownloadSlots<W> {
         let fits = |bytes: u32| {
             let is_first = promised_bytes == 0;
             (is_first && self.fits(bytes))
-                || self.bytes + promised_bytes + u64::from(bytes) <= self.window_bytes
+                || self.bytes_in_flight + promised_bytes + u64::from(bytes) <= self.window_bytes
         };
-        if self.unoffered_slots > 0 && self.waiting.front().is_some_and(|(_, bytes)| fits(*bytes)) {
+        let first_waiting = self.waiting.front();
+        if self.unpromised_slots > 0 && first_waiting.is_some_and(|(_, bytes)| fits(*bytes)) {
             let (pull, bytes) = self.waiting.pop_front()?;
-            self.unoffered_slots -= 1;
+            self.unpromised_slots -= 1;
             self.promised_bytes += u64::from(bytes);
             return Some(pull);
         }
         self.promised_bytes = 0;
-        self.unoffered_slots = self.unoffered_slots.min(self.free_slots());
+        self.unpromised_slots = self.unpromised_slots.min(self.free_slots());
         None
     }
 
-    /// Offers a slot to the next pull, because the one that [`Self::poll_next_waiting_pull`]
-    /// returned does not need it.
+    /// Makes a slot available to the next waiting pull, because the pull that
+    /// [`Self::poll_next_waiting_pull`] returned does not need it.
     pub fn pass_slot_to_next(&mut self) {
-        self.unoffered_slots += 1;
+        self.unpromised_slots += 1;
     }
 
-    /// Whether `bytes` more fit within the byte limit. A single piece always fits.
+    /// Whether another `bytes` fit into the window. Any piece fits while no slot is in use.
     fn fits(&self, bytes: u32) -> bool {
-        self.used_slots == 0 || self.bytes + u64::from(bytes) <= self.window_bytes
+        self.used_slots == 0 || self.bytes_in_flight + u64::from(bytes) <= self.window_bytes
     }
 
     /// Releases a slot that was taken for `bytes`, after its piece has arrived or failed.
     pub fn release(&mut self, bytes: u32) {
         self.used_slots = self.used_slots.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(u64::from(bytes));
-        self.unoffered_slots += 1;
+        self.bytes_in_flight = self.bytes_in_flight.saturating_sub(u64::from(bytes));
+        self.unpromised_slots += 1;
     }
 
     /// Records the arrival of a batch of `bytes` from a peer.
@@ -169,36 +171,39 @@ impl<W: PartialEq> DownloadSlots<W> {
             self.arrivals.pop_front();
         }
         self.arrivals.push_back((now, bytes));
-        let before = self.free_slots();
-        let carried = self.bytes_per_second(now).unwrap_or(0) as f64 * WINDOW_TIME.as_secs_f64();
-        self.window_bytes = (carried as u64).clamp(BYTES_MAX, WINDOW_BYTES_MAX);
-        self.unoffered_slots += self.free_slots().saturating_sub(before);
+        let free_before = self.free_slots();
+        let bytes_per_window_time =
+            self.bytes_per_second(now).unwrap_or(0) as f64 * WINDOW_TIME.as_secs_f64();
+        self.window_bytes = (bytes_per_window_time as u64).clamp(BYTES_MAX, WINDOW_BYTES_MAX);
+        self.unpromised_slots += self.free_slots().saturating_sub(free_before);
     }
 
     /// The download rate from peers in bytes per second, or `None` if there are too few recent
     /// samples.
     #[must_use]
     pub fn bytes_per_second(&self, now: Instant) -> Option<u64> {
+        // The first arrival only marks the start of the span.
         let bytes: u64 = self
             .arrivals
             .iter()
             .skip(1)
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
-        let span = u64::try_from(self.sample_span(now)?.as_micros()).unwrap_or(u64::MAX);
-        Some(bytes * 1_000_000 / span.max(1))
+        let span_micros = u64::try_from(self.sample_span(now)?.as_micros()).unwrap_or(u64::MAX);
+        Some(bytes * 1_000_000 / span_micros.max(1))
     }
 
     /// Adjusts the number of extra slots to the time that peers take to respond to a turn
-    /// ([`crate::upload::Uploads::turn_response_time`]). There are two for each piece that arrives
-    /// in that time, up to `Tuning::extra_in_flight_max`.
+    /// ([`crate::upload::Uploads::turn_response_time`]). There are two extra slots for each piece
+    /// that arrives in that time, up to `Tuning::extra_in_flight_max`.
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
-        let before = self.free_slots();
+        let free_before = self.free_slots();
         self.extra_slots = self.sample_span(now).map_or(0, |span| {
-            latency::extra_pieces(response_time, span / (SAMPLES_PER_ESTIMATE as u32 - 1))
+            let arrival_interval = span / (SAMPLES_PER_ESTIMATE as u32 - 1);
+            latency::extra_pieces(response_time, arrival_interval)
                 .min(self.tuning.extra_in_flight_max)
         });
-        self.unoffered_slots += self.free_slots().saturating_sub(before);
+        self.unpromised_slots += self.free_slots().saturating_sub(free_before);
     }
 
     /// The time spanned by the latest arrivals, or `None` if they are too few or too old.
@@ -225,18 +230,22 @@ mod tests {
 
     use super::*;
 
+    /// The size of a piece that is too small for the window to matter.
+    const ONE_BYTE: u32 = 1;
+
     #[test]
     fn the_rate_needs_enough_recent_samples() {
         let mut slots = DownloadSlots::<u8>::default();
         let begin = Instant::now();
-        let at = |tenths: u32| begin + Duration::from_millis(100) * tenths;
+        let at = |tenths_of_second: u32| begin + Duration::from_millis(100) * tenths_of_second;
         for number in 0..40 {
             assert_eq!(
                 slots.bytes_per_second(at(number)).is_some(),
                 number >= SAMPLES_PER_ESTIMATE as u32,
                 "{number}"
             );
-            slots.record_arrival(if number < 20 { 7 } else { 1000 }, at(number));
+            let bytes = if number < 20 { 7 } else { 1000 };
+            slots.record_arrival(bytes, at(number));
         }
         assert_eq!(
             slots.bytes_per_second(at(40)),
@@ -252,10 +261,11 @@ mod tests {
         let begin = Instant::now();
         let mut now = begin;
         let response_time = Duration::from_millis(1);
+        // `interval` is the time between arrivals in microseconds.
         for (interval, extra_slots) in [(210, 10), (21_000, 0), (1_000, 2)] {
             for _ in 0..SAMPLES_PER_ESTIMATE {
                 now += Duration::from_micros(interval);
-                slots.record_arrival(1, now);
+                slots.record_arrival(ONE_BYTE, now);
             }
             slots.adapt_to_latency(response_time, now);
             assert_eq!(
@@ -277,26 +287,31 @@ mod tests {
                 now += Duration::from_micros(interval_micros);
                 slots.record_arrival(batch::BYTES_MAX, now);
             }
-            assert_eq!(taken(&mut slots, batch::BYTES_MAX), batches);
+            assert_eq!(take_all_slots(&mut slots, batch::BYTES_MAX), batches);
             (0..batches).for_each(|_| slots.release(batch::BYTES_MAX));
         }
     }
 
-    fn taken(slots: &mut DownloadSlots<u8>, bytes: u32) -> usize {
+    /// Takes slots for pieces of `bytes` until none is free, and returns their number.
+    fn take_all_slots(slots: &mut DownloadSlots<u8>, bytes: u32) -> usize {
         (0..20).take_while(|_| slots.try_take(bytes)).count()
     }
 
     #[test]
     fn slots_are_bounded_by_count_and_bytes() {
-        for (bytes, max) in [
+        for (bytes, slots_max) in [
             (1024, Tuning::DEFAULT.downloads),
             (8 << 20, 2),
             (32 << 20, 1),
         ] {
             let mut slots = DownloadSlots::default();
-            assert_eq!(taken(&mut slots, bytes), max, "{bytes} bytes");
+            assert_eq!(
+                take_all_slots(&mut slots, bytes),
+                slots_max,
+                "{bytes} bytes"
+            );
             slots.release(bytes);
-            assert_eq!(taken(&mut slots, bytes), 1, "what was given back");
+            assert_eq!(take_all_slots(&mut slots, bytes), 1, "what was given back");
         }
     }
 
@@ -305,10 +320,11 @@ mod tests {
         std::iter::from_fn(|| slots.poll_next_waiting_pull()).collect()
     }
 
-    /// Returns slots that are all taken for pieces of `bytes`, with `waiting` queued.
-    fn crowded(bytes: u32, waiting: impl IntoIterator<Item = u8>) -> DownloadSlots<u8> {
+    /// Returns slots that are all taken for pieces of `bytes`, with the pulls `waiting` in the
+    /// queue. In these tests, a number identifies a pull.
+    fn full_slots(bytes: u32, waiting: impl IntoIterator<Item = u8>) -> DownloadSlots<u8> {
         let mut slots = DownloadSlots::default();
-        assert!(taken(&mut slots, bytes) > 0);
+        assert!(take_all_slots(&mut slots, bytes) > 0);
         waiting
             .into_iter()
             .for_each(|pull| slots.join_queue(pull, bytes));
@@ -318,21 +334,21 @@ mod tests {
 
     #[test]
     fn each_free_slot_wakes_one_waiter_in_order() {
-        let mut slots = crowded(1, [2, 1, 0, 2]);
-        slots.release(1);
+        let mut slots = full_slots(ONE_BYTE, [2, 1, 0, 2]);
+        slots.release(ONE_BYTE);
         assert_eq!(woken(&mut slots), [2]);
-        assert!(slots.try_take(1), "it asks, and gets it");
-        slots.join_queue(2, 1);
-        slots.release(1);
+        assert!(slots.try_take(ONE_BYTE), "it asks, and gets it");
+        slots.join_queue(2, ONE_BYTE);
+        slots.release(ONE_BYTE);
         assert_eq!(woken(&mut slots), [1]);
-        (0..2).for_each(|_| slots.release(1));
+        (0..2).for_each(|_| slots.release(ONE_BYTE));
         assert_eq!(woken(&mut slots), [0, 2], "two at once are told to two");
     }
 
     #[test]
     fn an_unused_slot_goes_to_the_next_waiter() {
-        let mut slots = crowded(1, [1, 2, 3]);
-        slots.release(1);
+        let mut slots = full_slots(ONE_BYTE, [1, 2, 3]);
+        slots.release(ONE_BYTE);
         assert_eq!(woken(&mut slots), [1]);
         slots.pass_slot_to_next();
         assert_eq!(woken(&mut slots), [2]);
@@ -342,30 +358,31 @@ mod tests {
     }
 
     #[test]
-    fn a_free_slot_is_offered_to_a_later_waiter() {
-        let mut slots = crowded(1, []);
-        let waits = |slots: &mut DownloadSlots<u8>| {
+    fn a_free_slot_wakes_a_later_waiter() {
+        let mut slots = full_slots(ONE_BYTE, []);
+        let wakes_on_joining = |slots: &mut DownloadSlots<u8>| {
             slots.leave_queue(&1);
-            slots.join_queue(1, 1);
+            slots.join_queue(1, ONE_BYTE);
             woken(slots) == [1]
         };
-        (0..2).for_each(|_| slots.release(1));
+        (0..2).for_each(|_| slots.release(ONE_BYTE));
         assert_eq!(woken(&mut slots), []);
-        assert!(waits(&mut slots) && slots.try_take(1));
-        assert!(waits(&mut slots), "of the other");
-        assert!(slots.try_take(1) && !waits(&mut slots));
+        assert!(wakes_on_joining(&mut slots) && slots.try_take(ONE_BYTE));
+        assert!(wakes_on_joining(&mut slots), "of the other");
+        assert!(slots.try_take(ONE_BYTE) && !wakes_on_joining(&mut slots));
         slots.leave_queue(&1);
-        // A slot that is taken before any pull waits is not offered to a later waiter.
-        slots.release(1);
-        assert!(woken(&mut slots).is_empty() && slots.try_take(1) && !waits(&mut slots));
+        // A slot that is taken before any pull waits does not wake a later waiter.
+        slots.release(ONE_BYTE);
+        assert!(woken(&mut slots).is_empty());
+        assert!(slots.try_take(ONE_BYTE) && !wakes_on_joining(&mut slots));
     }
 
     #[test]
     fn extra_slots_wake_waiters() {
-        let mut slots = crowded(1, [1, 2, 3]);
+        let mut slots = full_slots(ONE_BYTE, [1, 2, 3]);
         let begin = Instant::now();
-        let at = |number| begin + Duration::from_millis(number);
-        (1..=100).for_each(|number| slots.record_arrival(1, at(number)));
+        let at = |millis| begin + Duration::from_millis(millis);
+        (1..=100).for_each(|millis| slots.record_arrival(ONE_BYTE, at(millis)));
         slots.adapt_to_latency(Duration::from_millis(1), at(100));
         assert_eq!(
             woken(&mut slots),
@@ -373,42 +390,42 @@ mod tests {
             "two for each piece that could have come meanwhile"
         );
         slots.adapt_to_latency(Duration::ZERO, at(100));
-        assert!(!slots.try_take(1));
+        assert!(!slots.try_take(ONE_BYTE));
     }
 
     #[test]
     fn a_pull_with_large_pieces_does_not_starve() {
-        let quarter = BYTES_MAX as u32 / 4;
-        let all = BYTES_MAX as u32;
-        let mut slots = crowded(quarter, []);
-        slots.join_queue(1, all);
-        slots.join_queue(2, 1);
+        let quarter_window = BYTES_MAX as u32 / 4;
+        let whole_window = BYTES_MAX as u32;
+        let mut slots = full_slots(quarter_window, []);
+        slots.join_queue(1, whole_window);
+        slots.join_queue(2, ONE_BYTE);
         for _ in 0..3 {
-            slots.release(quarter);
+            slots.release(quarter_window);
             assert_eq!(woken(&mut slots), [], "one after the other");
         }
-        slots.release(quarter);
+        slots.release(quarter_window);
         assert_eq!(
             woken(&mut slots),
             [1],
             "nobody takes it from under its eyes"
         );
-        assert!(slots.try_take(all));
-        slots.release(all);
+        assert!(slots.try_take(whole_window));
+        slots.release(whole_window);
         assert_eq!(woken(&mut slots), [2]);
     }
 
     #[test]
     fn releases_balance_takes_for_any_size() {
-        for bytes in [[1, BYTES_MAX as u32], [BYTES_MAX as u32, 1]] {
+        for piece_sizes in [[1, BYTES_MAX as u32], [BYTES_MAX as u32, 1]] {
             let mut slots = DownloadSlots::<u8>::default();
-            let taken: Vec<u32> = bytes
+            let taken: Vec<u32> = piece_sizes
                 .into_iter()
                 .filter(|bytes| slots.try_take(*bytes))
                 .collect();
             assert!(!taken.is_empty());
             taken.into_iter().for_each(|bytes| slots.release(bytes));
-            assert_eq!((slots.bytes, slots.used_slots), (0, 0));
+            assert_eq!((slots.bytes_in_flight, slots.used_slots), (0, 0));
         }
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! A member that has checked some pieces itself signs a [`PieceClaim`] about each, all at once. Its
 //! voucher travels on with the pieces, so later members verify only that one signature. If a claim
-//! is false, its signer is blamed, and not the members that have passed it on.
+//! is false, the voucher's signer is blamed, and not the members that have passed the voucher on.
 
 use darter_tracker::{Geometry, PieceIndex, PieceProof, Signer, TaskId};
 use serde::{Deserialize, Serialize};
@@ -21,9 +21,9 @@ pub struct PieceClaim([u8; 32]);
 
 impl PieceClaim {
     /// Builds the claim that `proof` has a valid signature. With `boundary_states`, it also claims
-    /// that the bytes which take SHA-256 from the first state to the second match the proof. A
-    /// receiver that has checked those states can then skip the BLAKE3 hash of the piece, which is
-    /// the digest in the proof.
+    /// that the bytes which take SHA-256 from the first state to the second match the proof. The
+    /// digest in the proof is the piece's BLAKE3 hash. A receiver whose bytes lead from the first
+    /// state to the second need not compute that hash.
     #[must_use]
     pub fn new(
         task: &TaskId,
@@ -71,7 +71,7 @@ impl Voucher {
         let mut signature = [[0; 32]; 2];
         signature
             .as_flattened_mut()
-            .copy_from_slice(&key.sign(&message(&claims)));
+            .copy_from_slice(&key.sign(&message_to_sign(&claims)));
         Self {
             claims,
             signer: key.signer(),
@@ -79,7 +79,7 @@ impl Voucher {
         }
     }
 
-    /// Verifies that a member has signed it.
+    /// Verifies that a member of the cluster has signed the voucher.
     ///
     /// # Errors
     /// Returns the failed check.
@@ -88,11 +88,12 @@ impl Voucher {
             return Err(ProofError::TooManyPieces);
         }
         let signature = self.signature.as_flattened();
-        identity::verify(keys, &self.signer, &message(&self.claims), signature)
+        let message = message_to_sign(&self.claims);
+        identity::verify(keys, &self.signer, &message, signature)
     }
 }
 
-fn message(claims: &[PieceClaim]) -> Vec<u8> {
+fn message_to_sign(claims: &[PieceClaim]) -> Vec<u8> {
     let mut message = b"darter voucher v1\0".to_vec();
     message.extend(claims.iter().flat_map(|PieceClaim(hash)| *hash));
     message
@@ -107,20 +108,22 @@ mod tests {
 
     use super::*;
 
-    fn member(secret: u8) -> (ClusterKeys, NodeKey) {
-        let keys = ClusterKeys::new("lab", &[[secret; 32]]).unwrap();
-        let key = NodeKey::new(&keys, &[9; 32], 5).unwrap();
-        (keys, key)
+    fn member_keys(secret_byte: u8) -> (ClusterKeys, NodeKey) {
+        let cluster_keys = ClusterKeys::new("lab", &[[secret_byte; 32]]).unwrap();
+        let (key_seed, epoch) = ([9; 32], 5);
+        let node_key = NodeKey::new(&cluster_keys, &key_seed, epoch).unwrap();
+        (cluster_keys, node_key)
     }
 
     #[test]
     fn a_claim_is_bound_to_its_piece_its_proof_and_its_boundary_states() {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
         // Claim 0 is the reference, and each other one differs from it in one field.
-        let claims = (0..8).map(|changed| {
+        let claims = (0..8).map(|changed_field| {
             let [task, piece, digest, secret, signature, start, end] =
-                [1, 2, 3, 4, 5, 6, 7].map(|field| u8::from(field == changed));
-            let signer = member(secret).1.signer();
+                [1, 2, 3, 4, 5, 6, 7].map(|field| u8::from(field == changed_field));
+            let (_, node_key) = member_keys(secret);
+            let signer = node_key.signer();
             let proof = PieceProof::new(PieceDigest::of(&[digest]), signer, &[signature; 64]);
             let task = TaskId::file([task; 32]);
             let piece = PieceIndex(piece.into());
@@ -132,13 +135,14 @@ mod tests {
 
     #[test]
     fn only_a_members_unchanged_voucher_for_one_batch_is_valid() {
-        let (keys, key) = member(1);
+        let (keys, key) = member_keys(1);
+        let (other_cluster, _) = member_keys(2);
         let mut voucher = Voucher::sign(&key, vec![PieceClaim([0; 32]); 16]);
         assert_eq!(voucher.verify(&keys), Ok(()));
-        assert_eq!(voucher.verify(&member(2).0), Err(ProofError::NotAMember));
+        assert_eq!(voucher.verify(&other_cluster), Err(ProofError::NotAMember));
         voucher.claims[15] = PieceClaim([1; 32]);
         assert_eq!(voucher.verify(&keys), Err(ProofError::Signature));
-        let long = Voucher::sign(&key, vec![PieceClaim([0; 32]); 17]);
-        assert_eq!(long.verify(&keys), Err(ProofError::TooManyPieces));
+        let too_long = Voucher::sign(&key, vec![PieceClaim([0; 32]); 17]);
+        assert_eq!(too_long.verify(&keys), Err(ProofError::TooManyPieces));
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the cache within its limits and announces evictions to the cluster.
+//! Keeps the cache within its limits and announces evictions to the cluster. A *sweep* evicts the
+//! blobs that have been idle for too long, or that exceed the cache's limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +12,18 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// The interval between sweeps for idle or excess blobs.
+/// The interval between sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The interval between checks of the free space. It is well below the ten seconds at which the
-/// kubelet checks for disk pressure.
+/// The interval between checks of the disk's free space. It is well below the ten seconds between
+/// the kubelet's checks for disk pressure.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest interval between log lines about evictions. The debug log names each blob.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The most evictions that are reported to homes at once. Further ones wait for a report to finish.
-const REPORTS_MAX: usize = 32;
+const CONCURRENT_REPORTS_MAX: usize = 32;
 
 /// Sweeps the cache periodically and announces evictions.
 pub(super) async fn run(
@@ -30,34 +31,37 @@ pub(super) async fn run(
     gossip: Option<Arc<Gossip>>,
     tracker: Arc<GossipTracker>,
 ) {
-    let mut removed = store.subscribe_to_removals();
+    let mut removals = store.subscribe_to_removals();
     let mut reports = JoinSet::new();
-    let mut sweep = interval_without_bursts(SWEEP_INTERVAL);
-    let mut free_space = interval_without_bursts(FREE_SPACE_INTERVAL);
-    let mut summary = interval_without_bursts(SUMMARY_INTERVAL);
-    let mut evicted = 0;
+    let mut sweep_timer = interval_without_bursts(SWEEP_INTERVAL);
+    let mut free_space_timer = interval_without_bursts(FREE_SPACE_INTERVAL);
+    let mut summary_timer = interval_without_bursts(SUMMARY_INTERVAL);
+    let mut unlogged_evictions = 0;
     loop {
         tokio::select! {
-            _ = summary.tick(), if evicted > 0 => {
-                tracing::info!(blobs = std::mem::take(&mut evicted), "evicted from the cache");
-                summary.reset();
+            _ = summary_timer.tick(), if unlogged_evictions > 0 => {
+                tracing::info!(
+                    blobs = std::mem::take(&mut unlogged_evictions),
+                    "evicted from the cache"
+                );
+                summary_timer.reset();
             }
-            _ = sweep.tick() => store.sweep().await,
-            _ = free_space.tick() => store.sweep_if_disk_fills().await,
-            task = removed.recv() => match task {
+            _ = sweep_timer.tick() => store.sweep().await,
+            _ = free_space_timer.tick() => store.sweep_if_disk_fills().await,
+            task = removals.recv() => match task {
                 Ok(task) => {
-                    evicted += 1;
+                    unlogged_evictions += 1;
                     if let Some(gossip) = &gossip {
                         gossip.withdraw_announcement(task).await;
                     }
-                    if reports.len() >= REPORTS_MAX {
+                    if reports.len() >= CONCURRENT_REPORTS_MAX {
                         reports.join_next().await;
                     }
                     reports.spawn(report_eviction(tracker.clone(), task));
                 }
-                // These evictions go unreported. If a home sends a peer here for such a blob, that
-                // peer reports the error to the home.
-                Err(RecvError::Lagged(missed)) => evicted += missed,
+                // The channel has overflowed, so these evictions go unreported. If a home sends a
+                // peer to this node for such a blob, that peer reports the error to the home.
+                Err(RecvError::Lagged(missed_count)) => unlogged_evictions += missed_count,
                 Err(RecvError::Closed) => return,
             },
             Some(_) = reports.join_next(), if !reports.is_empty() => {}
@@ -73,7 +77,8 @@ fn interval_without_bursts(period: Duration) -> Interval {
     interval
 }
 
-/// Notifies a task's home that this node no longer holds it, so that it stops sending peers here.
+/// Notifies a task's home that this node no longer has the blob, so that the home stops sending
+/// peers to this node.
 async fn report_eviction(tracker: Arc<GossipTracker>, task: TaskId) {
     let Some(home) = tracker.home(&task) else {
         return;
@@ -93,11 +98,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_sweep_follows_a_freeze() {
-        let mut sweep = interval_without_bursts(SWEEP_INTERVAL);
+        let mut sweep_timer = interval_without_bursts(SWEEP_INTERVAL);
         tokio::time::advance(100 * SWEEP_INTERVAL).await;
         let thawed_at = tokio::time::Instant::now();
-        sweep.tick().await;
-        sweep.tick().await;
+        sweep_timer.tick().await;
+        sweep_timer.tick().await;
         assert_eq!(thawed_at.elapsed(), SWEEP_INTERVAL);
     }
 }

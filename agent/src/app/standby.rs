@@ -1,5 +1,5 @@
-//! The *standby*: an agent in a container that a new agent, its *successor*, has replaced in a hot
-//! restart. The standby waits in case its successor fails.
+//! The *standby*: an agent that runs in a container, and has been replaced in a hot restart by a
+//! new agent, its *successor*. The standby waits in case its successor fails.
 //!
 //! Kubernetes keeps the old pod until the new one has run for a while. If the old pod became
 //! unready in that time, the DaemonSet controller would delete it and go on to the next node. A bad
@@ -22,46 +22,46 @@ use super::start::start_with_retries;
 use crate::admin::AdminState;
 
 /// The interval at which the standby probes its successor, and the timeout of that probe. The
-/// kubelet gives up on a pod after three failed probes in 15 s.
+/// standby must step in before three of the kubelet's own probes have failed, which takes 15 s.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long the standby serves the admin port for a hung successor, before it probes again.
-const ANSWER_TIME: Duration = Duration::from_secs(15);
+const ADMIN_TAKEOVER_DURATION: Duration = Duration::from_secs(15);
 
-/// What a retired agent, which is one that has been replaced, keeps so that it can start again.
+/// What an agent keeps after it has been replaced, so that it can start again.
 pub(super) struct Standby {
     pub(super) setup: AgentSetup,
     /// The listening sockets. Clients wait in their backlog while neither agent accepts them.
     listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
-    /// The key of [`Inheritance`], which keeps the tokens of clients valid from one agent to the
-    /// next.
-    key: [u8; 32],
-    /// The sending end of the channel to the successor, which passes the receiving end on if it is
-    /// replaced in turn. The channel closes when no such agent is left.
-    successor: BackChannelSender,
+    /// The key that keeps the sealed URLs and tokens of clients valid from one agent to the next
+    /// (see [`Inheritance`]).
+    sealing_key: [u8; 32],
+    /// The sending end of the channel to the successor. If the successor is replaced in turn, it
+    /// passes the receiving end on. The channel closes when no agent has the receiving end.
+    back_channel: BackChannelSender,
     admin: Arc<AdminState>,
 }
 
 impl Standby {
-    /// `in_use` has the addresses on which the successor listens. Any other listener is closed,
-    /// because nobody would accept its clients.
-    pub(super) fn new(agent: &RunningAgent, in_use: &[SocketAddr]) -> Self {
+    /// Closes any listener whose address is not among `successor_addresses`, because nobody would
+    /// accept its clients.
+    pub(super) fn new(agent: &RunningAgent, successor_addresses: &[SocketAddr]) -> Self {
         let mut listeners = agent.inheritance.listeners.clone();
-        listeners.retain(|(listen, _)| in_use.contains(&listen.address));
+        listeners.retain(|(info, _)| successor_addresses.contains(&info.address));
         Self {
             setup: agent.setup.clone(),
             listeners,
-            key: agent.inheritance.sealing_key,
-            successor: agent.inheritance.back_channel.sender.clone(),
+            sealing_key: agent.inheritance.sealing_key,
+            back_channel: agent.inheritance.back_channel.sender.clone(),
             admin: agent.admin.clone(),
         }
     }
 
-    /// Waits until no successor is left. Meanwhile, it serves the admin port if the successor
-    /// hangs.
+    /// Waits until no successor is left. Meanwhile, the standby serves the admin port if the
+    /// successor hangs.
     pub(super) async fn wait_until_no_successor(&self) {
         tokio::select! {
-            () = self.successor.wait_until_no_successor() => {}
+            () = self.back_channel.wait_until_no_successor() => {}
             () = self.answer_for_hung_successor() => {}
         }
     }
@@ -71,13 +71,13 @@ impl Standby {
         let inheritance = Inheritance {
             listeners: self.listeners,
             back_channel: BackChannel::new()?,
-            sealing_key: self.key,
+            sealing_key: self.sealing_key,
             // The standby no longer has the ports for gossip and peers.
             member_ports: Vec::new(),
             cache_dir: self.setup.config.cache.dir.clone(),
         };
-        // This opens the missing listeners at once, even if the cache is still locked. After a
-        // failure, `start_with_retries` tries that again.
+        // This opens the listeners that `new` has closed at once, even if the cache is still
+        // locked. If that fails, `start_with_retries` tries to open them again.
         let inheritance = inheritance
             .with_listeners_for(&self.setup.config)
             .unwrap_or(inheritance);
@@ -88,13 +88,13 @@ impl Standby {
 
     /// Serves the admin port while the successor does not. Never returns.
     ///
-    /// The kubelet's probes for both the old and the new pod go to that port. A retired agent
-    /// passes the old pod's probes and fails the new pod's startup probe, so the kubelet restarts
-    /// only the successor.
+    /// The kubelet's probes for both the old and the new pod go to that port. The standby's
+    /// responses make the old pod's probes succeed and the new pod's startup probe fail, so the
+    /// kubelet restarts only the successor.
     async fn answer_for_hung_successor(&self) {
         let address = self.setup.config.admin.listen;
         let mut listeners = self.listeners.iter();
-        let Some((_, listener)) = listeners.find(|(listen, _)| listen.address == address) else {
+        let Some((_, listener)) = listeners.find(|(info, _)| info.address == address) else {
             return std::future::pending().await;
         };
         loop {
@@ -109,7 +109,7 @@ impl Standby {
             };
             let stop = CancellationToken::new();
             let stop_later = async {
-                sleep(ANSWER_TIME).await;
+                sleep(ADMIN_TAKEOVER_DURATION).await;
                 stop.cancel();
             };
             tokio::join!(self.admin.clone().run(listener, stop.clone()), stop_later);

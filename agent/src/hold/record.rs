@@ -1,9 +1,10 @@
-//! What an entry of `hold` has fetched. It is saved, so that a restarted agent can hold the entry
-//! without contacting the upstream.
+//! The record of what this node has fetched for an entry of the setting `hold`. The record is
+//! saved, so that a restarted agent can go on holding the entry without contacting the upstream.
 //!
 //! An *entry* is an image, a model or a file that the node must always have, and a *revision* is
-//! one version of its content. An entry is stored either in the cache or as a *folder* of plain
-//! files.
+//! one version of its content. An entry is stored either in the cache or as a *held folder* of
+//! plain files. The files of all held folders are stored once, in the directory `.darter/files`
+//! (see `disk`). A *refresh* checks an entry's upstream for a new revision.
 
 use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};
@@ -26,20 +27,20 @@ pub(super) struct HoldRecord {
     /// `status::entry_id`.
     #[serde(rename = "entry")]
     pub(super) entry_id: [u8; 32],
-    /// Identifies what the entry holds, whatever the entry's name or a model's revision; see
-    /// `status::content_id`.
+    /// Identifies the image, model or file. It does not depend on the entry's name or on a model's
+    /// revision; see `status::content_id`.
     #[serde(rename = "subject")]
     pub(super) content_id: [u8; 32],
     /// A model's commit, or the hexadecimal part of an image's digest. It is `None` for a single
     /// file, and if the upstream reports neither.
     pub(super) commit: Option<String>,
-    /// The tasks that the entry pins in the cache, with their lengths.
+    /// The tasks that the entry pins in the cache, with their lengths in bytes.
     #[serde(rename = "cached")]
     pub(super) pinned_tasks: Vec<(TaskId, u64)>,
-    /// The files of its folder, or those of a model that stays in the cache.
+    /// The files of the entry's held folder, or those of a model that stays in the cache.
     pub(super) files: Vec<HeldFile>,
-    /// The model hub's listing and descriptions of a folder's commit, which clients need in an
-    /// outage. Their `path` is empty, because pods do not see them.
+    /// For a held folder, the responses of the model hub's API that list and describe its commit.
+    /// Clients need them in an outage. Their `path` is empty, because pods do not see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) documents: Vec<HeldFile>,
 }
@@ -65,17 +66,19 @@ impl HoldRecord {
 /// A file of a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeldFile {
-    /// Its path in the folder.
+    /// The file's path in the held folder.
     pub(super) path: String,
-    /// Its name in `.darter/files`, where the files of all folders are stored once; see `disk`. It
-    /// is empty for a file in the cache.
+    /// The file's name in `.darter/files`. The name is empty for a file in the cache.
     pub(super) key: String,
     pub(super) length: u64,
-    /// The SHA-256 that its hub lists, in hexadecimal. It is not recorded for a file in the cache.
+    /// The SHA-256 that the model hub lists for the file, in hexadecimal. It is not recorded for a
+    /// file in the cache.
     pub(super) sha256: Option<String>,
-    /// The task under which the swarm shares it, or `None` if peers cannot get it from this node.
+    /// The task under which the swarm shares the file, or `None` if peers cannot get the file from
+    /// this node.
     pub(super) task: Option<TaskId>,
-    /// Whether its upstream identifies its version, so that a change shows without a download.
+    /// Whether the upstream identifies the file's version, so that a change shows without a
+    /// download.
     pub(super) has_version: bool,
 }
 

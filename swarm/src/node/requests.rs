@@ -1,5 +1,6 @@
-//! This node's unanswered *requests*, and their timeouts. A request is a call to a home, or an
-//! offer of a session to a peer. The *caller* is the code that drives the node.
+//! This node's unanswered *requests*, and their timeouts. A request is a call to a home, or a
+//! *session offer*, which asks a peer to open a session. The *caller* is the code that drives the
+//! node.
 
 use std::time::Instant;
 
@@ -26,10 +27,11 @@ impl Node {
         number
     }
 
-    /// Records that a call or an offer is leaving this node.
+    /// Records that a request is leaving this node.
     pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
         if let Some(request) = self.requests.get_mut(&number) {
-            // `received` counts the packets from the recipient. Any further one is a sign of life.
+            // `received` counts the packets from the recipient so far. Any packet beyond this count
+            // is a sign of life.
             request.packets_at_send = view.received(request.to);
             request.packets_at_last_check = request.packets_at_send;
         }
@@ -40,15 +42,16 @@ impl Node {
         let Some(OpenRequest { to, kind, .. }) = self.requests.remove(&number) else {
             return;
         };
-        // As a home, this node exchanges updates with any other home of the same task. Neither the
-        // success nor the failure of such an update affects which homes this node uses.
+        // While members disagree about a task's home, the members that act as its home exchange
+        // updates. Neither the success nor the failure of such an update affects which homes this
+        // node uses.
         if !matches!(kind, RequestKind::HomeUpdate) {
-            self.home_responded(to);
+            self.record_home_responded(to);
         }
         self.deliver_reply(number, to, kind, reply, now);
     }
 
-    /// Handles a call or an offer that the transport could not complete.
+    /// Handles a request that has timed out, or that the transport could not complete.
     pub fn handle_unanswered(
         &mut self,
         number: RequestNumber,
@@ -62,21 +65,21 @@ impl Node {
         match request.kind {
             RequestKind::HomeUpdate => {}
             RequestKind::Session(_) => self.record_member_unreachable(request.to, view, now),
-            _ => self.home_failed(request.to, request.packets_at_send, view, now),
+            _ => self.record_home_failed(request.to, request.packets_at_send, view, now),
         }
         let failure = Reply::Failed(TrackerError::Unreachable { reason });
         self.deliver_reply(number, request.to, request.kind, failure, now);
     }
 
-    /// Handles a call from `track_call_outside_pull` whose reply is no longer awaited. A home that
-    /// has sent no packet since the call, for at least [`times::SILENCE`], counts as failed, so
-    /// that the next call does not wait for it too.
+    /// Handles a call from `track_call_outside_pull` whose reply is no longer awaited. If the call
+    /// is at least [`times::SILENCE`] old and its home has sent no packet since, the home counts as
+    /// failed, so that the next call does not wait for that home too.
     pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
             && view.received(request.to) == request.packets_at_send
         {
-            self.home_failed(request.to, request.packets_at_send, view, now);
+            self.record_home_failed(request.to, request.packets_at_send, view, now);
         }
     }
 
@@ -94,7 +97,7 @@ impl Node {
                     pull.handle_reply(from, lease, reply, now)
                 });
             }
-            // The response to an offer is no `Reply`, so this is a failure.
+            // A peer does not answer a session offer with a `Reply`, so only a failure gets here.
             (RequestKind::Session(task), _) => {
                 self.with_pull_of(&task, now, |pull| {
                     pull.downloader.handle_unreachable(from, now)
@@ -157,12 +160,13 @@ impl Node {
         kind: RequestKind,
         now: Instant,
     ) -> RequestNumber {
-        // An idle node checks its timeouts less often.
+        // Timeouts are checked at each *pulse*, the node's periodic timer, which slows down while
+        // the node is idle.
         self.resume_pulses(now);
         self.last_request.0 += 1;
-        // An offer of a session gets more time, because opening a connection to the peer may take
-        // two handshakes (see `Transport::open`).
-        let timeout = match kind {
+        // A session offer gets more time, because opening a connection to the peer may take two
+        // handshakes (see `Transport::open`).
+        let first_check_delay = match kind {
             RequestKind::Session(_) => times::TIMEOUT,
             _ => times::GONE,
         };
@@ -171,14 +175,14 @@ impl Node {
             kind,
             sent_at: now,
             packets_at_send: 0,
-            next_check_at: now + timeout,
+            next_check_at: now + first_check_delay,
             packets_at_last_check: 0,
         };
         self.requests.insert(self.last_request, request);
         self.last_request
     }
 
-    /// Stops tracking the offer `number`, and returns its recipient and task.
+    /// Stops tracking the session offer `number`, and returns its recipient and task.
     pub(super) fn take_pending_session_offer(
         &mut self,
         number: RequestNumber,
@@ -192,14 +196,14 @@ impl Node {
         Some((peer, task))
     }
 
-    /// Detaches the requests of a pull that has ended. Its calls become unawaited calls, whose
-    /// replies no pull awaits. They still show whether homes respond.
-    pub(super) fn detach_requests(&mut self, ended: &TaskId) {
+    /// Detaches the requests of a pull that has ended. Its session offers are forgotten. Its calls
+    /// are still tracked, because their replies show whether homes respond.
+    pub(super) fn detach_requests(&mut self, ended_task: &TaskId) {
         self.requests.retain(|_, request| {
-            if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended) {
+            if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended_task) {
                 request.kind = RequestKind::UnawaitedCall;
             }
-            !matches!(&request.kind, RequestKind::Session(task) if task == ended)
+            !matches!(&request.kind, RequestKind::Session(task) if task == ended_task)
         });
     }
 }
@@ -213,13 +217,13 @@ impl Node {
     }
 
     /// Records that `member` has answered a call.
-    fn home_responded(&mut self, member: NodeId) {
+    fn record_home_responded(&mut self, member: NodeId) {
         self.reachability.silent.record_response(member);
         self.record_member_responded(member);
     }
 
-    /// Records that `member` was unreachable. A member that has left is not expected to respond.
-    /// Nothing is recorded either if this node's own process has just stalled.
+    /// Records that `member` was unreachable. Nothing is recorded if the member has left the
+    /// cluster, or if this node's own process has just stalled.
     pub(super) fn record_member_unreachable(
         &mut self,
         member: NodeId,
@@ -227,16 +231,16 @@ impl Node {
         now: Instant,
     ) {
         if member != self.id && view.is_member(member) && !self.detect_own_stall(now) {
-            let others = view.members().saturating_sub(1);
+            let peer_count = view.members().saturating_sub(1);
             self.reachability
                 .isolation
-                .record_failure(member, others, now);
+                .record_failure(member, peer_count, now);
         }
     }
 
     /// Records that `member` did not answer a call. `packets_at_send` is the number of packets that
     /// this node had received from `member` when it sent the call.
-    fn home_failed(
+    fn record_home_failed(
         &mut self,
         member: NodeId,
         packets_at_send: u64,
@@ -244,12 +248,13 @@ impl Node {
         now: Instant,
     ) {
         if member != self.id && !self.detect_own_stall(now) {
-            // If no packet has arrived since the call, the next one shows that the member was only
-            // slow, and ends its silence.
-            let unchanged = (view.received(member) == packets_at_send).then_some(packets_at_send);
+            // If no packet has arrived since the call, the member's next packet will show that it
+            // was only slow, and will end its silence.
+            let unchanged_packet_count =
+                (view.received(member) == packets_at_send).then_some(packets_at_send);
             self.reachability
                 .silent
-                .record_silence(member, unchanged, now);
+                .record_silence(member, unchanged_packet_count, now);
             self.record_member_unreachable(member, view, now);
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! A client with `RequestOrder::Manifest` requests layers in the manifest's order, and already has
 //! those that it skips. A client with `RequestOrder::Any` requests them in any order, and needs
-//! every layer after the lowest one that it requests.
+//! every layer after the earliest one in the manifest that it requests.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -16,15 +16,17 @@ use super::{
 };
 use crate::times;
 
-/// Limit on *guesses*: prefetched layers that come before the first layer that the client has
-/// requested. The client may already have them. Together they stay within [`AHEAD_BYTES_MAX`].
+/// Limit on *guesses*: prefetched layers that come earlier in the manifest than any layer that the
+/// client has requested. The client may already have them. Together they stay within
+/// [`AHEAD_BYTES_MAX`].
 const GUESSES_MAX: usize = 2;
 
-/// Limit on the layers of a manifest for which one poll checks whether other members pull them.
-/// Docker builds no image with more.
+/// Limit on the layers of a manifest for which one call of `next_to_start` checks whether other
+/// members pull them. Docker builds no image with more layers.
 const LOOKUPS_MAX: usize = 128;
 
-/// A manifest served to one client.
+/// A manifest that has been served to one client, with the layers that it lists. `C` identifies the
+/// client, and `T` has the parameters of a request.
 #[derive(Debug)]
 pub(super) struct ListedManifest<C, T> {
     pub(super) id: u64,
@@ -40,13 +42,13 @@ pub(super) struct ListedManifest<C, T> {
     pub(super) slot_free_since: Option<Instant>,
 }
 
-/// The state of one layer of such a manifest.
+/// The state of one layer of a `ListedManifest`.
 #[derive(Debug)]
 pub(super) struct ListedLayer {
     pub(super) task: TaskId,
     pub(super) length: u64,
     pub(super) requested: bool,
-    /// Requests in progress.
+    /// The number of the client's requests for the layer that are in progress.
     pub(super) open_requests: usize,
     /// Whether the client has received a piece of the layer.
     pub(super) streaming: bool,
@@ -54,7 +56,7 @@ pub(super) struct ListedLayer {
     pub(super) skipped_at: Option<Instant>,
     /// The layer's prefetch, until the client requests the layer or the prefetch is cancelled.
     pub(super) prefetch: Option<StartedPrefetch>,
-    /// Whether `next_to_stop` has returned the prefetch, which has not ended yet.
+    /// Whether the prefetch is still running although `next_to_stop` has returned it.
     pub(super) is_prefetch_stopping: bool,
     /// Whether a prefetch has been started. This prevents a restart until the client requests a new
     /// layer.
@@ -67,9 +69,10 @@ pub(super) struct ListedLayer {
 /// The work in progress for one client's image.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PrefetchTotals {
-    /// Bytes remaining of the layers being read or prefetched.
+    /// The bytes that are still missing from the layers that are being read or prefetched.
     pub(super) remaining_bytes: u64,
-    /// Prefetched layers, running or complete, that the client is expected to request.
+    /// The number of prefetched layers, running or complete, that the client is expected to
+    /// request. Guesses do not count.
     pub(super) prefetched_layer_count: usize,
     /// The total size of those layers.
     pub(super) prefetched_layer_bytes: u64,
@@ -96,12 +99,13 @@ impl<C, T> ListedManifest<C, T> {
         self.layers.iter().map(|layer| layer.open_requests).sum()
     }
 
-    /// Whether the client could send another request. That unused capacity is a free *slot*. A
-    /// client that leaves a slot free has no more layers to request.
+    /// Whether the client has a free *slot*: it has fewer requests open than it is able to. A
+    /// client that leaves a slot free probably has no more layers to request.
     pub(super) fn has_free_slot(&self) -> bool {
         match self.order {
             RequestOrder::Manifest => self.open_requests() < self.peak_open_requests,
-            // containerd 2 may read a layer in ranges, whose requests overlap and inflate the peak:
+            // Such a client counts as having one slot. containerd 2 may read a layer in ranges,
+            // whose requests overlap in time and inflate the peak:
             // <https://github.com/containerd/containerd/blob/024775dab150/core/remotes/docker/fetcher.go>
             RequestOrder::Any => self.open_requests() == 0,
         }
@@ -112,28 +116,28 @@ impl<C, T> ListedManifest<C, T> {
     pub(super) fn record_request(
         &mut self,
         task: TaskId,
-        whole: bool,
+        is_whole_layer: bool,
         template: T,
         now: Instant,
     ) -> Option<LayerRequest> {
-        let at = self.layers.iter().position(|layer| layer.task == task)?;
+        let index = self.layers.iter().position(|layer| layer.task == task)?;
         // A partial request counts only if it resumes a download. Lazy snapshotters read ranges of
         // layers that they never download whole.
-        if !whole && !self.layers[at].requested {
+        if !is_whole_layer && !self.layers[index].requested {
             return None;
         }
-        let new = !self.layers[at].requested;
-        self.layers[at].requested = true;
-        self.layers[at].open_requests += 1;
-        self.layers[at].wasted_bytes_and_time = None;
+        let is_first_request = !self.layers[index].requested;
+        self.layers[index].requested = true;
+        self.layers[index].open_requests += 1;
+        self.layers[index].wasted_bytes_and_time = None;
         self.request_template = Some(template);
         self.last_used = now;
-        if new {
-            let skipped = match self.order {
-                RequestOrder::Manifest => at,
+        if is_first_request {
+            let skipped_count = match self.order {
+                RequestOrder::Manifest => index,
                 RequestOrder::Any => 0,
             };
-            let (skipped, expected) = self.layers.split_at_mut(skipped);
+            let (skipped, expected) = self.layers.split_at_mut(skipped_count);
             for layer in skipped {
                 layer.skipped_at.get_or_insert(now);
             }
@@ -147,22 +151,22 @@ impl<C, T> ListedManifest<C, T> {
         }
         Some(LayerRequest {
             manifest_id: self.id,
-            layer: at,
+            layer: index,
         })
     }
 
-    /// Returns a prefetch that should end. A running one is returned only once.
+    /// Returns a prefetch that should end. A running prefetch is returned only once.
     pub(super) fn next_to_stop(&mut self, now: Instant) -> Option<PrefetchId> {
         // A client that leaves a slot free for this long already has the remaining layers.
-        let free = self
+        let is_client_done = self
             .slot_free_since
             .is_some_and(|since| now >= since + times::GONE);
         for layer in self.layers.iter_mut().filter(|layer| layer.is_prefetched()) {
-            let skipped = layer
+            let is_skipped = layer
                 .skipped_at
                 .is_some_and(|since| now >= since + SKIP_GRACE);
             // Once the client has requested the layer, its own request takes over the pull.
-            if !(layer.requested || skipped || free) {
+            if !(layer.requested || is_skipped || is_client_done) {
                 continue;
             }
             let started = layer.prefetch.as_mut()?;
@@ -182,23 +186,23 @@ impl<C, T> ListedManifest<C, T> {
     /// Returns the index from which the client is expected to request every layer, or `None` if its
     /// requests allow no prediction yet.
     fn expected_from(&self) -> Option<usize> {
-        let requested = |layer: &ListedLayer| layer.requested;
+        let is_requested = |layer: &ListedLayer| layer.requested;
         match self.order {
             RequestOrder::Manifest => {
                 let has_consecutive = self
                     .layers
                     .windows(CONSECUTIVE_LAYERS_MIN)
-                    .any(|row| row.iter().all(requested));
+                    .any(|adjacent| adjacent.iter().all(is_requested));
                 if has_consecutive {
-                    self.layers.iter().rposition(requested)
+                    self.layers.iter().rposition(is_requested)
                 } else {
                     None
                 }
             }
             RequestOrder::Any => {
-                let count = self.layers.iter().filter(|layer| layer.requested).count();
-                let first = self.layers.iter().position(requested);
-                if count >= CONSECUTIVE_LAYERS_MIN {
+                let requested_count = self.layers.iter().filter(|layer| layer.requested).count();
+                let first = self.layers.iter().position(is_requested);
+                if requested_count >= CONSECUTIVE_LAYERS_MIN {
                     first
                 } else {
                     None
@@ -207,10 +211,11 @@ impl<C, T> ListedManifest<C, T> {
         }
     }
 
-    /// Returns the index from which layers are expected, if any may start at present.
-    fn prefetches_from(&self) -> Option<usize> {
-        let awaits_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
-        if self.slot_free_since.is_some() || self.layers.iter().any(awaits_piece) {
+    /// Returns the result of `expected_from` if prefetches may start now. They may not while the
+    /// client has a free slot, or is waiting for the first piece of a layer.
+    fn expected_from_if_may_prefetch(&self) -> Option<usize> {
+        let awaits_first_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
+        if self.slot_free_since.is_some() || self.layers.iter().any(awaits_first_piece) {
             return None;
         }
         self.expected_from()
@@ -219,42 +224,45 @@ impl<C, T> ListedManifest<C, T> {
     /// Returns the indices in `range` of the layers that are neither requested nor started, up to
     /// the first one whose prefetch has failed or been cancelled.
     fn unstarted(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
-        // After one layer fails, the next would probably fail too: the registry refuses or the disk
-        // is full.
+        // After one layer fails, the next would probably fail too, for example because the registry
+        // refuses or the disk is full.
         range
-            .filter(|at| !self.layers[*at].requested && self.layers[*at].prefetch.is_none())
-            .take_while(|at| !self.layers[*at].has_tried_prefetch)
+            .filter(|index| {
+                !self.layers[*index].requested && self.layers[*index].prefetch.is_none()
+            })
+            .take_while(|index| !self.layers[*index].has_tried_prefetch)
     }
 
-    /// Whether a layer may become due without an event from the client.
+    /// Whether a layer's prefetch may become due without the client doing anything.
     pub(super) fn may_start_later(&self, totals: PrefetchTotals) -> bool {
         let has_unstarted = |from| self.unstarted(from..self.layers.len()).next().is_some();
-        self.prefetches_from().is_some_and(|from| match self.order {
+        let expected_from = self.expected_from_if_may_prefetch();
+        expected_from.is_some_and(|from| match self.order {
             RequestOrder::Manifest => totals.within_limits() && has_unstarted(from),
-            // Other members may begin to pull any layer, including one before `from`.
+            // Other members may begin to pull any layer, including one before `from`. The search
+            // from 0 alone could end before `from`, at a failed or cancelled prefetch.
             RequestOrder::Any => has_unstarted(0) || has_unstarted(from),
         })
     }
 
-    /// Returns the index of a layer that should start now. `is_spreading` returns whether other
-    /// members are pulling a layer.
+    /// Returns the index of a layer whose prefetch should start now.
     pub(super) fn next_to_start(
         &self,
         totals: PrefetchTotals,
-        is_spreading: impl Fn(&TaskId) -> bool,
+        is_pulled_by_peers: impl Fn(&TaskId) -> bool,
     ) -> Option<usize> {
-        let from = self.prefetches_from()?;
+        let from = self.expected_from_if_may_prefetch()?;
         // The next layer starts shortly before those in progress end, so that no link idles.
         let is_due = totals.within_limits() && totals.remaining_bytes < LOW_WATER_BYTES;
         let next = self.unstarted(from..self.layers.len()).next();
         self.startable_with_peers(from, totals)
             .take(LOOKUPS_MAX)
-            .find(|at| is_spreading(&self.layers[*at].task))
+            .find(|index| is_pulled_by_peers(&self.layers[*index].task))
             .or(next.filter(|_| is_due))
     }
 
-    /// Returns the indices of the layers that may start as soon as other members pull them. The
-    /// client is expected to request the layers `from` this index on.
+    /// Returns the indices of the layers that may start as soon as other members pull them. `from`
+    /// is the index from which the client is expected to request every layer.
     fn startable_with_peers(
         &self,
         from: usize,
@@ -262,42 +270,42 @@ impl<C, T> ListedManifest<C, T> {
     ) -> impl Iterator<Item = usize> {
         // `AHEAD_BYTES_MAX` limits the prefetched bytes that the client has not requested. Layers
         // that other members pull may exceed it by the size of the requested layers.
-        let requested = total_bytes(self.layers.iter().filter(|layer| layer.requested));
-        let room = AHEAD_BYTES_MAX
-            .saturating_add(requested)
+        let requested_bytes = total_bytes(self.layers.iter().filter(|layer| layer.requested));
+        let bytes_left = AHEAD_BYTES_MAX
+            .saturating_add(requested_bytes)
             .saturating_sub(totals.prefetched_layer_bytes);
         let guesses = || {
             self.layers[..from]
                 .iter()
                 .filter(|layer| layer.prefetch.is_some())
         };
-        let guess_room = AHEAD_BYTES_MAX.saturating_sub(total_bytes(guesses()));
-        let fitting = |range, room| {
+        let guess_bytes_left = AHEAD_BYTES_MAX.saturating_sub(total_bytes(guesses()));
+        let fitting = |range, length_max| {
             self.unstarted(range)
-                .filter(move |at| self.layers[*at].length <= room)
+                .filter(move |index| self.layers[*index].length <= length_max)
         };
         // Only for a client that requests layers in any order does this node follow the pulls of
         // other members.
         let follows_peers = self.order == RequestOrder::Any;
         let may_start_expected = follows_peers && totals.prefetched_layer_count < LAYERS_MAX;
         let may_guess = follows_peers && guesses().count() < GUESSES_MAX;
-        let expected = may_start_expected.then(|| fitting(from..self.layers.len(), room));
-        let guessed = may_guess.then(|| fitting(0..from, guess_room));
+        let expected = may_start_expected.then(|| fitting(from..self.layers.len(), bytes_left));
+        let guessed = may_guess.then(|| fitting(0..from, guess_bytes_left));
         expected.into_iter().chain(guessed).flatten()
     }
 
-    /// Sums up the requested and prefetched layers. `remaining` returns the missing bytes of a
-    /// layer that is being fetched.
-    pub(super) fn totals(&self, remaining: impl Fn(&TaskId) -> Option<u64>) -> PrefetchTotals {
-        // `remaining` does not know a layer whose prefetch has only just started, so all its bytes
-        // remain.
-        let starting_bytes = |layer: &ListedLayer| {
+    /// Sums up the requested and prefetched layers. `missing_bytes` returns how much is missing of
+    /// a layer that is being fetched.
+    pub(super) fn totals(&self, missing_bytes: impl Fn(&TaskId) -> Option<u64>) -> PrefetchTotals {
+        // `missing_bytes` returns `None` for a layer whose prefetch has only just started. All of
+        // that layer is missing.
+        let length_if_running = |layer: &ListedLayer| {
             layer
                 .prefetch
                 .filter(|started| started.running)
                 .map_or(0, |_| layer.length)
         };
-        let fetched = self
+        let active_layers = self
             .layers
             .iter()
             .filter(|layer| layer.open_requests > 0 || layer.is_prefetched());
@@ -311,8 +319,8 @@ impl<C, T> ListedManifest<C, T> {
                 .filter(|layer| !layer.requested && layer.prefetch.is_some())
         };
         PrefetchTotals {
-            remaining_bytes: fetched
-                .map(|layer| remaining(&layer.task).unwrap_or_else(|| starting_bytes(layer)))
+            remaining_bytes: active_layers
+                .map(|layer| missing_bytes(&layer.task).unwrap_or_else(|| length_if_running(layer)))
                 .fold(0, u64::saturating_add),
             prefetched_layer_count: prefetched_layers().count(),
             prefetched_layer_bytes: total_bytes(prefetched_layers()),
@@ -349,8 +357,8 @@ impl ListedLayer {
     pub(super) fn cancel_prefetch(&mut self, now: Instant) {
         self.is_prefetch_stopping = false;
         if let Some(started) = self.prefetch.take() {
-            let before = self.wasted_bytes_and_time.map_or(0, |(bytes, _)| bytes);
-            let bytes = before + started.bytes;
+            let earlier_bytes = self.wasted_bytes_and_time.map_or(0, |(bytes, _)| bytes);
+            let bytes = earlier_bytes + started.bytes;
             self.wasted_bytes_and_time = (bytes > 0).then_some((bytes, now));
         }
     }

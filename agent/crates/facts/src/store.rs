@@ -1,13 +1,14 @@
 //! This node's facts, and its access to those of the other members. In an outage, facts are the
 //! only source of tags, digests, media types and grants.
 //!
-//! Each fact belongs to a *scope*, which is a repository or a whole server. Two members, the
-//! scope's *homes*, get a copy of most facts (see [`Subject::is_replicated`]).
+//! Each fact belongs to a *scope*, which is a repository or a whole server, and has a *subject*
+//! within that scope, such as a tag or a grant. Two members, the scope's *homes*, get a copy of
+//! most facts (see [`Subject::is_replicated`]).
 //!
 //! `table` holds the facts in memory, and this file saves them. `exchange` replicates them, and
-//! finds the newest among the members. `collect` fetches those of many images at once. `keys` keeps
-//! grants findable after a rotation of the cluster's secret, and `hot_restart` forwards facts to
-//! the agent's successor.
+//! finds the newest among the members. `collect` fetches the facts of many images at once. `keys`
+//! keeps grants findable after a rotation of the cluster's secret, and `hot_restart` forwards facts
+//! to the agent's successor.
 
 mod collect;
 mod exchange;
@@ -48,11 +49,11 @@ pub const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The time in which changes are collected before the file is written.
+/// How long changes are collected before the file is written.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 
-/// After a write, the next one waits for as long as the write would take at this rate. A crash
-/// loses the facts of that time, apart from the copies at their homes.
+/// Limits the average rate at which the file is written, by a wait after each write. A crash loses
+/// the facts that were recorded since the last write, apart from the copies at their homes.
 const SAVE_BYTES_PER_SECOND: f64 = 100_000.0;
 
 /// How often expired grants are removed from a file that does not change otherwise.
@@ -61,17 +62,18 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often old grants for single images are removed, if this node does not have those images.
 const ABSENT_IMAGES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// The number of scopes whose changes are being replicated at one time.
-const PUBLISHERS: usize = 32;
+/// The most scopes whose changes are published at one time. To *publish* a fact is to replicate it
+/// to other members.
+const CONCURRENT_PUBLICATIONS_MAX: usize = 32;
 
-/// The most messages for one [`FactStore::fetch`]. Facts name a client's credentials by one hash
-/// for each key in [`KeysOutlastingRotation`], and this is enough to ask about all those hashes.
-/// Further subjects are left out.
+/// The most messages into which one [`FactStore::fetch`] splits its subjects. Facts name a client's
+/// credentials by one hash for each key in [`KeysOutlastingRotation`], and this is enough to ask
+/// about all those hashes. Subjects that do not fit are not fetched.
 const FETCH_MESSAGES_MAX: usize = 4;
 
 /// The number of manifests that are queued for a slow subscriber of
 /// [`FactStore::subscribe_to_served_manifests`]. The oldest are dropped.
-const SERVED_MAX: usize = 256;
+const QUEUED_MANIFESTS_MAX: usize = 256;
 
 /// The facts that this node knows, and its link to those of the other members.
 pub struct FactStore {
@@ -85,8 +87,10 @@ pub struct FactStore {
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
     /// Announces manifests to the subscribers of [`Self::subscribe_to_served_manifests`].
-    served: broadcast::Sender<(Scope, ResolvedTag)>,
-    /// Receives every fact that this agent learns first-hand, once a hot restart has begun.
+    served_manifests: broadcast::Sender<(Scope, ResolvedTag)>,
+    /// The queue to the agent's successor, once a hot restart has begun. It carries, in encoded
+    /// form, the facts that this agent learns *first-hand*: from an upstream, and not from a
+    /// member.
     successor: OnceLock<mpsc::Sender<Vec<u8>>>,
 }
 
@@ -94,7 +98,9 @@ impl FactStore {
     /// Creates the store of a node without members or a disk.
     #[must_use]
     pub fn without_peers_or_disk() -> Self {
-        Self::open(None, None, MemberClient::new(None), Sizes::DEFAULT)
+        let (directory, credentials_ttl, transport_and_roster) = (None, None, None);
+        let members = MemberClient::new(transport_and_roster);
+        Self::open(directory, credentials_ttl, members, Sizes::DEFAULT)
     }
 
     /// Reads the facts in `directory`, and drops the grants that have expired. Blocking.
@@ -121,7 +127,7 @@ impl FactStore {
             credentials_ttl,
             unpublished: Mutex::default(),
             has_unpublished: Notify::new(),
-            served: broadcast::Sender::new(SERVED_MAX),
+            served_manifests: broadcast::Sender::new(QUEUED_MANIFESTS_MAX),
             successor: OnceLock::new(),
         }
     }
@@ -137,30 +143,34 @@ impl FactStore {
         &self.keys
     }
 
-    /// Returns this node's fact, which is empty if it has none. Call [`Self::fetch`] first to
-    /// include those of the other members.
+    /// Returns this node's fact about `subject`, or an empty fact if it has none. Call
+    /// [`Self::fetch`] first to include what the other members know.
     #[must_use]
     pub fn get(&self, scope: &Scope, subject: &Subject) -> Fact {
         let fact = lock(&self.exchange.table).get(scope, subject).cloned();
         fact.unwrap_or_default()
     }
 
-    /// Records the upstream's response to a request that was sent `at`, and replicates it.
+    /// Records the upstream's response to a request that was sent at the time `at`, and replicates
+    /// it.
     pub fn record(&self, scope: &Scope, subject: Subject, value: FactValue, at: WallTime) {
-        self.report_served(scope, &subject, &value);
-        self.merge_first_hand_fact(scope, subject, Fact::confirmed(value, at), true);
+        self.announce_if_manifest(scope, &subject, &value);
+        let should_publish = true;
+        self.merge_first_hand_fact(scope, subject, Fact::confirmed(value, at), should_publish);
     }
 
     /// Like [`Self::record`], but another member gets the fact only if it asks.
     pub fn record_locally(&self, scope: &Scope, subject: Subject, value: FactValue, at: WallTime) {
-        self.report_served(scope, &subject, &value);
-        self.merge_first_hand_fact(scope, subject, Fact::confirmed(value, at), false);
+        self.announce_if_manifest(scope, &subject, &value);
+        let should_publish = false;
+        self.merge_first_hand_fact(scope, subject, Fact::confirmed(value, at), should_publish);
     }
 
     /// Records a withdrawal, which ends any value that the upstream confirmed for the subject up to
     /// the time `at`.
     pub fn withdraw(&self, scope: &Scope, subject: Subject, at: WallTime) {
-        self.merge_first_hand_fact(scope, subject, Fact::withdrawn(at), true);
+        let should_publish = true;
+        self.merge_first_hand_fact(scope, subject, Fact::withdrawn(at), should_publish);
     }
 
     /// Fetches the cluster's newest facts about up to 128 subjects into this store.
@@ -171,24 +181,28 @@ impl FactStore {
         join_all(fetches).await;
     }
 
-    /// Fetches what the scope's homes know about a subject. Unlike [`Self::fetch`], this asks no
-    /// other member, so it suits the requests to a working upstream.
+    /// Fetches what the scope's homes know about a subject. Unlike [`Self::fetch`], this never asks
+    /// the rest of the cluster, so it is cheap enough to use while the upstream works.
     pub async fn fetch_from_homes(&self, scope: &Scope, subject: Subject) {
         self.exchange.compare_with_homes(scope, subject).await;
     }
 
-    /// Fetches the cluster's newest facts about `content`, and those that `may_serve` needs for
-    /// `request`. If the first subject of `content` is a manifest, that includes whether the
-    /// registry blocks it.
-    pub async fn fetch_for_access(&self, request: &AccessRequest, mut content: Vec<Subject>) {
-        if let Some(&Subject::Manifest(digest)) = content.first() {
-            content.push(Subject::manifest_get(digest));
+    /// Fetches the cluster's newest facts about `content_subjects`, and those that `may_serve`
+    /// needs for `request`. If the first subject of `content_subjects` is a manifest, this also
+    /// fetches whether the registry blocks that manifest.
+    pub async fn fetch_for_access(
+        &self,
+        request: &AccessRequest,
+        mut content_subjects: Vec<Subject>,
+    ) {
+        if let Some(&Subject::Manifest(digest)) = content_subjects.first() {
+            content_subjects.push(Subject::manifest_get(digest));
         }
-        content.extend(request.grant_subjects());
-        let server = request.scope.server_scope();
+        content_subjects.extend(request.grant_subjects());
+        let server_scope = request.scope.server_scope();
         tokio::join!(
-            self.fetch(&request.scope, content),
-            self.fetch(&server, request.password_subjects())
+            self.fetch(&request.scope, content_subjects),
+            self.fetch(&server_scope, request.password_subjects())
         );
     }
 
@@ -200,9 +214,9 @@ impl FactStore {
         let Some(facts) = table.scopes().get(scope) else {
             return Vec::new();
         };
-        let first = Subject::Access(Grantee::Credentials([0; 32]));
-        let last = Subject::Access(Grantee::Credentials([u8::MAX; 32]));
-        let grants = facts.range(first..=last);
+        let lowest_hash = Subject::Access(Grantee::Credentials([0; 32]));
+        let highest_hash = Subject::Access(Grantee::Credentials([u8::MAX; 32]));
+        let grants = facts.range(lowest_hash..=highest_hash);
         grants
             .filter_map(|(subject, _)| subject.grantee())
             .collect()
@@ -218,15 +232,15 @@ impl FactStore {
     /// Subscribes to the manifests, other than indexes, that registries serve to this node's
     /// clients.
     pub fn subscribe_to_served_manifests(&self) -> broadcast::Receiver<(Scope, ResolvedTag)> {
-        self.served.subscribe()
+        self.served_manifests.subscribe()
     }
 
-    fn report_served(&self, scope: &Scope, subject: &Subject, value: &FactValue) {
+    fn announce_if_manifest(&self, scope: &Scope, subject: &Subject, value: &FactValue) {
         if let (Subject::Manifest(_), FactValue::Manifest(resolved)) = (subject, value)
             && !resolved.media_type.is_index()
         {
             // An error means that there is no subscriber.
-            let _ = self.served.send((scope.clone(), *resolved));
+            let _ = self.served_manifests.send((scope.clone(), *resolved));
         }
     }
 
@@ -238,19 +252,19 @@ impl FactStore {
     }
 
     /// Merges a fact that this agent, or its predecessor in a hot restart, has learnt first-hand,
-    /// and queues it for its homes if `is_published`.
+    /// and queues it for its homes if `should_publish`.
     fn merge_first_hand_fact(
         &self,
         scope: &Scope,
         subject: Subject,
         fact: Fact,
-        is_published: bool,
+        should_publish: bool,
     ) {
-        self.forward_to_successor(scope, &subject, &fact, is_published);
+        self.forward_to_successor(scope, &subject, &fact, should_publish);
         let before = self.get(scope, &subject);
         self.exchange.merge(scope, [(subject.clone(), fact)]);
         let after = self.get(scope, &subject);
-        if is_published
+        if should_publish
             && !after.is_empty()
             && subject.is_replicated()
             && self.exchange.members.roster().is_some()
@@ -274,12 +288,12 @@ impl FactStore {
     /// Has a member store this node's facts about `subjects`, and merges the facts that the member
     /// had before.
     pub async fn copy_to(&self, member: Member, scope: &Scope, subjects: Vec<Subject>) {
-        let own = self.exchange.local_facts(scope, subjects);
-        let known = self
+        let local_facts = self.exchange.local_facts(scope, subjects);
+        let previous_facts = self
             .exchange
-            .store_and_get_previous(member, scope, &own)
+            .store_and_get_previous(member, scope, &local_facts)
             .await;
-        self.exchange.merge(scope, known.unwrap_or_default());
+        self.exchange.merge(scope, previous_facts.unwrap_or_default());
     }
 
     /// Returns whether the file that was read at the start was written by release 0.3.0. The module
@@ -308,16 +322,16 @@ impl FactStore {
 
     /// Replicates changed facts to the other members. Never returns.
     pub async fn run_publish_loop(&self) {
-        let mut publishers = FuturesUnordered::new();
+        let mut publications = FuturesUnordered::new();
         loop {
-            while publishers.len() < PUBLISHERS
+            while publications.len() < CONCURRENT_PUBLICATIONS_MAX
                 && let Some((scope, changes)) = self.take_unpublished()
             {
-                publishers.push(self.exchange.publish(scope, changes));
+                publications.push(self.exchange.publish(scope, changes));
             }
             tokio::select! {
                 () = self.has_unpublished.notified() => {}
-                Some(()) = publishers.next() => {}
+                Some(()) = publications.next() => {}
             }
         }
     }
@@ -326,14 +340,17 @@ impl FactStore {
         lock(&self.unpublished).pop_first()
     }
 
-    /// Keeps the facts within their limits. `held` returns the digests of the blobs and manifests
-    /// that this node has. Never returns.
-    pub async fn run_trim_loop<F: Future<Output = BTreeSet<Digest>>>(&self, held: impl Fn() -> F) {
+    /// Keeps the facts within their limits. `list_local_digests` returns the digests of the blobs
+    /// and manifests that this node has. Never returns.
+    pub async fn run_trim_loop<F: Future<Output = BTreeSet<Digest>>>(
+        &self,
+        list_local_digests: impl Fn() -> F,
+    ) {
         loop {
             // `over_limit` is notified when the table exceeds its size limit.
             let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.over_limit.notified()).await;
-            let held = held().await;
-            let is_on_node = |digest: &Digest| held.contains(digest);
+            let local_digests = list_local_digests().await;
+            let is_on_node = |digest: &Digest| local_digests.contains(digest);
             lock(&self.exchange.table).expire_grants_of_absent_images(is_on_node, WallTime::now());
             self.exchange.evict_if_full(is_on_node);
             self.exchange.changed.notify_one();
@@ -349,9 +366,9 @@ impl FactStore {
             sleep(SAVE_DELAY).await;
             let has_expired = lock(table).expire_grants(self.credentials_ttl, WallTime::now());
             if has_changed || has_expired {
-                let bytes = self.save().await;
+                let file_bytes = self.save().await;
                 sleep(Duration::from_secs_f64(
-                    bytes as f64 / SAVE_BYTES_PER_SECOND,
+                    file_bytes as f64 / SAVE_BYTES_PER_SECOND,
                 ))
                 .await;
             }
@@ -389,7 +406,8 @@ pub fn trusted_image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str>
 }
 
 /// Encodes the facts with an extra, empty scope, which marks the file as migrated. Release 0.3.0
-/// reads such a file, and leaves the mark out when it writes.
+/// can read such a file, and leaves the mark out when it writes, so its file is migrated again
+/// after a rollback.
 fn encode(scopes: &ScopedFacts) -> postcard::Result<Vec<u8>> {
     let mark = Scope::for_server("");
     let no_facts = BTreeMap::new();

@@ -1,14 +1,16 @@
 //! Keeps an image on a number of nodes, its *keepers*, and replaces any keeper that leaves.
 //!
-//! An *order* asks a node to keep an image. It comes from a command, or from a *rule*, which is the
-//! `keep` setting of a repository. A *release* is an order for zero copies, which ends the keeping
-//! of that image.
+//! An *order* asks a node to keep an image, and says how many nodes should do so. It comes from an
+//! operator's command, or from a *rule*, which is the `keep` setting of a repository. A *release*
+//! is an order for zero copies, which ends the keeping of that image.
 //!
-//! All members rank the nodes the same way (`placement`). Each node that holds an order
-//! periodically sends it down that ranking until enough nodes have replied that they keep the
-//! image. A node that turns out not to be needed drops the order from its *ledger*, which is the
-//! saved list of its orders (`ledger`). This needs no coordinator, and a copy is dropped only after
-//! its replacement is complete.
+//! All members rank the nodes the same way (`placement`). Each node that has an order periodically
+//! *places* it: it sends the order to the nodes in rank order, until enough nodes have replied that
+//! they keep the image. If those keepers do not include the sending node, it drops the order from
+//! its *ledger*, which is the saved list of its orders (`ledger`). This needs no coordinator, and a
+//! copy is dropped only after its replacement is complete.
+//!
+//! `offered` remembers which orders from rules this node has already sent.
 
 mod ledger;
 mod offered;
@@ -70,7 +72,7 @@ pub enum KeepError {
     TooFewNodes {
         /// The image.
         name: ImageName,
-        /// The number of nodes that keep it.
+        /// The number of nodes that keep the image.
         kept: usize,
         /// The requested number of copies.
         copies: u8,
@@ -84,7 +86,7 @@ pub enum KeepError {
     Unanswered {
         /// The image.
         name: ImageName,
-        /// The number of nodes that keep it.
+        /// The number of nodes that keep the image.
         kept: usize,
         /// The requested number of copies.
         copies: u8,
@@ -96,17 +98,19 @@ pub enum KeepError {
     Superseded(ImageName),
 }
 
-/// Issues and carries out orders to keep images.
+/// Issues and carries out orders to keep images. Each node has one, whether or not the node is a
+/// keeper of any image.
 pub(crate) struct Keeper {
     repositories: RepositoryPolicies,
     inventory: Arc<Inventory>,
     members: MemberClient,
     store: Arc<Store>,
     pulls: Arc<Pulls>,
-    /// Locked while an order is carried out, so that two orders never claim the same space.
+    /// Locked while an order is carried out, so that two orders never count on the same free space
+    /// in the cache.
     ledger: tokio::sync::Mutex<KeepLedger>,
-    /// The message about an order that has too few keepers, if there is one.
-    problem: Mutex<Option<String>>,
+    /// The message about an order that has too few keepers, if there is such an order.
+    too_few_keepers_message: Mutex<Option<String>>,
 }
 
 impl Keeper {
@@ -129,12 +133,12 @@ impl Keeper {
             store,
             pulls,
             ledger: ledger.into(),
-            problem: Mutex::default(),
+            too_few_keepers_message: Mutex::default(),
         }
     }
 
     pub(crate) fn too_few_keepers_message(&self) -> Option<String> {
-        lock(&self.problem).clone()
+        lock(&self.too_few_keepers_message).clone()
     }
 
     /// Returns the images that this node keeps.
@@ -183,28 +187,28 @@ impl Keeper {
         );
     }
 
-    /// Sends the orders that rules require to their keepers. In each *round*, which follows a
-    /// change of members or [`ROUND_INTERVAL`], it sends all of this node's orders again. Never
-    /// returns.
+    /// Places the orders that rules require. In each *round*, it places all of this node's orders
+    /// again. A round begins when the members change, or [`ROUND_INTERVAL`] after the last round.
+    /// Never returns.
     pub(crate) async fn run(&self) {
-        let mut offered = SentKeepOrders::default();
+        let mut sent_orders = SentKeepOrders::default();
         // The orders that have found too few keepers, and are retried in the next round.
         let mut unplaced: Vec<KeepOrder> = Vec::new();
         let mut last_round_at = Instant::now();
         let mut last_roster = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let mut orders = self.new_orders(&mut offered).await;
+            let mut orders = self.due_rule_orders(&mut sent_orders).await;
             let roster = self.members.roster();
             let is_round = roster != last_roster || last_round_at.elapsed() >= ROUND_INTERVAL;
             if is_round {
                 last_round_at = Instant::now();
                 last_roster = roster;
-                // `offered` has only the images that are still on this node.
+                // `sent_orders` has only the images that are still on this node.
                 orders.extend(
                     unplaced
                         .drain(..)
-                        .filter(|order| offered.contains(&order.image)),
+                        .filter(|order| sent_orders.contains(&order.image)),
                 );
             }
             let mut problem = None;
@@ -224,21 +228,23 @@ impl Keeper {
                 problem = self.resend_orders().await.or(problem);
             }
             if is_round || problem.is_some() {
-                *lock(&self.problem) = problem.map(|error| error.to_string());
+                *lock(&self.too_few_keepers_message) = problem.map(|error| error.to_string());
             }
         }
     }
 
-    /// Returns orders for the local images that a rule keeps, if the keepers have not heard of the
-    /// image, or must hear of it again (see `offered`). They must if the image has gained a
-    /// platform, or if a later pull has advanced its `named_at` by a minute or past another
-    /// image's. That is the time at which containerd assigned the name, or the registry last
-    /// confirmed it. It matters because keepers drop the oldest images first.
-    async fn new_orders(&self, offered: &mut SentKeepOrders) -> Vec<KeepOrder> {
+    /// Returns the orders that are due for the local images that a rule keeps. An order is due if
+    /// its image is new or has gained a platform.
+    ///
+    /// An order is also due if the image's `named_at` has advanced by a minute, or past that of
+    /// another image, because keepers drop the oldest images first. `named_at` is the time at which
+    /// containerd assigned the image's name, or the registry last confirmed that name.
+    async fn due_rule_orders(&self, sent_orders: &mut SentKeepOrders) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
-        // An untagged signature or the like gets a made-up tag, from which the keepers can tell the
-        // image that it belongs to.
+        // An *attachment* is an artifact, such as a signature, whose top manifest (`root`) names
+        // another image as its OCI `subject`. An untagged attachment gets a made-up tag, from which
+        // the keepers can tell the image that it belongs to.
         for image in &mut images {
             if let Some(root) = image.root()
                 && image.name.tag().is_none()
@@ -248,19 +254,20 @@ impl Keeper {
                 image.name = name;
             }
         }
-        let order = |image: Image| KeepOrder {
+        let order_for = |image: Image| KeepOrder {
             copies: self.copies_by_rule(image.name.qualified_repository()),
             image,
             is_by_rule: true,
         };
-        offered
+        sent_orders
             .update_and_select_due(images)
             .into_iter()
-            .map(order)
+            .map(order_for)
             .collect()
     }
 
-    /// Sends this node's orders to their keepers again. Returns an error if one has too few nodes.
+    /// Sends this node's orders to their keepers again. Returns an error if an order has too few
+    /// keepers.
     async fn resend_orders(&self) -> Option<KeepError> {
         let orders: Vec<KeepOrder> = self
             .ledger
@@ -322,7 +329,7 @@ impl Keeper {
                 }
             }
         }
-        // If this node, which is `None`, is not among the keepers, it need not keep a copy.
+        // `None` stands for this node. If it is not among the keepers, it need not keep a copy.
         if keepers.iter().all(Option::is_some) {
             self.drop_order(order).await;
         }
@@ -345,7 +352,7 @@ impl Keeper {
             .collect()
     }
 
-    /// Has `node` carry out an order, or this node if that is `None`. Returns `None` if the node
+    /// Has `node` carry out an order. A `node` of `None` is this node. Returns `None` if the node
     /// does not reply.
     async fn send_order(&self, node: Option<Member>, order: &KeepOrder) -> Option<KeepReply> {
         match node {
@@ -371,19 +378,19 @@ impl Keeper {
             return KeepReply::Failed;
         }
         let mut ledger = self.ledger.lock().await;
-        let mut next = ledger.clone();
-        let reply = next.insert(order.clone());
+        let mut next_ledger = ledger.clone();
+        let reply = next_ledger.insert(order.clone());
         if reply != KeepReply::Done {
             return reply;
         }
-        let blobs = next.blobs();
-        let bytes = blobs
+        let blobs = next_ledger.blobs();
+        let total_bytes = blobs
             .values()
             .fold(0, |sum: u64, length| sum.saturating_add(*length));
-        if order.copies > 0 && !self.store.has_room_for_kept_images(bytes) {
+        if order.copies > 0 && !self.store.has_room_for_kept_images(total_bytes) {
             return KeepReply::Failed;
         }
-        // The blobs of both ledgers stay pinned until the new order is complete.
+        // The blobs of both `ledger` and `next_ledger` stay pinned until the new order is complete.
         self.store.replace_kept_image_pins(
             blobs
                 .into_keys()
@@ -402,7 +409,7 @@ impl Keeper {
                 return KeepReply::Failed;
             }
         }
-        self.commit(&mut ledger, next).await;
+        self.commit(&mut ledger, next_ledger).await;
         KeepReply::Done
     }
 
@@ -420,20 +427,21 @@ impl Keeper {
 
     async fn drop_order(&self, order: &KeepOrder) {
         let mut ledger = self.ledger.lock().await;
-        let mut next = ledger.clone();
-        next.remove(order);
-        self.commit(&mut ledger, next).await;
+        let mut next_ledger = ledger.clone();
+        next_ledger.remove(order);
+        self.commit(&mut ledger, next_ledger).await;
     }
 
-    /// Replaces the ledger with `next`, pins exactly its blobs, and saves it.
-    async fn commit(&self, ledger: &mut KeepLedger, next: KeepLedger) {
+    /// Replaces the ledger with `next_ledger`, pins exactly the new ledger's blobs, and saves the
+    /// ledger.
+    async fn commit(&self, ledger: &mut KeepLedger, next_ledger: KeepLedger) {
         self.store
-            .replace_kept_image_pins(next.blobs().into_keys().collect());
-        if next == *ledger {
+            .replace_kept_image_pins(next_ledger.blobs().into_keys().collect());
+        if next_ledger == *ledger {
             return;
         }
-        self.inventory.set_kept(next.images());
-        *ledger = next;
+        self.inventory.set_kept(next_ledger.images());
+        *ledger = next_ledger;
         if let Err(error) = ledger.write(self.store.path()).await {
             tracing::warn!(
                 %error,

@@ -1,4 +1,7 @@
 //! Takes every request through the four steps: identify, describe, open and respond.
+//!
+//! `adapters` chooses the adapter for a request's kind of upstream. `answer` runs the two middle
+//! steps, and falls back to a stale response in an outage.
 
 mod adapters;
 mod answer;
@@ -40,14 +43,14 @@ use crate::settings::{ProxyError, ProxySettings};
 use crate::{browsers, cookies, runtime_requests};
 
 /// The host that `darter status` shows for a request that names no registry.
-const UNNAMED: &str = "a registry without a name";
+const UNNAMED_HOST: &str = "a registry without a name";
 
 /// The state that all requests share.
 pub(crate) struct Pipeline {
     pub(crate) identifier: RequestIdentifier,
     pub(crate) resolver: OutcomeResolver,
     /// The admin address, where `darter get` can follow a file's progress.
-    admin: Option<SocketAddr>,
+    admin_address: Option<SocketAddr>,
 }
 
 impl Pipeline {
@@ -88,7 +91,7 @@ impl Pipeline {
         Ok(Self {
             identifier,
             resolver: OutcomeResolver::new(Adapters::new(services, registries, &settings.sizes)),
-            admin: settings.admin_address,
+            admin_address: settings.admin_address,
         })
     }
 
@@ -96,8 +99,8 @@ impl Pipeline {
         &self.resolver.adapters.services
     }
 
-    /// Configures the adapter for registries. This has no effect once a request shares the
-    /// adapters, so it must precede the first request.
+    /// Configures the adapter for registries. This has no effect while a request has a reference to
+    /// the adapters, so it must precede the first request.
     pub(crate) fn configure_registries(&mut self, change: impl FnOnce(&mut RegistryState)) {
         if let Some(adapters) = Arc::get_mut(&mut self.resolver.adapters) {
             change(&mut adapters.registries);
@@ -116,17 +119,18 @@ impl Pipeline {
             return reply.response;
         }
         // A client that does not use the agent as a proxy sees all upstreams under one origin, the
-        // agent's. Their cookies must then be kept apart, and their pages kept from running
+        // agent's. The upstreams' cookies must then be kept apart, and their pages must not run
         // scripts.
         let is_addressed_to_agent = inbound.is_addressed_to_agent(&head);
         let is_head = head.method == Method::HEAD;
+        let admin_address = self.admin_address;
         let Services {
             upstream, metrics, ..
         } = self.services();
         let mut response = match self.produce_outcome(head, body, inbound).await {
             Ok((client_request, outcome)) => {
                 let mut response =
-                    respond::response(&client_request, outcome, upstream, self.admin, metrics);
+                    respond::response(&client_request, outcome, upstream, admin_address, metrics);
                 if is_addressed_to_agent {
                     cookies::add_prefixes(response.headers_mut(), &client_request.contacted_server);
                 }
@@ -145,8 +149,9 @@ impl Pipeline {
         response
     }
 
-    /// Returns the outcome of a request, and the request that has produced it. That may be the
-    /// variant for a pull-through cache. Fails if the request is refused while it is identified.
+    /// Returns the identified request and its outcome. If the outcome has come from a pull-through
+    /// cache, the returned request is the one to that cache. Fails if the identify step refuses the
+    /// request.
     pub(crate) async fn produce_outcome(
         &self,
         mut head: Parts,
@@ -154,47 +159,47 @@ impl Pipeline {
         inbound: &Inbound,
     ) -> Result<(Arc<ClientRequest>, Outcome), Failure> {
         let metrics = &self.services().metrics;
-        let unidentified = unidentified_item(&head);
+        let item_before_identify = unidentified_item(&head);
         let is_from_agent = inbound.is_preheat || inbound.is_image_confirmation;
-        // This is `None` unless the request can come from this host's own container runtime.
+        // This is `None` unless the request may have come from this host's own container runtime.
         let runtime = runtime_requests::sender_if_host_runtime(&head, inbound);
-        // CRI-O's credentials for a mirror let every pod pull private images, so a health check
-        // warns of them.
+        // The credentials that CRI-O sends to a mirror are the node's, and let every pod pull
+        // private images. So a health check warns of them.
         if runtime == Some(Runtime::Crio) {
             runtime_requests::record_crio_mirror_sign_in(&head, inbound, metrics);
         }
         let is_darter_get = head.headers.contains_key(FILE_REQUEST_HEADER);
-        let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
+        let download_metrics = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
-        // `own` goes to the server that the client has asked for. `via_cache` is the same request
-        // to a pull-through cache.
-        let (mut own, via_cache) = match identified {
+        // `direct` goes to the server that the client has asked for. `via_cache` is the same
+        // request to a pull-through cache, if one is configured.
+        let (mut direct, via_cache) = match identified {
             Ok(requests) => requests,
             Err(refusal) => {
                 let failure = Failure::from(refusal);
-                respond::record_failure(&unidentified, &failure, metrics);
+                respond::record_failure(&item_before_identify, &failure, metrics);
                 return Err(failure);
             }
         };
         if let Some(runtime) = runtime {
-            runtime_requests::record(runtime, &own, metrics);
+            runtime_requests::record(runtime, &direct, metrics);
         }
         // `darter node configure` has the runtime pull a test image, which reaches no registry.
-        if let Some(reply) = runtime_requests::reply_for_test_image(&own, metrics) {
-            return Ok((Arc::new(own), Ok(reply)));
+        if let Some(reply) = runtime_requests::reply_for_test_image(&direct, metrics) {
+            return Ok((Arc::new(direct), Ok(reply)));
         }
-        if let Some(identity) = &own.node_identity
+        if let Some(identity) = &direct.node_identity
             && is_from_agent
         {
-            identity.try_attach_to(&mut own.upstream_request).await;
+            identity.try_attach_to(&mut direct.upstream_request).await;
         }
-        let own = Arc::new(own);
+        let direct = Arc::new(direct);
         let (client_request, mut outcome) =
-            Box::pin(self.resolver.answer(&own, via_cache.map(Arc::new))).await;
-        // A *confirmation* is the agent's own request for an image that containerd already has (see
-        // `crate::confirm`), so `darter status` leaves it out. It also leaves out a challenge to a
-        // preheat (a download ahead of any client), because the preheat then repeats its request
+            Box::pin(self.resolver.answer(&direct, via_cache.map(Arc::new))).await;
+        // Two outcomes are not recorded for `darter status`. One is that of a *confirmation*, the
+        // agent's own request for an image that containerd already has (see `crate::confirm`). The
+        // other is a challenge that a preheat gets, because the preheat then repeats its request
         // with a token.
         let will_be_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
@@ -204,8 +209,8 @@ impl Pipeline {
         }
         let requested = client_request.requested_item(self.services().blobs.names());
         outcome = respond::record_outcome(&client_request, &requested, outcome, metrics);
-        // The cluster has the content, but this client was not allowed a stale response. For that
-        // case, `darter status` tells whether the upstream is down for other members too.
+        // If the cluster has the content but this client was not allowed a stale response, `darter
+        // status` tells whether the upstream is down for other members too.
         if matches!(outcome, Err(Failure::NoUsableResponse(_)))
             && client_request.notes.why_stale_was_denied.get().is_some()
             && let Some(route) = self
@@ -217,35 +222,34 @@ impl Pipeline {
             let monitor = &self.services().monitor;
             monitor.find_outage_extent(&route, requested.host);
         }
-        if let Some(download) = download {
-            outcome = download.track(outcome);
+        if let Some(download_metrics) = download_metrics {
+            outcome = download_metrics.track(outcome);
         }
         Ok((client_request, outcome))
     }
 
-    /// Returns the names of the tasks for the documents (API responses and small files) of the
-    /// model hub's repository that a request is for.
+    /// For a request to a repository of the model hub, returns a value that names the tasks of that
+    /// repository's *documents*: its saved API responses and small files.
     pub(crate) fn hub_document_names(
         &self,
         head: Parts,
         inbound: &Inbound,
     ) -> Option<HubDocuments> {
-        let client_request = self.identify_read(head, inbound)?;
+        let client_request = self.identify_without_body(head, inbound)?;
         self.resolver.adapters.for_hub(&client_request)?.documents()
     }
 
     /// Returns the cluster's copy of a response of the hub's API, without asking the hub.
     pub(crate) async fn saved_hub_response(&self, head: Parts, inbound: &Inbound) -> Option<Reply> {
-        let client_request = self.identify_read(head, inbound)?;
+        let client_request = self.identify_without_body(head, inbound)?;
         let hub_request = self.resolver.adapters.for_hub(&client_request)?;
         hub_request.saved_api_response().await
     }
 
-    /// Identifies a request without a body.
-    fn identify_read(&self, mut head: Parts, inbound: &Inbound) -> Option<ClientRequest> {
+    fn identify_without_body(&self, mut head: Parts, inbound: &Inbound) -> Option<ClientRequest> {
         let hints = FileHints::take(&mut head.headers).ok()?;
-        let (own, _via_cache) = self.identifier.identify(head, None, hints, inbound).ok()?;
-        Some(own)
+        let (direct, _via_cache) = self.identifier.identify(head, None, hints, inbound).ok()?;
+        Some(direct)
     }
 
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names no tag.
@@ -259,14 +263,14 @@ impl Pipeline {
         !tags.is_empty()
     }
 
-    /// Answers the `OPTIONS *` with which darter's commands ask for the hub behind `/hf`. They need
-    /// the hub's URL to avoid sending a token to the wrong hub. Returns `None` for any other
-    /// request.
+    /// Answers the `OPTIONS *` with which darter's commands ask for the URL of the hub behind
+    /// `/hf`. They need that URL to avoid sending a token to the wrong hub. Returns `None` for any
+    /// other request.
     fn hub_url_reply(&self, head: &Parts, inbound: &Inbound) -> Option<Reply> {
-        let is_asked = head.method == Method::OPTIONS
+        let asks_for_hub_url = head.method == Method::OPTIONS
             && head.uri == "*"
             && head.headers.contains_key(HUB_URL_HEADER);
-        if !is_asked || !inbound.may_use_endpoints() {
+        if !asks_for_hub_url || !inbound.may_use_endpoints() {
             return None;
         }
         let hub = self.identifier.hub.as_ref()?;
@@ -283,10 +287,11 @@ pub(crate) fn unidentified_item(head: &Parts) -> RequestedItem {
         .authority()
         .and_then(|authority| authority.as_str().rsplit('@').next());
     RequestedItem {
-        host: host.unwrap_or(UNNAMED).to_owned(),
+        host: host.unwrap_or(UNNAMED_HOST).to_owned(),
         name: String::new(),
         is_registry_request: RegistryPath::parse(head.uri.path()).is_some(),
-        // The host has not been looked up in the configuration, so it is not known to be missing.
+        // The host has not been looked up in the configuration, so it is not known to be missing
+        // there.
         is_unconfigured_host: false,
     }
 }

@@ -1,9 +1,9 @@
 //! Mutual TLS 1.3 with the certificates from [`identity`]. Nothing weaker is accepted.
 //!
-//! The standard verifiers check a name and a chain to a trust anchor. The membership tag, which the
-//! certificate carries as proof of the cluster's secret, replaces both, so each side uses a custom
-//! verifier. TLS sessions are never resumed, because resumption would skip the certificate and the
-//! check of the member's identity.
+//! The standard verifiers check a name and a chain to a trust anchor. Here, a certificate instead
+//! carries a *membership tag*, which proves that its owner knows the cluster's secret. So each side
+//! uses a custom verifier, which checks that tag. TLS sessions are never resumed, because
+//! resumption would skip the certificate and the check of the member's identity.
 
 use std::sync::{Arc, OnceLock};
 
@@ -32,10 +32,11 @@ pub(super) struct TlsConfigs {
     keys: Arc<ClusterKeys>,
     provider: Arc<CryptoProvider>,
     /// This agent's certificate and private key.
-    certified: Arc<SingleCertAndKey>,
+    certified_key: Arc<SingleCertAndKey>,
 }
 
-/// Holds the reason that a dial's verifier rejected the peer, since TLS only reports an alert.
+/// Receives the reason why this node has rejected the certificate of a peer that it has dialled.
+/// The failed handshake itself reports only a TLS alert.
 pub(super) type RefusalSlot = Arc<OnceLock<CertificateRefusal>>;
 
 impl TlsConfigs {
@@ -48,8 +49,8 @@ impl TlsConfigs {
         keys: Arc<ClusterKeys>,
         credentials: TlsCredentials,
     ) -> Result<Self, CertifyError> {
-        // Prefer AES-128-GCM. It is the cheapest with CPU support, and QUIC needs it for its first
-        // packets anyway.
+        // Prefer AES-128-GCM. It is the cheapest cipher on a CPU with AES instructions, and QUIC
+        // needs it for its first packets anyway.
         let provider = CryptoProvider {
             cipher_suites: vec![
                 aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -62,23 +63,24 @@ impl TlsConfigs {
             .key_provider
             .load_private_key(credentials.key)
             .map_err(|_| CertifyError)?;
-        let certified = CertifiedKey::new(vec![credentials.certificate], key);
+        let certified_key = CertifiedKey::new(vec![credentials.certificate], key);
         Ok(Self {
             keys,
             provider: Arc::new(provider),
-            certified: Arc::new(certified.into()),
+            certified_key: Arc::new(certified_key.into()),
         })
     }
 
     /// Returns the configuration for accepted connections. Its handshake rejects any dialler
     /// without a member's certificate.
     pub(super) fn server_config(&self) -> Result<ServerConfig, CertifyError> {
-        let verifier = self.verifier(None);
+        let dialled = None;
+        let verifier = self.verifier(dialled);
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|_| CertifyError)?
             .with_client_cert_verifier(Arc::new(verifier))
-            .with_cert_resolver(self.certified.clone());
+            .with_cert_resolver(self.certified_key.clone());
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -86,8 +88,9 @@ impl TlsConfigs {
         Ok(config)
     }
 
-    /// Returns the configuration for a dial, which accepts only `expected`, and a slot that
-    /// receives the reason if the peer's certificate is rejected.
+    /// Returns the configuration for dialling the member `expected`, whose handshake accepts no
+    /// other member. Also returns a slot that receives the reason if the peer's certificate is
+    /// rejected.
     pub(super) fn client_config(
         &self,
         expected: NodeId,
@@ -99,7 +102,7 @@ impl TlsConfigs {
             .map_err(|_| CertifyError)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_client_cert_resolver(self.certified.clone());
+            .with_client_cert_resolver(self.certified_key.clone());
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = Resumption::disabled();
         config.enable_early_data = false;
@@ -188,9 +191,10 @@ impl ServerCertVerifier for MemberVerifier {
         Err(PeerIncompatible::Tls13RequiredForQuic.into())
     }
 
-    /// Verifies the handshake's signature with the key whose membership tag was checked. Both
-    /// checks take the key from `identity::parse_unverified_identity`. If rustls parsed the
-    /// certificate itself, a crafted one could show the two parsers different keys.
+    /// Verifies the handshake's signature with the key whose membership tag was checked. The checks
+    /// of the tag and of the signature both take the key from
+    /// `identity::parse_unverified_identity`. If rustls parsed the certificate itself, a crafted
+    /// one could show the two parsers different keys.
     fn verify_tls13_signature(
         &self,
         message: &[u8],

@@ -20,10 +20,12 @@ use crate::token;
 pub(crate) struct RealmCredentials<'a> {
     /// A Basic `Authorization`, or `None` for an anonymous token.
     pub(crate) password: Option<&'a Secret>,
-    /// Whether a password with an empty user name is an OAuth 2 refresh token.
+    /// Whether `password` is treated as an OAuth 2 refresh token if its user name is empty.
     pub(crate) may_be_refresh_token: bool,
-    /// The client's other credentials, if the token service gets them.
+    /// The client's other credentials, such as a gateway's API key. It is empty unless the token
+    /// service is meant to get them.
     pub(crate) headers: HeaderMap,
+    /// The client certificate for TLS.
     pub(crate) certificate: Option<CertificateId>,
 }
 
@@ -59,12 +61,17 @@ impl Upstream {
         *request.uri_mut() = realm.clone();
         *request.headers_mut() = credentials.headers;
         if let Some(refresh_token) = &refresh_token {
-            // A refresh token goes in the form, and not in `Authorization`.
+            // A refresh token goes in the request's body, and not in `Authorization`.
             password = None;
-            post_refresh_token(&mut request, refresh_token);
+            convert_to_refresh_token_post(&mut request, refresh_token);
         }
         let response = self
-            .follow_at_realm(registry, request, password, credentials.certificate)
+            .send_following_same_server_redirects(
+                registry,
+                request,
+                password,
+                credentials.certificate,
+            )
             .await?;
         // A token service refuses a refresh token with a 400 (RFC 6749, 5.2).
         if refresh_token.is_some() && response.status() == StatusCode::BAD_REQUEST {
@@ -73,14 +80,14 @@ impl Upstream {
         Ok(token::from_response(response).await?.map(Secret::new))
     }
 
-    /// Sends `request` without signing in. Its URL is that of the token service of `registry`, or
-    /// is at `registry` itself, as for a probe in an outage. The private CA of `registry` is
-    /// trusted at either. If the request has an [`Auth`] as an extension, only its certificate is
-    /// used.
+    /// Sends `request` without signing in. The request goes either to the token service of
+    /// `registry`, or to `registry` itself, as a probe in an outage does. Both servers may have a
+    /// certificate from the private CA of `registry`. If the request's extensions have an [`Auth`],
+    /// only the client certificate in that `Auth` is used.
     ///
-    /// Redirects are followed on the same server. A redirect to another server is returned, with an
-    /// absolute URL. `Cookie` and `Set-Cookie` are removed unless the token service is on the
-    /// registry's own server.
+    /// Redirects are followed on the same server. A redirect to another server is returned to the
+    /// caller, with an absolute URL as its `Location`. `Cookie` and `Set-Cookie` are removed unless
+    /// the token service is on the registry's own server.
     ///
     /// # Errors
     /// If a URL is unusable, there is no response, or there are too many redirects.
@@ -92,13 +99,14 @@ impl Upstream {
         let registry = self.target(registry)?;
         let auth = request.extensions().get::<Auth>();
         let certificate = auth.and_then(|auth| auth.certificate);
-        self.follow_at_realm(&registry, request, None, certificate)
+        let password = None;
+        self.send_following_same_server_redirects(&registry, request, password, certificate)
             .await
     }
 
-    /// Sends a request as [`Self::send_to_realm`] describes. The loop in `redirect` does not suit:
-    /// it sends no body, and it follows redirects to other servers.
-    async fn follow_at_realm(
+    /// Sends a request as [`Self::send_to_realm`] describes. The loop in the module `redirect`
+    /// cannot do that: it sends no body, and it follows redirects to other servers.
+    async fn send_following_same_server_redirects(
         &self,
         registry: &UpstreamTarget,
         request: Request<Bytes>,
@@ -106,9 +114,9 @@ impl Upstream {
         client_certificate: Option<CertificateId>,
     ) -> Result<Response<Incoming>, UpstreamError> {
         let (mut head, body) = request.into_parts();
-        let is_other_server = self.server_of(&head.uri)? != registry.server;
+        let is_outside_registry = self.server_of(&head.uri)? != registry.server;
         strip_hop_by_hop(&mut head.headers);
-        if is_other_server {
+        if is_outside_registry {
             head.headers.remove(COOKIE);
         }
         for _ in 0..=REDIRECTS_MAX {
@@ -126,7 +134,7 @@ impl Upstream {
             };
             let mut response = self.send_repeatable(request, body.clone()).await?;
             strip_hop_by_hop(response.headers_mut());
-            if is_other_server {
+            if is_outside_registry {
                 response.headers_mut().remove(SET_COOKIE);
             }
             let Some(next) = redirect_target(&realm.uri, &response) else {
@@ -148,11 +156,11 @@ impl Upstream {
     }
 }
 
-/// Turns a GET of a token into the POST of a refresh token (RFC 6749, 6). The form repeats the
-/// URL's parameters.
-fn post_refresh_token(request: &mut Request<Bytes>, refresh_token: &str) {
+/// Turns a GET for an access token into the POST that exchanges a refresh token for one (RFC 6749,
+/// 6). The body repeats the parameters of the URL's query.
+fn convert_to_refresh_token_post(request: &mut Request<Bytes>, refresh_token: &str) {
     let query = request.uri().query().unwrap_or_default().to_owned();
-    let form = form_urlencoded::Serializer::for_suffix(query, 0)
+    let encoded_form = form_urlencoded::Serializer::for_suffix(query, 0)
         .append_pair("grant_type", "refresh_token")
         .append_pair("client_id", "darter")
         .append_pair("refresh_token", refresh_token)
@@ -160,7 +168,7 @@ fn post_refresh_token(request: &mut Request<Bytes>, refresh_token: &str) {
     let content_type = HeaderValue::from_static("application/x-www-form-urlencoded");
     request.headers_mut().insert(CONTENT_TYPE, content_type);
     *request.method_mut() = Method::POST;
-    *request.body_mut() = form.into();
+    *request.body_mut() = encoded_form.into();
 }
 
 /// Returns the URL that the response for `url` redirects to.

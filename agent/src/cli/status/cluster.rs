@@ -1,5 +1,5 @@
-//! `darter status --cluster`: the problems and the savings of all nodes, and a row for each. The
-//! *savings* are the bytes that came from peers instead of upstreams.
+//! `darter status --cluster`: the problems and the savings of all nodes, and a row for each node.
+//! The *savings* are the bytes that came from peers instead of upstreams.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ const SILENT: &str = "no answer. If the agent runs, `darter status` on that node
 /// `NodeReport`.
 const IMAGES_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The most nodes that the table has without `--verbose`. Those with problems come first.
+/// The most nodes that the table has without `--verbose`. Nodes with problems come first.
 const ROWS_MAX: usize = 20;
 
 /// Returns the status of the cluster.
@@ -48,7 +48,7 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
         json = serde_json::to_value(&nodes)?;
     }
     let mut text = overview(&nodes, args.verbose);
-    if let Some(note) = unused_nodes(&nodes) {
+    if let Some(note) = unused_nodes_note(&nodes) {
         let _ = writeln!(text, "\n{note}");
     }
     if let Some(summary) = images.flatten() {
@@ -56,14 +56,15 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
     }
     Ok(StatusView {
         text,
-        has_failure: !problems(&nodes).is_empty(),
+        has_failure: !nodes_by_problem(&nodes).is_empty(),
         json,
     })
 }
 
-/// Names the healthy nodes that have downloaded nothing. A node without a connected runtime fails
-/// no check, because it may serve only models, so it would otherwise look like any other.
-fn unused_nodes(nodes: &[NodeView]) -> Option<String> {
+/// Returns a note that names the healthy nodes that have downloaded nothing. A node without a
+/// connected runtime fails no check, because it may serve only models, so without the note it would
+/// look like any other node.
+fn unused_nodes_note(nodes: &[NodeView]) -> Option<String> {
     let is_unused = |node: &&NodeView| {
         let report = &node.report;
         let traffic = [
@@ -84,7 +85,8 @@ fn unused_nodes(nodes: &[NodeView]) -> Option<String> {
     })
 }
 
-/// Returns the line about images. If their list takes long, the line refers to `darter images`.
+/// Returns the line that says how many images are available offline. If listing the images takes
+/// too long, the line only refers to `darter images`.
 async fn image_summary(agent: &AdminArgs) -> Option<String> {
     let Ok(listing) = timeout(IMAGES_TIMEOUT, agent.get("/api/v1/images")).await else {
         let advice =
@@ -95,12 +97,13 @@ async fn image_summary(agent: &AdminArgs) -> Option<String> {
     images::available_offline_summary(&listing.images)
 }
 
-/// Adds each problem to its node. A node that the agents do not know gets a row of its own.
+/// Adds the problem of each agent pod to the pod's node. `problems` is keyed by the node's name. A
+/// node that is not among `nodes` gets a row of its own.
 fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodProblem>) {
     for (name, problem) in problems {
         // A node that has never sent its name is known only by its address.
         let is_its_node = |node: &NodeView| match node.gossip {
-            Some(gossip) if node.report.name.is_empty() => Some(gossip.ip()) == problem.host_ip,
+            Some(address) if node.report.name.is_empty() => Some(address.ip()) == problem.host_ip,
             _ => node.report.name == *name,
         };
         let index = match nodes.iter().position(is_its_node) {
@@ -136,7 +139,7 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
         .filter(|node| node.state == NodeCondition::Healthy)
         .count();
     let mut text = format!("{healthy} of {} nodes are well.\n", nodes.len());
-    for (problem, names) in problems(nodes) {
+    for (problem, names) in nodes_by_problem(nodes) {
         let _ = writeln!(text, "[-]{}: {problem}", abbreviated_list(names));
     }
     for (down, names) in outages(nodes).into_values() {
@@ -148,15 +151,15 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
         "{}",
         describe_savings(from_peers, from_upstreams, bypassed)
     );
-    let cross_zone = nodes.iter().filter_map(|node| node.cross_zone_bytes);
-    if let Some(line) = cross_zone_line(cross_zone.fold(0, u64::saturating_add)) {
+    let cross_zone_bytes = nodes.iter().filter_map(|node| node.cross_zone_bytes);
+    if let Some(line) = cross_zone_line(cross_zone_bytes.fold(0, u64::saturating_add)) {
         // A silent node, or one of an earlier release, has not sent its figure.
         let is_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
         let prefix = if is_complete { "" } else { "At least " };
         let _ = writeln!(text, "{prefix}{line}");
     }
     text.push('\n');
-    let head = [
+    let column_titles = [
         "NODE",
         "STATE",
         "SAVED",
@@ -164,13 +167,13 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
         "FROM UPSTREAMS",
         "BYPASSED",
     ];
-    let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
-    text += &table(head, nodes.iter().take(shown).map(row));
-    if nodes.len() > shown {
+    let rows_max = if is_verbose { usize::MAX } else { ROWS_MAX };
+    text += &table(column_titles, nodes.iter().take(rows_max).map(row));
+    if nodes.len() > rows_max {
         let _ = writeln!(
             text,
             "and {} more, which --verbose lists",
-            nodes.len() - shown
+            nodes.len() - rows_max
         );
     }
     text
@@ -178,7 +181,9 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
 
 fn row(node: &NodeView) -> [String; 6] {
     let bytes = traffic(std::slice::from_ref(node));
-    let saved = percent(bytes[0], bytes.into_iter().fold(0, u64::saturating_add));
+    let [bytes_from_peers, ..] = bytes;
+    let total_bytes = bytes.into_iter().fold(0, u64::saturating_add);
+    let saved = percent(bytes_from_peers, total_bytes);
     let [from_peers, from_upstreams, bypassed] = bytes.map(|count| ByteSize(count).to_string());
     let mut cells = [
         name(node),
@@ -198,17 +203,18 @@ fn row(node: &NodeView) -> [String; 6] {
 /// Returns, for each upstream that is down, the outage as the node that saw it first describes it,
 /// and the names of all nodes that see it.
 fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownUpstreamView, Vec<String>)> {
-    let mut found = BTreeMap::new();
+    let mut by_upstream = BTreeMap::new();
     for node in nodes {
         for down in &node.sources_down {
-            let (earliest, names) = found.entry(&*down.source).or_insert((down, Vec::new()));
+            let upstream = &*down.source;
+            let (earliest, names) = by_upstream.entry(upstream).or_insert((down, Vec::new()));
             if down.since < earliest.since {
                 *earliest = down;
             }
             names.push(name(node));
         }
     }
-    found
+    by_upstream
 }
 
 /// Returns the bytes from peers, those from upstreams, and those that have bypassed the swarm.
@@ -224,9 +230,9 @@ fn traffic(nodes: &[NodeView]) -> [u64; 3] {
     ]
 }
 
-/// Returns each problem with the nodes that have it.
-fn problems(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
-    let mut found = BTreeMap::<_, Vec<_>>::new();
+/// Returns the text of each problem, with the names of the nodes that have it.
+fn nodes_by_problem(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
+    let mut names_by_problem = BTreeMap::<_, Vec<_>>::new();
     for node in nodes {
         let line = |check: &FailedCheck| {
             format!(
@@ -237,16 +243,19 @@ fn problems(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
         };
         let silence = (node.state == NodeCondition::Silent).then(|| SILENT.to_owned());
         for problem in node.report.problems.iter().map(line).chain(silence) {
-            found.entry(problem).or_default().push(name(node));
+            names_by_problem
+                .entry(problem)
+                .or_default()
+                .push(name(node));
         }
     }
-    found
+    names_by_problem
 }
 
 /// Returns a node's name, or its address if the name is unknown.
 fn name(node: &NodeView) -> String {
     match node.gossip {
-        Some(gossip) if node.report.name.is_empty() => gossip.to_string(),
+        Some(address) if node.report.name.is_empty() => address.to_string(),
         _ => sanitized(&node.report.name).into_owned(),
     }
 }
@@ -259,7 +268,7 @@ mod tests {
     use crate::cli::snapshot;
 
     #[test]
-    fn a_node_whose_pod_fails_is_not_well() {
+    fn a_node_whose_pod_fails_is_not_healthy() {
         let healthy = |name: &str| NodeView {
             state: NodeCondition::Healthy,
             gossip: None,
@@ -277,13 +286,14 @@ mod tests {
             ..healthy("")
         };
         let mut nodes = vec![healthy("a"), healthy("b"), silent];
-        let problems = [("b", None), ("c", None), ("d", Some(address.ip()))];
-        let problems = problems.map(|(node, host_ip)| {
+        let names_and_host_ips = [("b", None), ("c", None), ("d", Some(address.ip()))];
+        let problems = names_and_host_ips.map(|(node, host_ip)| {
             let text = "crashes".to_owned();
             (node.to_owned(), PodProblem { host_ip, text })
         });
         add_pod_problems(&mut nodes, &problems.into());
-        let text = overview(&nodes, false);
+        let is_verbose = false;
+        let text = overview(&nodes, is_verbose);
         assert!(!text.contains(SILENT), "{text}");
         for line in ["1 of 4 nodes", "[-]b, c, d: pod crashes"] {
             assert!(text.contains(line), "{text}");
@@ -320,7 +330,8 @@ mod tests {
             sources_down: Vec::new(),
             cross_zone_bytes: None,
         };
-        let text = overview(&[silent, failing("a"), failing("b")], false);
+        let is_verbose = false;
+        let text = overview(&[silent, failing("a"), failing("b")], is_verbose);
         let problems = format!(
             "0 of 3 nodes are well.\n[-]a, b: cache is\n    full\n[-]10.0.0.9:8002: {SILENT}\n\
              r.example is down, since 12:00: 503 (seen by a, b)\n"
@@ -346,8 +357,9 @@ mod tests {
             },
         };
         let nodes = Vec::from_iter((1..=500).map(node));
-        snapshot::assert_matches("status-cluster", &overview(&nodes[..3], false));
-        assert!(overview(&nodes, false).ends_with("and 480 more, which --verbose lists\n"));
-        assert!(overview(&nodes, true).contains("node-500"));
+        let (brief, verbose) = (false, true);
+        snapshot::assert_matches("status-cluster", &overview(&nodes[..3], brief));
+        assert!(overview(&nodes, brief).ends_with("and 480 more, which --verbose lists\n"));
+        assert!(overview(&nodes, verbose).contains("node-500"));
     }
 }

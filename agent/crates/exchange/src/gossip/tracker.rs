@@ -22,8 +22,8 @@ use super::view::AgentView;
 use crate::messages::{tracker_by_messages, unreachable_home_error};
 
 /// The most blobs of one manifest whose homes are dialled before the client requests any blob. This
-/// is more than a client requests at once, but a list of a thousand layers does not cause a
-/// thousand handshakes.
+/// is more than a client requests at once, and keeps a manifest with a thousand layers from causing
+/// a thousand handshakes.
 const PRECONNECTED_BLOBS_MAX: usize = 16;
 
 /// An input to the node's loop.
@@ -34,12 +34,12 @@ pub(crate) enum TrackerEvent {
     CallAbandoned,
 }
 
-/// The [`darter_tracker::Tracker`] over gossip membership.
+/// The [`darter_tracker::Tracker`] whose homes are the members that gossip has found.
 #[derive(Clone)]
 pub struct GossipTracker {
     pub(crate) view: Arc<AgentView>,
     pub(crate) search: Arc<HolderSearch>,
-    /// The tasks that members report as complete to this node, in its role as their home.
+    /// Announces each task whose home is this node, when a member reports it as complete.
     pub(crate) completed: broadcast::Sender<(TaskId, Geometry)>,
     pub(crate) events: mpsc::Sender<TrackerEvent>,
     /// The loop's latest knowledge of which members respond.
@@ -71,7 +71,8 @@ impl GossipTracker {
             .iter()
             .take(PRECONNECTED_BLOBS_MAX)
             .filter_map(|task| self.home(task));
-        // `received` counts only the packets of live connections.
+        // `received` counts the packets from a member on live connections only, so it is 0 if there
+        // is no connection.
         let not_connected: BTreeSet<NodeId> = homes
             .filter(|home| self.view.received(*home) == 0)
             .collect();
@@ -86,8 +87,7 @@ impl GossipTracker {
         }
     }
 
-    /// Subscribes to the tasks that members report as complete to this node, in its role as their
-    /// home.
+    /// Subscribes to members' reports that they have completed a task whose home is this node.
     #[must_use]
     pub fn subscribe_to_completed_tasks(&self) -> broadcast::Receiver<(TaskId, Geometry)> {
         self.completed.subscribe()
@@ -104,8 +104,7 @@ impl GossipTracker {
                     return Some(holder.geometry.length());
                 }
                 SearchProgress::Holder(_) | SearchProgress::Verifying => {}
-                // A search is settled once all members have answered, except those that have
-                // failed to answer an earlier search.
+                // Members that have failed to answer an earlier search are not waited for.
                 SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => return None,
             }
         }
@@ -131,21 +130,21 @@ impl GossipTracker {
     /// this node is due to try the members again.
     pub async fn wait_for_isolation_and_its_end(&self) {
         let mut reachability = self.reachability.clone();
-        let isolated =
+        let is_isolated =
             |reachability: &Reachability| reachability.isolation.is_isolated(clock::now());
         loop {
-            let until = reachability
-                .wait_for(isolated)
+            let ends_at = reachability
+                .wait_for(is_isolated)
                 .await
                 .map(|reachability| reachability.isolation.until());
-            let Ok(Some(until)) = until else {
+            let Ok(Some(ends_at)) = ends_at else {
                 // The node has stopped.
                 return std::future::pending().await;
             };
-            let isolation_changed =
-                reachability.wait_for(|reachability| reachability.isolation.until() != Some(until));
+            let isolation_changed = reachability
+                .wait_for(|reachability| reachability.isolation.until() != Some(ends_at));
+            let _ = tokio::time::timeout_at(ends_at.into(), isolation_changed).await;
             // A second isolation may have started in the meantime.
-            let _ = tokio::time::timeout_at(until.into(), isolation_changed).await;
             if !self.is_isolated() {
                 return;
             }
@@ -154,9 +153,9 @@ impl GossipTracker {
 
     /// Passes a call to the node's loop, and waits for the home's reply.
     async fn call(&self, home: NodeId, call: Call) -> Result<Reply, TrackerError> {
-        let (caller, reply) = oneshot::channel();
-        let event = TrackerEvent::Call(home, Box::new(call), caller);
-        // If the loop has ended, the channel for the reply is closed.
+        let (reply_sender, reply) = oneshot::channel();
+        let event = TrackerEvent::Call(home, Box::new(call), reply_sender);
+        // If the loop has ended, the event is dropped, and waiting for the reply fails below.
         let _ = self.events.send(event).await;
         let mut pending = PendingReply {
             reply,
@@ -180,10 +179,11 @@ impl Drop for PendingReply<'_> {
     fn drop(&mut self) {
         if !self.reply.is_terminated() {
             self.reply.close();
-            // If the queue is full, the call times out a little later.
+            // If the queue of events is full, the loop ends the call at its timeout instead.
             let _ = self.events.try_send(TrackerEvent::CallAbandoned);
         }
     }
 }
 
+// Implements the methods of `Tracker` on top of `GossipTracker::call`.
 tracker_by_messages!(GossipTracker);

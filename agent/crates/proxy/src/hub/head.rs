@@ -1,4 +1,5 @@
-//! Asks the hub to describe a file with a HEAD, and forwards the request if the hub describes none.
+//! Asks a model hub to describe a file with a HEAD. The client's request is forwarded if the hub
+//! does not describe the file, or does not let the client read it.
 
 use bytes::Bytes;
 use darter_common::metrics::MissReason;
@@ -23,12 +24,12 @@ use super::{
     whole_unconditional_request,
 };
 
-/// Maximum size of the response to the API's call `paths-info` for one file.
-const ENTRY_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of the response of the hub's `paths-info` API for one file.
+const PATHS_INFO_BYTES_MAX: usize = 64 * 1024;
 
 impl HubRequest<'_> {
-    /// Requests the metadata of a file with a HEAD, and follows redirects within the hub. The inner
-    /// error is the hub's response if that describes no file.
+    /// Requests the metadata of a file with a HEAD, and follows redirects within the hub. If the
+    /// hub's response describes no file, that response is the inner error.
     pub(super) async fn head_file(&self) -> Result<Result<HubFile, UpstreamResponse>, Failure> {
         let upstream_request = &self.client_request.upstream_request;
         let mut head_request = raw_file_request(upstream_request, upstream_request.url.clone());
@@ -45,15 +46,16 @@ impl HubRequest<'_> {
             // In a chain of redirects, the first response may be the only one that names the
             // commit. So the commit is copied into the later responses, unless a redirect has led
             // to another repository. A URL without `/resolve/` names no repository, and counts as
-            // the same one.
+            // being in the requested one.
+            let requested_repository = file_url::repository(upstream_request.url.path());
             let is_same_repository = file_url::split_repository(head_request.url.path())
-                .is_none_or(|(name, _)| name == file_url::repository(upstream_request.url.path()));
-            let inherited = if is_same_repository { commit } else { None };
+                .is_none_or(|(repository, _)| repository == requested_repository);
+            let earlier_commit = if is_same_repository { commit } else { None };
             commit = response
                 .headers()
                 .get(file_url::COMMIT_HEADER)
                 .cloned()
-                .or(inherited);
+                .or(earlier_commit);
             if let Some(commit) = &commit {
                 response
                     .headers_mut()
@@ -74,8 +76,8 @@ impl HubRequest<'_> {
             {
                 file.redirects_to_storage = location.is_some_and(|url| !is_on_hub(&url));
                 // A redirect to the server that stores the file would give the client the bytes, so
-                // it counts as a grant. A short file needs no grant, because it comes from the hub
-                // and not from the swarm.
+                // it counts as a grant. A small file needs no further check either, because its
+                // bytes come from the hub and not from the swarm.
                 file.is_granted = file.redirects_to_storage || file.length < SWARM_FILE_BYTES_MIN;
                 if file.digest.is_none() && file.etag_as_digest().is_some() {
                     file.digest = self.digest_from_api(upstream_request, &file).await;
@@ -94,7 +96,8 @@ impl HubRequest<'_> {
         Err(UpstreamError::InvalidResponse("it redirected too often").into())
     }
 
-    /// Returns whether the hub gives the client a byte of this very file, and not a sign-in page.
+    /// Returns whether the hub gives the client the first byte of `file`, as opposed to a refusal
+    /// or a sign-in page.
     pub(super) async fn can_read_first_byte(&self, file: &HubFile) -> Result<bool, Failure> {
         let upstream_request =
             whole_unconditional_request(&self.client_request.upstream_request, file.url.clone());
@@ -108,8 +111,8 @@ impl HubRequest<'_> {
         })
     }
 
-    /// Forwards the GET of a client that has failed [`Self::can_read_first_byte`], so that it sees
-    /// the hub's own response.
+    /// Forwards a GET after [`Self::can_read_first_byte`] has returned `false`, so that the client
+    /// sees the hub's own response.
     pub(super) async fn forward_refused(&self) -> Outcome {
         let forwarder = &self.services.forwarder;
         let upstream_request = &self.client_request.upstream_request;
@@ -123,17 +126,18 @@ impl HubRequest<'_> {
         ))
     }
 
-    /// Asks the hub's API for a file's SHA-256, unless the last description with this entity tag
-    /// has it. An entity tag that looks like a SHA-256 need not be the file's, because a
-    /// third-party copy of the hub that sends the bytes itself may send any tag.
+    /// Asks the hub's API for a file's SHA-256, unless the cached result of an earlier HEAD has the
+    /// same entity tag and a digest. An entity tag that looks like a SHA-256 need not be the
+    /// file's, because a third-party copy of the hub that sends the bytes itself may send any tag.
     async fn digest_from_api(
         &self,
         upstream_request: &UpstreamRequest,
         file: &HubFile,
     ) -> Option<Digest> {
-        let known = self.grants.get_even_if_expired(&file.url, upstream_request);
-        let known = known.filter(|known| known.headers.get(ETAG) == file.headers.get(ETAG));
-        if let Some(digest) = known.and_then(|known| known.digest) {
+        let cached_file = self.grants.get_even_if_expired(&file.url, upstream_request);
+        let etag = file.headers.get(ETAG);
+        let cached_file = cached_file.filter(|cached| cached.headers.get(ETAG) == etag);
+        if let Some(digest) = cached_file.and_then(|cached| cached.digest) {
             return Some(digest);
         }
         // Unless the URL names a commit, its branch could move between the HEAD and the request to
@@ -143,40 +147,42 @@ impl HubRequest<'_> {
         }
         let (repository, revision, path) = file_url::split(file.url.path())?;
         let url = paths::api_url(self.hub, repository, &format!("paths-info/{revision}"), "")?;
-        let mut call = whole_unconditional_request(upstream_request, url);
-        call.headers.insert(
+        let mut api_request = whole_unconditional_request(upstream_request, url);
+        api_request.headers.insert(
             CONTENT_TYPE,
             HeaderValue::from_static("application/x-www-form-urlencoded"),
         );
         let path = unescape(path)?;
-        let form = form_urlencoded::Serializer::new(String::new())
+        let encoded_form = form_urlencoded::Serializer::new(String::new())
             .append_pair("paths", &path)
             .finish();
-        let read = async {
-            let form = UpstreamRequestBody::new(Full::new(Bytes::from(form)));
-            let sent = self.services.forwarder.send(&Method::POST, &call, form);
-            let body = Limited::new(sent.await.ok()?.response, ENTRY_BYTES_MAX);
+        let fetch_body = async {
+            let request_body = UpstreamRequestBody::new(Full::new(Bytes::from(encoded_form)));
+            let forwarder = &self.services.forwarder;
+            let sent = forwarder.send(&Method::POST, &api_request, request_body);
+            let body = Limited::new(sent.await.ok()?.response, PATHS_INFO_BYTES_MAX);
             body.collect().await.ok()
         };
-        let entries = timeout(API_TIMEOUT, read).await.ok()??.to_bytes();
-        let entries: Vec<Value> = serde_json::from_slice(&entries).ok()?;
+        let json = timeout(API_TIMEOUT, fetch_body).await.ok()??.to_bytes();
+        let entries: Vec<Value> = serde_json::from_slice(&json).ok()?;
         let entry = entries.iter().find(|entry| entry["path"] == *path)?;
         if entry["size"] != file.length {
             return None;
         }
+        // The object ID of a file in Git LFS is its SHA-256.
         let oid = entry["lfs"]["oid"].as_str()?;
         format!("sha256:{oid}").parse().ok()
     }
 
-    /// Returns the hub's own response for a file that `head_response`, its response to the agent's
-    /// HEAD, does not describe.
+    /// Returns the hub's own response to the client's request. `head_response` is the hub's
+    /// response to the agent's HEAD, which has described no file.
     pub(super) async fn forward_undescribed(&self, head_response: UpstreamResponse) -> Outcome {
         let client_request = self.client_request;
         let forwarder = &self.services.forwarder;
-        // A refusal is attached to the failure, so that `learn` can record it for outages.
+        // A refusal is attached to the failure, so that `Adapter::learn` can record it for outages.
         let refusal = self.refusal(&head_response);
-        // A 401 or a 429 is not repeated as a GET, because the hub counts the attempts with a bad
-        // token, and each request counts against its rate limit.
+        // A HEAD that has got a 401 or a 429 is not repeated as a GET, because the hub counts the
+        // attempts with a bad token, and each request counts against its rate limit.
         if client_request.is_get() && !matches!(head_response.response.status().as_u16(), 401 | 429)
         {
             // There is no refusal to record, so the GET is forwarded like any other request.
@@ -203,8 +209,11 @@ impl HubRequest<'_> {
                 _ => {}
             }
         }
-        let failed = |failure| adapt_head_failure_to_method(failure, &client_request.method);
-        let response = self.require_success(head_response).map_err(failed)?;
+        let adapt_to_method =
+            |failure| adapt_head_failure_to_method(failure, &client_request.method);
+        let response = self
+            .require_success(head_response)
+            .map_err(adapt_to_method)?;
         Ok(Reply::new(response, ServedFrom::NotSwarmContent))
     }
 }

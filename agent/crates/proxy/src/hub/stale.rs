@@ -1,14 +1,15 @@
-//! Finds the stale response to a request for a hub: the response that the agent builds from facts
-//! and cached content while the hub is down. This module sends nothing to the hub and records
+//! Finds the stale response to a request to a model hub: the response that the agent builds from
+//! facts and cached content while the hub is down. This module sends nothing to the hub and records
 //! nothing.
 //!
 //! A branch is resolved to its newest known commit, and the response comes from that commit. It is
 //! the hub's own saved response if there is one, and is otherwise derived from the commit's
 //! listing.
 //!
-//! A commit's *listing* is the API's list of its files, in pages. Its *description* is the API's
-//! summary of the repository at that commit. A file's description is the hub's headers for it, such
-//! as its length and its digest.
+//! A commit's *listing* is the API's list of its files, in pages. A commit's *description* is the
+//! API's summary of the repository at that commit. A file's description is the hub's headers for
+//! it, such as its length and its digest. A *revision* is the branch, tag or commit that a request
+//! names.
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
@@ -34,13 +35,14 @@ use crate::documents;
 use crate::endpoint::Endpoint;
 use crate::open::SWARM_FILE_BYTES_MIN;
 
-/// The most pages of a listing that are searched. A preheat of one folder of a model saves as many
-/// pages of the whole model's listing. A longer listing is not used.
+/// The most pages of a listing that are searched. A longer listing is not used. A preheat of one
+/// folder of a model has the same limit when it saves the whole model's listing.
 const PAGES_MAX: usize = 100;
 
 /// A stale response that the client is allowed to have.
 pub(crate) struct StaleHubResponse {
-    /// When the hub last confirmed it. For a branch, that is when the hub last named the commit.
+    /// When the hub last confirmed the response. For a branch, that is when the hub last resolved
+    /// the branch to this commit.
     pub(crate) confirmed_at: WallTime,
     pub(super) content: StaleContent,
 }
@@ -49,9 +51,9 @@ pub(crate) struct StaleHubResponse {
 pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
-    /// A file's description, and where its bytes are. The second field may be `None` if the request
-    /// needs no bytes, if the file has a digest and is large enough for the swarm, so that its task
-    /// follows from the digest, or if no fact says where the bytes are.
+    /// A file's description, and where its bytes are. The location may be `None` in three cases.
+    /// The request needs no bytes. Or the file's task follows from its digest, because the file is
+    /// large enough for the swarm. Or no fact says where the bytes are.
     File(Box<HubFile>, Option<FileBodyLocation>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -61,6 +63,7 @@ pub(super) enum StaleContent {
 
 /// The place where the cluster has a file's bytes.
 pub(super) enum FileBodyLocation {
+    /// The file has no bytes.
     Empty,
     /// The file is small, and was saved as a response (`crate::documents`).
     Document(SavedResponse),
@@ -83,23 +86,23 @@ impl StaleSearch<'_> {
     pub(super) async fn run(&self) -> Option<StaleHubResponse> {
         let hub_facts = self.hub_facts;
         let resource = &hub_facts.resource;
-        // A request whose response may not be saved gets no stale response either. Its query may
-        // have an unknown parameter, for example.
+        // If a request's response must not be saved, for example because its query has an unknown
+        // parameter, the request gets no stale response either.
         if !hub_facts.may_save() || self.policy == WhenRegistryDown::Deny {
             return None;
         }
         if resource.item == HubItem::Refs {
             return self.refs().await;
         }
-        // This fact has the commit that the requested branch, tag or commit last resolved to.
-        let revision = hub_facts
+        // This fact has the commit that the requested revision last resolved to.
+        let revision_fact = hub_facts
             .fetch_from_members(hub_facts.revision_subject())
             .await;
-        let commit = match revision.value() {
+        let commit = match revision_fact.value() {
             Some(FactValue::Text(commit)) => commit,
-            // No member has seen this revision resolved or withdrawn. There may be responses under
-            // its name, so that name takes the commit's place.
-            None if revision.changed_at() == WallTime::default() => &resource.revision,
+            // No member has seen this revision resolved or withdrawn. Responses may have been saved
+            // under the revision's name, so that name takes the commit's place.
+            None if revision_fact.changed_at() == WallTime::default() => &resource.revision,
             // The hub has withdrawn the revision.
             _ => return None,
         };
@@ -114,32 +117,33 @@ impl StaleSearch<'_> {
             .await;
         // In the order of `subjects`: the response saved under the commit, the one saved under the
         // requested revision's name, the listing's first page, and the fact that the commit exists.
-        let [at_commit, saved_by_name, listing, commit_fact] =
+        let [saved_at_commit, saved_by_name, listing, commit_fact] =
             subjects.map(|subject| hub_facts.local_fact(&subject));
-        // A response that was saved under a branch's name is valid until the branch moves.
-        let is_newer_by_name = saved_by_name.confirmed_at > at_commit.confirmed_at
-            && saved_by_name.confirmed_at >= revision.first_confirmed_at;
-        // A commit never changes, so each of its files counts as known from the time at which the
-        // commit became known. An anonymous grant covers only content that was known by the grant's
-        // time, and so covers all these files alike.
-        let dated_by_commit = |fact| match commit_fact.value() {
+        // A response that was saved under a branch's name counts only if it is newer than the one
+        // under the commit, and if the branch has not moved since.
+        let is_by_name_current = saved_by_name.confirmed_at > saved_at_commit.confirmed_at
+            && saved_by_name.confirmed_at >= revision_fact.first_confirmed_at;
+        // An anonymous grant covers only content that was known by the time of the grant. A commit
+        // never changes, so each of its files counts as known since the commit became known. Access
+        // is therefore judged by the commit's fact, if there is one.
+        let commit_fact_or = |fact| match commit_fact.value() {
             Some(_) => &commit_fact,
             None => fact,
         };
-        // A folder's listing under a branch's name may be of a later commit, so it is the last
-        // choice.
+        // The response under the branch's name is the first choice, except for a folder's listing
+        // (`Tree`). That may be of a later commit, so it is the last choice.
         let (stale_content, source_fact) =
-            if is_newer_by_name && !matches!(resource.item, HubItem::Tree(_)) {
+            if is_by_name_current && !matches!(resource.item, HubItem::Tree(_)) {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
-            } else if let Some(stale_content) = self.saved_response(&at_commit).await {
-                (stale_content, dated_by_commit(&at_commit))
+            } else if let Some(stale_content) = self.saved_response(&saved_at_commit).await {
+                (stale_content, commit_fact_or(&saved_at_commit))
             } else if file_url::is_commit(commit)
-                && dated_by_commit(&listing).value().is_some()
-                && self.may_list(dated_by_commit(&listing)).await
+                && commit_fact_or(&listing).value().is_some()
+                && self.may_list(commit_fact_or(&listing)).await
                 && let Some(stale_content) = self.derived_response(commit).await
             {
-                (stale_content, dated_by_commit(&listing))
-            } else if is_newer_by_name {
+                (stale_content, commit_fact_or(&listing))
+            } else if is_by_name_current {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
             } else {
                 return None;
@@ -149,8 +153,8 @@ impl StaleSearch<'_> {
             StaleContent::Absent(_) => self.may_list(source_fact).await,
             _ => allows(source_fact),
         };
-        let confirmed_at = match revision.value() {
-            Some(_) => revision.confirmed_at,
+        let confirmed_at = match revision_fact.value() {
+            Some(_) => revision_fact.confirmed_at,
             None => source_fact.confirmed_at,
         };
         is_allowed.then_some(StaleHubResponse {
@@ -163,7 +167,7 @@ impl StaleSearch<'_> {
     /// function that says whether the client may have the content of a fact.
     async fn access_check(
         &self,
-        needs: RequiredGrant,
+        required_grant: RequiredGrant,
         subjects: Vec<Subject>,
     ) -> impl Fn(&Fact) -> bool {
         let grants = &self.services.authorizer.outage_grants;
@@ -173,7 +177,7 @@ impl StaleSearch<'_> {
                 &hub_facts.repository,
                 self.policy,
                 hub_facts.identity,
-                needs,
+                required_grant,
             )
             .await;
         grants.facts.fetch_for_access(&request, subjects).await;
@@ -182,7 +186,8 @@ impl StaleSearch<'_> {
         }
     }
 
-    /// Returns whether the client may see the repository's listing, of which `content` is part.
+    /// Returns whether the client may see the repository's list of files. `content` is the fact by
+    /// which the access is judged.
     async fn may_list(&self, content: &Fact) -> bool {
         let allows = self
             .access_check(RequiredGrant::Repository, Vec::new())
@@ -190,7 +195,7 @@ impl StaleSearch<'_> {
         allows(content)
     }
 
-    /// Returns the response that a fact has saved from the hub.
+    /// Returns the hub's response that is saved in `fact`.
     async fn saved_response(&self, fact: &Fact) -> Option<StaleContent> {
         let saved = fact.response()?;
         let headers = documents::headers(saved);
@@ -219,12 +224,12 @@ impl StaleSearch<'_> {
             headers,
         };
         let is_named_by_digest = file.digest.is_some() && file.length >= SWARM_FILE_BYTES_MIN;
-        let body = if self.client_request.is_get() && !is_named_by_digest {
-            self.file_body(&file).await
+        let location = if self.client_request.is_get() && !is_named_by_digest {
+            self.file_body_location(&file).await
         } else {
             None
         };
-        Some(StaleContent::File(Box::new(file), body))
+        Some(StaleContent::File(Box::new(file), location))
     }
 
     /// Returns a response that is derived from the commit's listing or description.
@@ -235,7 +240,7 @@ impl StaleSearch<'_> {
         let parameters: Vec<_> = parameters
             .filter(|parameter| !parameter.starts_with("limit="))
             .collect();
-        // These parameters ask only for fields that `description` can supply.
+        // These parameters ask only for fields that `Self::description` can supply.
         let is_supported =
             |parameter: &&str| ["blobs=true", "expand=sha", "expand=siblings"].contains(parameter);
         let (path, search_kind) = match (&resource.item, &parameters[..]) {
@@ -261,16 +266,16 @@ impl StaleSearch<'_> {
                 );
                 Some(StaleContent::Absent(headers))
             }
-            SearchResult::Folder(entries) => self.json(entries),
+            SearchResult::Folder(entries) => self.composed_json(entries),
             SearchResult::File(listed) => {
                 headers.insert(ETAG, listed.etag.try_into().ok()?);
                 headers.insert(CONTENT_LENGTH, listed.length.into());
                 let mut file = parse_file(self.client_request.url(), &headers)?;
                 file.digest = listed.digest;
-                // The file is described only if its bytes are there too. A client falls back to its
-                // local copy after a failed HEAD, but not after a failed GET.
-                let body = self.file_body(&file).await?;
-                Some(StaleContent::File(Box::new(file), Some(body)))
+                // The file is described only if a fact also says where its bytes are. A client
+                // falls back to its local copy after a failed HEAD, but not after a failed GET.
+                let location = self.file_body_location(&file).await?;
+                Some(StaleContent::File(Box::new(file), Some(location)))
             }
         }
     }
@@ -289,17 +294,18 @@ impl StaleSearch<'_> {
         Some(StaleContent::Saved(saved))
     }
 
-    /// Returns the description of a commit that was saved for another query, or else composes one.
+    /// Returns a commit's description. It is one that was saved for another URL query, or else is
+    /// composed from the listing.
     async fn description(&self, commit: &str) -> Option<StaleContent> {
         let resource = &self.hub_facts.resource;
-        let requested = resource.query.as_deref()?;
+        let requested_query = resource.query.as_deref()?;
         // A description has its files' sizes and hashes only if its query has `blobs`.
         let has_requested_fields =
-            |query: &&str| query.contains("blobs") || !requested.contains("blobs");
-        let others = DESCRIPTION_QUERIES
+            |query: &&str| query.contains("blobs") || !requested_query.contains("blobs");
+        let other_queries = DESCRIPTION_QUERIES
             .into_iter()
-            .filter(|query| *query != requested);
-        for query in others.filter(has_requested_fields) {
+            .filter(|query| *query != requested_query);
+        for query in other_queries.filter(has_requested_fields) {
             let subject = HubItem::RevisionDescription.subject(query, commit);
             if let Some(saved) = self.hub_facts.saved_commit_response(subject).await
                 && let Some(stale_content) = self.api_response(saved).await
@@ -312,7 +318,7 @@ impl StaleSearch<'_> {
             return None;
         };
         let _permit = self.listing_permits.acquire().await.ok()?;
-        self.json(description::compose(
+        self.composed_json(description::compose(
             resource.repository_name(self.hub),
             commit,
             &listing,
@@ -342,12 +348,12 @@ impl StaleSearch<'_> {
         }
         let _permit = self.listing_permits.acquire().await.ok()?;
         for page in pages {
-            search.scan_page(&self.read(&page).await?)?;
+            search.scan_page(&self.read_body(&page).await?)?;
         }
         search.finish()
     }
 
-    async fn file_body(&self, file: &HubFile) -> Option<FileBodyLocation> {
+    async fn file_body_location(&self, file: &HubFile) -> Option<FileBodyLocation> {
         if file.length == 0 {
             return Some(FileBodyLocation::Empty);
         }
@@ -359,8 +365,8 @@ impl StaleSearch<'_> {
             FactValue::Response(saved) if saved.length == file.length => {
                 Some(FileBodyLocation::Document((**saved).clone()))
             }
-            FactValue::Blob(task, length) if *length == file.length => {
-                Some(FileBodyLocation::Task(TaskId::blob(*task)))
+            FactValue::Blob(digest, length) if *length == file.length => {
+                Some(FileBodyLocation::Task(TaskId::blob(*digest)))
             }
             _ => None,
         }
@@ -370,8 +376,9 @@ impl StaleSearch<'_> {
     /// Without such a list, returns a list that has only `main`.
     async fn refs(&self) -> Option<StaleHubResponse> {
         let hub_facts = self.hub_facts;
-        // The subject of the list is the same for any revision. A request for the list counts as
-        // one for `main`, so the second subject is that branch's commit.
+        // The first subject is the list, whose subject does not depend on the revision that is
+        // passed. The second is the commit of `main`, because a request for the list has `main` as
+        // its revision.
         let subjects = [
             hub_facts.item_subject_at(DEFAULT_BRANCH),
             hub_facts.revision_subject(),
@@ -383,7 +390,7 @@ impl StaleSearch<'_> {
         let _permit = self.listing_permits.acquire().await.ok()?;
         let (mut refs, confirmed_at) = if let Some(saved) =
             list.response().filter(|_| allows(&list))
-            && let Some(body) = self.read(saved).await
+            && let Some(body) = self.read_body(saved).await
         {
             (HubRefs::parse(&body)?, list.confirmed_at)
         } else if let Some(FactValue::Text(commit)) = main.value().filter(|_| allows(&main)) {
@@ -391,19 +398,20 @@ impl StaleSearch<'_> {
         } else {
             return None;
         };
-        let targets = refs.names_with_commits();
-        let names = targets
+        let names_with_commits = refs.names_with_commits();
+        let revisions = names_with_commits
             .iter()
-            .map(|(name, _)| Subject::Revision(name.clone()));
-        let names = names.collect();
+            .map(|(name, _)| Subject::Revision(name.clone()))
+            .collect();
         let facts = &self.services.authorizer.outage_grants.facts;
-        facts.fetch(&hub_facts.repository.fact_scope(), names).await;
-        for (name, listed) in targets {
+        let scope = hub_facts.repository.fact_scope();
+        facts.fetch(&scope, revisions).await;
+        for (name, listed_commit) in names_with_commits {
             let fact = hub_facts.local_fact(&Subject::Revision(name.clone()));
             match fact.value() {
                 // The list is at least as new as the fact.
                 _ if fact.changed_at() <= confirmed_at => {}
-                Some(FactValue::Text(commit)) if *commit == listed || allows(&fact) => {
+                Some(FactValue::Text(commit)) if *commit == listed_commit || allows(&fact) => {
                     refs.move_or_remove(&name, Some(commit));
                 }
                 // A branch or tag that the hub has withdrawn is left out of the list. If that is
@@ -416,14 +424,14 @@ impl StaleSearch<'_> {
             }
         }
         let HubRefs(json) = refs;
-        let stale_content = self.json(json.to_string())?;
+        let stale_content = self.composed_json(json.to_string())?;
         Some(StaleHubResponse {
             confirmed_at,
             content: stale_content,
         })
     }
 
-    async fn read(&self, saved: &SavedResponse) -> Option<Vec<u8>> {
+    async fn read_body(&self, saved: &SavedResponse) -> Option<Vec<u8>> {
         let chunks =
             documents::open(&self.services.blobs, &self.hub_facts.repository, saved).await?;
         Some(chunks.try_collect::<Vec<_>>().await.ok()?.concat())
@@ -431,7 +439,7 @@ impl StaleSearch<'_> {
 
     /// Wraps JSON that the agent has composed. Returns `None` if the memory for buffered responses
     /// is used up.
-    fn json(&self, text: String) -> Option<StaleContent> {
+    fn composed_json(&self, text: String) -> Option<StaleContent> {
         let reservation = self.services.forwarder.buffers.reserve(text.len())?;
         Some(StaleContent::ComposedJson(
             reservation.attach_to(text.into()),

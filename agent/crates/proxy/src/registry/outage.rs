@@ -4,8 +4,8 @@
 //! The registry's responses are recorded as facts while it works. A node asks the cluster for the
 //! newest of these, so it can serve an image even if it has never seen the image or the client.
 //!
-//! `darter_facts::access` decides which clients are served, and `withdraw` records what a registry
-//! has deleted or refused.
+//! `darter_facts::access` decides which clients are served, and the module `withdraw` records what
+//! a registry has deleted or refused.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,13 +39,13 @@ use crate::outage::{SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Reply};
 use crate::{documents, open};
 
-/// The pauses before the requests of [`is_back_end_down`], all of which must fail. There are
-/// several requests, because a single stray failure must not make `when_registry_down: allow`
-/// apply, which serves clients without a grant.
-const BACK_END_PAUSES_MS: [u64; 4] = [0, 200, 300, 500];
+/// The delay before each request of [`is_back_end_down`]. All these requests must fail for the back
+/// end to count as down. There are several requests, because a single stray failure must not make
+/// `when_registry_down: allow` apply, which serves clients without a grant.
+const BACK_END_CHECK_DELAYS_MS: [u64; 4] = [0, 200, 300, 500];
 
 /// Returns the stale response to a request, if the cluster has one and `terms` allow it. `terms`
-/// are the outage policy that applies to this request, and whether the grants of the node identity
+/// say which outage policy applies to this request, and whether the grants of the node identity
 /// count for its client.
 pub(super) async fn stale_response<'a>(
     request: &'a RegistryRequest<'_>,
@@ -70,16 +70,16 @@ pub(super) async fn stale_response<'a>(
     }
 }
 
-/// Returns whether the registry cannot serve the item although its root (`/v2/`) responds, as when
-/// it has lost its storage.
+/// Returns whether the registry cannot serve the requested blob or manifest although its root
+/// (`/v2/`) responds, as when it has lost its storage.
 ///
-/// The client must not be able to cause that result. So the requests carry no credentials but a
-/// password that the registry has accepted, and a rate limiter's 503 does not count.
+/// The client must not be able to cause that result. So the only credentials in this function's
+/// requests are a password that the registry has accepted, and a rate limiter's 503 does not count.
 pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let services = request.services;
-    // An attempt of this request must have ended in a failure. If the registry was only silent,
-    // that does not show that its storage is lost, and the client has no time left to wait for the
-    // requests below.
+    // An attempt at the client's request must have ended in an error. Mere silence does not show
+    // that the registry has lost its storage, and after a silence the client has no time left to
+    // wait for the requests below.
     if !request.has_no_query()
         || request.client_request.is_rate_limited()
         || !request
@@ -93,8 +93,8 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let upstream_request =
         with_only_credentials(password::with_only_accepted_password(request).await);
     let follows_redirects = true;
-    for pause in BACK_END_PAUSES_MS.map(Duration::from_millis) {
-        sleep(pause).await;
+    for delay in BACK_END_CHECK_DELAYS_MS.map(Duration::from_millis) {
+        sleep(delay).await;
         let head = services.forwarder.send_without_body(
             &Method::HEAD,
             &upstream_request,
@@ -111,17 +111,20 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     true
 }
 
-/// Tells the log and `darter why` if the cluster knows the content, and has kept it from the client
-/// on purpose.
+/// If the cluster knows the content and has withheld it from the client on purpose, records the
+/// reason in the log and for `darter why`.
 pub(super) fn record_why_stale_was_denied(request: &RegistryRequest<'_>) {
     let Some(detail) = reason_for_withholding(request) else {
         return;
     };
     let services = request.services;
-    let subject = request
+    let requested_item = request
         .client_request
         .requested_item(services.blobs.names());
-    tracing::info!(image = subject.name, "a client is not served: {detail}");
+    tracing::info!(
+        image = requested_item.name,
+        "a client is not served: {detail}"
+    );
     let notes = &request.client_request.notes;
     notes.why_stale_was_denied.get_or_init(|| detail);
 }
@@ -162,9 +165,9 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
     })
 }
 
-/// Notes for [`record_why_stale_was_denied`] if the registry has blocked the requested manifest, or
-/// the one that the requested tag last pointed to. A *block* is the refusal of one manifest to a
-/// client that may read its repository.
+/// Leaves a note for [`record_why_stale_was_denied`] if the registry has blocked the requested
+/// manifest, or the manifest that the requested tag last pointed to. A *block* is the refusal of
+/// one manifest to a client that may read its repository.
 async fn note_if_blocked(request: &RegistryRequest<'_>) {
     let last_manifest = |subject: &Subject| match request.local_fact(subject).last_value {
         Some(FactValue::Manifest(manifest)) => Some(manifest.digest),
@@ -182,9 +185,9 @@ async fn note_if_blocked(request: &RegistryRequest<'_>) {
     }
 }
 
-/// Returns the fact about `subject` if the client may have that content. `digest` names the blob or
-/// manifest that the content is, or refers to. `subject` is `None` for the empty blob, which every
-/// repository has.
+/// Returns the fact about `subject` if the client may have that content. `digest` is that of the
+/// blob or manifest. For a list of referrers, it is that of the manifest to which they refer.
+/// `subject` is `None` for the blob of zero bytes, which every repository has.
 async fn permitted_fact(
     request: &RegistryRequest<'_>,
     terms: StaleTerms,
@@ -206,8 +209,8 @@ async fn permitted_fact(
     }
 }
 
-/// Notes for [`record_why_stale_was_denied`] that the outage policy has refused the client, and
-/// returns `None`.
+/// Leaves a note for [`record_why_stale_was_denied`] that the outage policy has refused the client,
+/// and returns `None`.
 fn deny_stale<T>(request: &RegistryRequest<'_>) -> Option<T> {
     let notes = &request.client_request.notes;
     notes.is_stale_denied.store(true, Ordering::Relaxed);
@@ -220,7 +223,7 @@ async fn stale_blob<'a>(
     digest: Digest,
 ) -> Option<StaleResponse<'a>> {
     let client_request = request.client_request;
-    // `configured_bypass` names a setting that keeps the blob out of the swarm.
+    // `configured_bypass` is set if the configuration keeps the blob out of the swarm.
     if !client_request.is_get()
         || client_request.configured_bypass.is_some()
         || client_request.has_any_header(&CONDITIONAL_HEADERS)
@@ -228,9 +231,10 @@ async fn stale_blob<'a>(
         return None;
     }
     let headers = default_blob_headers(&digest);
-    // No fact lists the empty blob, and no node has to store it.
+    // No fact lists the blob of zero bytes, and no node has to store it.
     if digest == sha256([]) && client_request.is_whole_and_unconditional() {
-        permitted_fact(request, terms, None, digest).await?;
+        let subject = None;
+        permitted_fact(request, terms, subject, digest).await?;
         // The body is empty, so the reply to a HEAD also answers this GET.
         return Some(StaleResponse::ready(Ok(Reply::head(headers, 0))));
     }
@@ -244,8 +248,10 @@ async fn stale_blob<'a>(
     };
     let content = request.describe_blob(digest, Ok(grant));
     Some(StaleResponse::new(Some(fact.confirmed_at), async move {
-        if let Some(tasks) = proved_tasks(request, digest, length).await {
-            return serve_any(request, digest, length, tasks).await.transpose();
+        if let Some(tasks) = tasks_if_possession_proved(request, digest, length).await {
+            return serve_from_any_task(request, digest, length, tasks)
+                .await
+                .transpose();
         }
         match open::open(request.services, &content).await {
             // No node has delivered the blob, so `open` has asked the upstream in vain.
@@ -256,11 +262,13 @@ async fn stale_blob<'a>(
 }
 
 /// Returns the tasks from which a blob of an untrusted registry may be read, if the blob's
-/// repository has proved that it has the bytes (see `possession`). A registry is *untrusted* if the
-/// operator has not listed it. Each of its repositories then has its own task for a blob.
+/// repository has proved that it has the bytes (see `darter_facts::possession`). A registry is
+/// *untrusted* if the operator has not listed it. Each of its repositories then has its own task
+/// for a blob.
 ///
-/// Also returns `None` if this node has all of the repository's own task, which then suffices.
-async fn proved_tasks(
+/// Returns `None` for a trusted registry and without a proof. Also returns `None` if this node has
+/// every piece of the repository's own task, because no other task is needed then.
+async fn tasks_if_possession_proved(
     request: &RegistryRequest<'_>,
     digest: Digest,
     length: u64,
@@ -278,10 +286,10 @@ async fn proved_tasks(
     Some(readable_tasks(&scope, digest, &proof))
 }
 
-/// Serves a blob from the first of `tasks` that a node has. The tasks are read from the nodes only,
-/// never from the upstream. Some of them belong to other repositories, and the requested repository
-/// must not supply bytes for those.
-async fn serve_any(
+/// Serves a blob from one of `tasks`, preferring one that this node has. The tasks are read from
+/// the nodes only, never from the upstream. Some of them belong to other repositories, and the
+/// requested repository must not supply bytes for another repository's task.
+async fn serve_from_any_task(
     request: &RegistryRequest<'_>,
     digest: Digest,
     length: u64,
@@ -291,8 +299,9 @@ async fn serve_any(
         return Ok(None);
     };
     let range = shared::requested_range(request, length)?;
-    let read = range.clone().unwrap_or(0..length);
-    let opened = images.blob_copies().open_any(tasks, length, read).await;
+    let range_to_read = range.clone().unwrap_or(0..length);
+    let copies = images.blob_copies();
+    let opened = copies.open_any(tasks, length, range_to_read).await;
     Ok(opened.map(|(task, bytes)| {
         let headers = default_blob_headers(&digest);
         shared::reply(request, task, bytes, headers, range, length)
@@ -333,8 +342,8 @@ async fn stale_manifest<'a>(
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
     let headers = default_manifest_headers(&digest, recorded.media_type);
     let servable = manifest::servable_manifest(digest, recorded.length, &headers)?;
-    // A HEAD has made the manifest known, but the rate limit may have kept its bytes from every
-    // node. The client must then get the 429, without waiting for retries.
+    // The fact may come from a HEAD, so under a rate limit it is possible that no node has the
+    // manifest's bytes. The client must then get the 429, without waiting for retries.
     if request.client_request.is_rate_limited() && !manifest::is_in_cluster(request, servable).await
     {
         return None;
@@ -349,7 +358,8 @@ async fn stale_manifest<'a>(
                 };
             request.record_image_name(digest);
             request.record_repository_name();
-            // The tag may have moved, so the agent refuses to delete this digest for a while.
+            // The tag may have moved, so for a while the agent refuses a client's DELETE of this
+            // digest. The client could otherwise delete another image than it means to.
             request.record_served_stale(digest);
             Some(Ok(served.reply))
         },
@@ -359,14 +369,15 @@ async fn stale_manifest<'a>(
 /// Returns the manifest to which the registry last resolved the requested tag, and when it did.
 async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, WallTime)> {
     let tag = request.tag()?;
-    // `any` is the fact for clients that accept an index, and `narrow` the one for the others.
-    let ([any, narrow], behind) =
+    // `index_fact` is for clients that accept an image index, and `no_index_fact` for the others.
+    let ([index_fact, no_index_fact], behind_cache) =
         tokio::join!(request.fetch_tag_facts(tag), tag_behind_cache(request, tag));
-    let any = match behind {
-        Some(behind) if behind.changed_at() > any.changed_at() => behind,
-        _ => any,
+    let index_fact = match behind_cache {
+        Some(behind_cache) if behind_cache.changed_at() > index_fact.changed_at() => behind_cache,
+        _ => index_fact,
     };
-    acceptable_manifest(&any, &narrow, request.client_request.headers())
+    let client_headers = request.client_request.headers();
+    acceptable_manifest(&index_fact, &no_index_fact, client_headers)
 }
 
 /// Returns the fact about the tag at the registry behind a pull-through cache. A probe records that
@@ -387,17 +398,18 @@ async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fa
     fact.value().is_some().then_some(fact)
 }
 
-/// Resolves a tag from its facts for clients that accept an index (`any`) and for the others
-/// (`narrow`), unless the client's `Accept` excludes the result.
+/// Resolves a tag from its facts for clients that accept an image index and for those that do not,
+/// unless the client's `Accept` excludes the result.
 fn acceptable_manifest(
-    any: &Fact,
-    narrow: &Fact,
-    client: &HeaderMap,
+    index_fact: &Fact,
+    no_index_fact: &Fact,
+    client_headers: &HeaderMap,
 ) -> Option<(ResolvedTag, WallTime)> {
-    let accepts_index = |kind| accepts_index_for(client, kind);
-    let (resolved_tag, confirmed_at) = tag::resolve_tag(any, narrow, accepts_index).ok()?;
-    let accepts_every_type = !client.contains_key(ACCEPT)
-        || list_elements(client, &ACCEPT).any(|media_type| media_type.starts_with("*/*"));
-    (accepts_every_type || accepts(client, resolved_tag.media_type))
+    let accepts_index = |manifest_type| accepts_index_for(client_headers, manifest_type);
+    let (resolved_tag, confirmed_at) =
+        tag::resolve_tag(index_fact, no_index_fact, accepts_index).ok()?;
+    let accepts_every_type = !client_headers.contains_key(ACCEPT)
+        || list_elements(client_headers, &ACCEPT).any(|media_type| media_type.starts_with("*/*"));
+    (accepts_every_type || accepts(client_headers, resolved_tag.media_type))
         .then_some((resolved_tag, confirmed_at))
 }

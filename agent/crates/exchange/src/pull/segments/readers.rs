@@ -1,5 +1,5 @@
-//! The files of unknown length that this node is reading from their upstreams. Each is stored as it
-//! arrives in *segments*, which are slices that are shared as tasks of their own.
+//! The files of unknown length that this node is reading from their upstreams. As a file arrives,
+//! it is stored in *segments*, which are slices that are shared as tasks of their own.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
@@ -12,63 +12,66 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::pull::error::PullError;
 
-/// The number of recently read segments that stay registered with their homes, because peers may
-/// still be fetching them from this node.
+/// The number of recently stored segments for which this node stays registered as a holder with
+/// their homes, because peers may still be fetching them from this node.
 const RECENT_SEGMENTS_MAX: usize = 32;
 
 /// The files that this node is reading for itself and its peers.
 #[derive(Default)]
 pub(crate) struct UpstreamReads {
+    /// The reads, by the task of the whole file.
     pub(super) reading: Mutex<BTreeMap<TaskId, Weak<UpstreamRead>>>,
     /// The most recently stored segments, newest first. Each has the home that it is registered
     /// with, or `None` until a registration has succeeded.
     pub(super) recent_segments: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
 }
 
-/// Segments that this node's clients have not received yet, by offset. These references keep them
-/// from being evicted.
+/// Segments that this node's clients have not received yet, by their offset in the file. These
+/// references keep them from being evicted.
 pub(super) type UndeliveredSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
-/// The read of one file. It continues as long as one of its clients is connected.
+/// The read of one file from its upstream. It continues as long as one of its clients is connected.
 pub(super) struct UpstreamRead {
     /// The offset in the file up to which this read has stored segments, or the error that has
     /// ended the read.
     pub(super) stored_up_to: watch::Receiver<Result<u64, PullError>>,
     pub(super) undelivered: Arc<UndeliveredSegments>,
+    /// The tokio task that reads the file and stores its segments.
     pub(super) _job: AbortOnDropHandle<()>,
 }
 
 impl UpstreamRead {
     /// Returns whether the read is in progress.
     pub(super) fn is_open(&self) -> bool {
-        // The sender is dropped when the read ends.
+        // `has_changed` fails once the channel's sender is dropped, which happens when the read
+        // ends.
         self.stored_up_to.has_changed().is_ok() && self.stored_up_to.borrow().is_ok()
     }
 
     /// Returns whether this read has yet to store the segment at `offset`.
     pub(super) fn will_store(&self, offset: u64) -> bool {
-        self.is_open() && matches!(*self.stored_up_to.borrow(), Ok(stored) if stored <= offset)
+        self.is_open() && matches!(*self.stored_up_to.borrow(), Ok(end) if end <= offset)
     }
 
-    /// Releases the segments before `offset`, which a client has received.
+    /// Allows the eviction of the segments before `offset`, because a client has received them.
     pub(super) fn release_segments_before(&self, offset: u64) {
-        lock(&self.undelivered).retain(|at, _| *at >= offset);
+        lock(&self.undelivered).retain(|segment_offset, _| *segment_offset >= offset);
     }
 
-    /// Waits until the segment at `offset` is stored. Returns `false` if the read is already past
-    /// it, or ends before it.
+    /// Waits until the segment at `offset` is stored. Returns `false` if the read had already
+    /// stored that segment, or ends before it.
     pub(super) async fn wait_for_new_segment(&self, offset: u64) -> Result<bool, PullError> {
-        let mut stored = self.stored_up_to.clone();
-        let stored_end = stored.borrow().clone()?;
+        let mut stored_up_to = self.stored_up_to.clone();
+        let stored_end = stored_up_to.borrow().clone()?;
         if stored_end > offset {
             return Ok(false);
         }
-        let is_decided = |stored: &Result<u64, PullError>| match stored {
+        let is_decided = |progress: &Result<u64, PullError>| match progress {
             Ok(stored_end) => *stored_end > offset,
             Err(_) => true,
         };
-        match stored.wait_for(is_decided).await {
-            Ok(stored) => stored.clone().map(|_| true),
+        match stored_up_to.wait_for(is_decided).await {
+            Ok(progress) => progress.clone().map(|_| true),
             // The file has ended before the offset.
             Err(_) => Ok(false),
         }
