@@ -149,8 +149,8 @@ impl ImageName {
     /// is malformed.
     #[must_use]
     pub fn new(registry: &str, path: &str, reference: &str) -> Option<Self> {
-        let separator = if reference.contains(':') { '@' } else { ':' };
-        let text = format!("{registry}/{path}{separator}{reference}");
+        let mark = if reference.contains(':') { '@' } else { ':' };
+        let text = format!("{registry}/{path}{mark}{reference}");
         let name: Self = text.parse().ok()?;
         // With a `/`, `:` or `@` inside an argument, the text could parse into other parts than the
         // arguments.
@@ -240,8 +240,8 @@ impl FromStr for ImageName {
 
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.digest().is_some() { '@' } else { ':' };
-        write!(f, "{}{separator}{}", self.repository, self.reference)
+        let mark = if self.digest().is_some() { '@' } else { ':' };
+        write!(f, "{}{mark}{}", self.repository, self.reference)
     }
 }
 
