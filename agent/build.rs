@@ -1,10 +1,11 @@
-//! Sets a linker option, and locates the file that names the commit.
+//! Sets a linker option, and locates the file that names the git commit which is being built.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// `git archive` replaces this placeholder with the commit. In a checkout, it keeps its `$`.
-const ARCHIVED: &str = "$Format:%H$";
+/// `git archive` replaces this placeholder with the commit. In a checkout, the text still begins
+/// with `$`.
+const ARCHIVE_COMMIT: &str = "$Format:%H$";
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
@@ -14,8 +15,8 @@ fn main() -> io::Result<()> {
     if is_native && env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|libc| libc == "musl") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
-    // No `DARTER_` prefix: Cargo passes this to the programs it runs, and the agent would read it
-    // as a setting.
+    // The variable has no `DARTER_` prefix. Cargo passes it to the programs that it runs, and the
+    // agent would read a variable with that prefix as a setting.
     println!(
         "cargo::rustc-env=COMMITS_FILE={}",
         commits_file()?.display()
@@ -28,19 +29,20 @@ fn main() -> io::Result<()> {
 /// itself, it would have to run again, which would recompile the library too.
 fn commits_file() -> io::Result<PathBuf> {
     println!("cargo::rerun-if-env-changed=DARTER_COMMIT");
-    let given = env::var("DARTER_COMMIT")
+    let given_commit = env::var("DARTER_COMMIT")
         .ok()
         .filter(|commit| !commit.is_empty());
-    let given = given.or_else(|| (!ARCHIVED.starts_with('$')).then(|| ARCHIVED.to_owned()));
-    if given.is_none()
+    let is_archive = !ARCHIVE_COMMIT.starts_with('$');
+    let given_commit = given_commit.or_else(|| is_archive.then(|| ARCHIVE_COMMIT.to_owned()));
+    if given_commit.is_none()
         && let Some(log) = head_reflog(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
     {
         return Ok(log);
     }
     let file = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default()).join("commit");
-    // A line of git's reflog begins with the previous commit and the new one. `-` fills the place
-    // of the previous one.
-    fs::write(&file, format!("- {}\n", given.unwrap_or_default()))?;
+    // The file imitates a line of git's reflog, which begins with the previous commit and the new
+    // one. `-` fills the place of the previous one.
+    fs::write(&file, format!("- {}\n", given_commit.unwrap_or_default()))?;
     Ok(file)
 }
 
@@ -53,7 +55,8 @@ fn head_reflog(root: &Path) -> Option<PathBuf> {
         Err(_) => git,
     };
     let log = git.join("logs/HEAD").canonicalize().ok()?;
-    // `HEAD` changes with the branch and disappears with the repository.
+    // This script must run again if the repository is removed, and the reflog with it. It watches
+    // `HEAD` for that, which changes with the branch, but not with each commit on a branch.
     println!("cargo::rerun-if-changed={}", git.join("HEAD").display());
     Some(log)
 }

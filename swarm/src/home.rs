@@ -1,5 +1,5 @@
-//! The home of a task: an ordinary agent that tracks the task's downloaders and holders, and
-//! ensures that each piece is fetched from the registry once.
+//! The home of a task: an ordinary agent that tracks the task's downloaders and holders, so that
+//! each piece is normally fetched from the upstream only once.
 //!
 //! - [`introductions`] assigns neighbours.
 //! - [`lease`] tracks which member may fetch which run from the upstream.
@@ -41,8 +41,8 @@ use crate::wire::{Call, Holder, HomeUpdate, Reply};
 /// holder.
 pub const TASKS_MAX: usize = 4096;
 
-/// Approximate memory limit for all tasks ([`Swarm::memory_bytes`]), enough for thirty layers
-/// pulled by ten thousand members. It also bounds the cost of tasks or members that a peer
+/// Approximate memory limit for all tasks together ([`Swarm::memory_bytes`]), enough for thirty
+/// layers pulled by ten thousand members. It also bounds the cost of tasks or members that a peer
 /// fabricates. Active tasks are used several times a second, so the fabricated ones are evicted
 /// first.
 pub const BYTES_MAX: usize = 512 * 1024 * 1024;
@@ -62,7 +62,7 @@ pub struct Home {
     /// The manifests that image tags have resolved to. A tag has a home too, so that only one
     /// member asks the registry for it.
     tags: TagCache,
-    next_lease: u64,
+    next_lease_id: u64,
     /// When the next *pulse*, the periodic call of [`Self::handle_pulse`], is due. A request or
     /// pulse that is handled much later shows that this process has stalled.
     next_pulse_at: Option<Instant>,
@@ -73,22 +73,22 @@ pub struct Home {
 }
 
 impl Home {
-    /// Creates an empty home. `seed` seeds the choice of neighbours.
+    /// Creates an empty home. `rng_seed` determines its random choices, such as that of neighbours.
     #[must_use]
-    pub fn new(me: NodeId, seed: u64) -> Self {
-        // Lease ids start at a random value, so they are not confused with those from before a
-        // restart.
+    pub fn new(me: NodeId, rng_seed: u64) -> Self {
         Self {
             me,
             cluster_size: 1,
             zones: BTreeMap::new(),
             tasks: BTreeMap::new(),
             tags: TagCache::default(),
-            next_lease: seed & (u64::MAX >> 1),
+            // Lease ids start at a random value, so they are not confused with those from before a
+            // restart. The top bit is cleared, which leaves room to count up.
+            next_lease_id: rng_seed & (u64::MAX >> 1),
             next_pulse_at: None,
             next_update_at: None,
             tuning: Tuning::DEFAULT,
-            rng: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(rng_seed),
         }
     }
 
@@ -115,7 +115,7 @@ impl Home {
         self.zones = zones;
     }
 
-    /// Whether the cluster has several zones. Members without a zone count as one.
+    /// Whether the cluster has several zones. The members without a zone form one zone together.
     pub(crate) fn has_several_zones(&self) -> bool {
         let mut zones = self.zones.values();
         zones.next().is_some_and(|first| {
@@ -142,7 +142,7 @@ impl Home {
                 Ok(Reply::HomeState(self.exchange_updates(from, update, now)))
             }
             // `accepts` is a hash of the media types that the client accepts, and `fresh` is the
-            // maximum age of a result.
+            // maximum age of a cached result.
             Call::AskTag {
                 tag,
                 accepts,
@@ -161,8 +161,8 @@ impl Home {
     /// Answers a Register.
     ///
     /// # Errors
-    /// [`TrackerError::Refused`] if the caller's length conflicts with the known one, or
-    /// [`TrackerError::Overloaded`] if the task is at its member limit. The caller is not
+    /// [`TrackerError::Refused`] if the caller states another length for the blob than the known
+    /// one, or [`TrackerError::Overloaded`] if the task is at its member limit. The caller is not
     /// registered in either case.
     pub fn register(
         &mut self,
@@ -186,13 +186,14 @@ impl Home {
             request,
             now,
             &self.zones,
-            &mut self.next_lease,
+            &mut self.next_lease_id,
             &mut self.rng,
         );
         // A member that registers without a piece layout, only to learn the blob's length, leaves
         // the task without pieces.
         if lacked_geometry && swarm.piece_count() > 0 {
-            // Notify other possible homes immediately, before much is leased.
+            // Other members may act as homes of this task too. They are notified immediately,
+            // before much is leased.
             self.next_update_at = None;
         }
         if swarm.memory_bytes() > bytes_before {
@@ -224,7 +225,7 @@ impl Home {
             request,
             now,
             self.cluster_size,
-            &mut self.next_lease,
+            &mut self.next_lease_id,
             &mut self.rng,
         )
     }
@@ -256,7 +257,7 @@ impl Home {
         }
     }
 
-    /// Records that a peer failed `from`.
+    /// Answers a ReportError, which is the complaint of `from` about a peer.
     ///
     /// # Errors
     /// [`TrackerError::NotRegistered`] if the caller is not a member of the task.
@@ -276,8 +277,8 @@ impl Home {
     /// Returns messages for members that may also be homes of this home's tasks. A task has several
     /// homes while members disagree about the membership. The result is usually empty.
     ///
-    /// Call this after every request and periodically. `rank` returns a task's members in rank
-    /// order, excluding this one.
+    /// Call this after every request and periodically. `rank` returns the cluster's other members
+    /// in their order as homes of a task.
     pub fn poll_updates_for_other_homes(
         &mut self,
         now: Instant,
@@ -293,9 +294,9 @@ impl Home {
             .collect()
     }
 
-    /// Handles another home's state for a task and returns this home's. Returns `None` if no member
-    /// is pulling the task through this home, if the piece layouts differ, or if this home tracks
-    /// too many other homes of the task.
+    /// Handles another home's state for a task, and returns this home's state for it. Returns
+    /// `None` if no member is pulling the task through this home, if the piece layouts differ, or
+    /// if this home tracks too many other homes of the task.
     pub fn exchange_updates(
         &mut self,
         from: NodeId,
@@ -314,8 +315,8 @@ impl Home {
         }
     }
 
-    /// Returns the members whose liveness matters: lease holders, members whose leases just expired
-    /// because they showed no sign of life, and the subjects of complaints.
+    /// Returns the members whose liveness matters: those with a lease, members whose leases just
+    /// expired because they showed no sign of life, and the subjects of complaints.
     #[must_use]
     pub fn members_to_watch(&self, now: Instant) -> BTreeSet<NodeId> {
         self.tasks
@@ -344,14 +345,14 @@ impl Home {
     /// Detects a stall of this process (frozen or starved of CPU) on the first event after it, so
     /// that no member is judged silent because of it.
     fn detect_stall(&mut self, now: Instant) {
-        let late = self
+        let lateness = self
             .next_pulse_at
             .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
         // After this long, the members have given up on this home and moved to another.
-        if late >= times::GONE {
+        if lateness >= times::GONE {
             self.handle_stall(now);
         }
-        if late >= times::PULSE {
+        if lateness >= times::PULSE {
             self.next_pulse_at = Some(now + times::PULSE);
             for member in self.members_to_watch(now) {
                 self.handle_alive(member, now);
@@ -365,8 +366,8 @@ impl Home {
         }
     }
 
-    /// Handles a local stall. Members have moved to other homes in the meantime, and hold leases
-    /// that this home does not know.
+    /// Handles a long stall of this process. Members have moved to other homes in the meantime, and
+    /// hold leases that this home does not know.
     fn handle_stall(&mut self, now: Instant) {
         for swarm in self.tasks.values_mut() {
             swarm.handle_stall(now);
@@ -382,17 +383,18 @@ impl Home {
 
     /// Adds a holder that has not registered: this member, or one that a search among all members
     /// has found (`node::search`). If the home knows the member's pieces already, it leaves them as
-    /// they are. A complaint may have removed some, and a search must not bring them back.
+    /// they are. A complaint may have made the home strike some of those pieces, and a search must
+    /// not bring them back.
     pub fn learn_holder(&mut self, task: TaskId, holder: &Holder, now: Instant) {
         if !self.tasks.contains_key(&task) {
             self.enforce_task_limit(now);
         }
-        let placement = self.zone_and_sort_key(holder.member);
+        let zone_and_sort_key = self.zone_and_sort_key(holder.member);
         let swarm = self
             .tasks
             .entry(task)
             .or_insert_with(|| Swarm::new(task, self.tuning, now));
-        swarm.learn_holder(holder, placement, now);
+        swarm.learn_holder(holder, zone_and_sort_key, now);
         self.enforce_memory_limit(&task);
     }
 
@@ -422,11 +424,12 @@ impl Home {
         )
     }
 
-    /// Evicts the least recently used tasks, except `kept`, until the total fits the memory limit.
-    fn enforce_memory_limit(&mut self, kept: &TaskId) {
+    /// Evicts the least recently used tasks, except `spared`, until the total fits the memory
+    /// limit.
+    fn enforce_memory_limit(&mut self, spared: &TaskId) {
         let mut bytes: usize = self.tasks.values().map(Swarm::memory_bytes).sum();
         while bytes > BYTES_MAX {
-            let others = self.tasks.iter().filter(|(task, _)| *task != kept);
+            let others = self.tasks.iter().filter(|(task, _)| *task != spared);
             let Some((oldest, freed_bytes)) = others
                 .min_by_key(|(_, swarm)| swarm.last_used())
                 .map(|(task, swarm)| (*task, swarm.memory_bytes()))

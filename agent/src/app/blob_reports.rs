@@ -23,29 +23,29 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
-/// The number of blobs to report.
+/// Only this many of the most recently used blobs are reported.
 const REPORTED_BLOBS_MAX: usize = 1000;
 
 /// The delay between two reports, each of which registers a blob with its home, so that a restart
 /// does not overload the homes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The maximum random delay, per member, before replying to a home's broadcast. It is multiplied by
-/// the number of members. The reply is skipped once enough holders are known, so only a few of a
+/// The reply to a home's query waits for a random delay of up to this time multiplied by the number
+/// of other members. The reply is skipped once enough holders are known, so only a few of a
 /// thousand members reply.
 const REPLY_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// The limit for the random delay of a reply in a large cluster.
 const REPLY_JITTER_MAX: Duration = Duration::from_secs(5);
 
-/// The most queries that can wait for their delay. Further ones are ignored.
+/// The limit on queries whose reply is being delayed. Further ones are ignored.
 const QUERIES_MAX: usize = 64;
 
 /// The list of members counts as settled once it has not changed for this long.
 const MEMBERS_SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The longest wait for the list of members to settle.
-const SETTLE_MAX: Duration = Duration::from_secs(5);
+const MEMBERS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A home's query for the holders of a blob, and when the reply is due.
 struct HolderQuery {
@@ -64,14 +64,15 @@ pub(super) struct BlobReporter {
 
 impl BlobReporter {
     /// Reports the blobs that were in the cache at the agent's start to their homes, and replies to
-    /// the queries of homes. When members join, it reports the blobs that they are now home of.
-    /// After an isolation, it reports everything again. Those calls to the homes also show whether
-    /// the node is still cut off. Returns when gossip has ended.
+    /// the queries of homes. When members join, it reports the blobs whose home is now one of them.
+    /// After an isolation, it reports everything again. Those reports also show whether the node is
+    /// still cut off. Returns when gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.subscribe_to_membership();
         wait_for_members(roster.clone()).await;
-        let mut reported_to = BTreeSet::new();
+        // The other members at the time of the last round of reports.
+        let mut previous_members = BTreeSet::new();
         let mut queries = Vec::new();
         let mut isolations_seen = self.tracker.isolation_count();
         loop {
@@ -81,29 +82,31 @@ impl BlobReporter {
                 .keys()
                 .copied()
                 .collect();
-            let is_first_report = reported_to.is_empty();
-            let joined: BTreeSet<NodeId> = members.difference(&reported_to).copied().collect();
-            let has_member_left = !reported_to.is_subset(&members);
-            reported_to = members;
+            let is_first_report = previous_members.is_empty();
+            let joined: BTreeSet<NodeId> =
+                members.difference(&previous_members).copied().collect();
+            let has_member_left = !previous_members.is_subset(&members);
+            previous_members = members;
             if is_first_report || has_member_left || !joined.is_empty() {
-                // No home searches for a large file, because members ask for its parts instead,
-                // each of which is a task of its own. So large files are also reported when a
-                // member has left, which may have been their home.
+                // When a member leaves, the new homes of its tasks can search for the holders. But
+                // no home searches for a large file (see `report_blobs`), because members ask for
+                // its parts instead, each of which is a task of its own. So large files are
+                // reported whenever a member has left.
                 let is_selected = |home, is_large_file| {
                     is_first_report || joined.contains(&home) || has_member_left && is_large_file
                 };
                 self.report_blobs(is_selected).await;
             }
             // An isolation may have started and ended during the reports. With an empty
-            // `reported_to`, the next round reports everything again.
+            // `previous_members`, the next round reports everything again.
             if self.tracker.isolation_count() != isolations_seen && !self.tracker.is_isolated() {
                 isolations_seen = self.tracker.isolation_count();
-                reported_to.clear();
+                previous_members.clear();
                 continue;
             }
             let mut isolation_over = std::pin::pin!(self.tracker.wait_for_isolation_and_its_end());
             loop {
-                let next = queries.iter().map(|query: &HolderQuery| query.due).min();
+                let next_reply_at = queries.iter().map(|query: &HolderQuery| query.due).min();
                 tokio::select! {
                     changed = roster.changed() => match changed {
                         Ok(()) => break,
@@ -112,17 +115,17 @@ impl BlobReporter {
                     () = &mut isolation_over => {
                         // The homes do not know about blobs fetched during the isolation.
                         isolations_seen = self.tracker.isolation_count();
-                        reported_to.clear();
+                        previous_members.clear();
                         break;
                     }
                     query = next_query(&mut events) => match query {
                         Some((task, home)) => self.schedule_reply(&mut queries, task, home),
                         None => return,
                     },
-                    () = sleep_until(next) => {
+                    () = sleep_until(next_reply_at) => {
                         let now = Instant::now();
-                        for due in queries.extract_if(.., |query| query.due <= now) {
-                            self.reply(due.task, due.home).await;
+                        for query in queries.extract_if(.., |query| query.due <= now) {
+                            self.reply(query.task, query.home).await;
                         }
                     }
                 }
@@ -130,9 +133,9 @@ impl BlobReporter {
         }
     }
 
-    /// Reports the local blobs for which `is_selected` is true. It receives the home, and whether
-    /// the blob is a *large file*: one without a digest that is stored whole, but normally shared
-    /// in parts.
+    /// Reports the local blobs for which `is_selected` is true. That function receives the blob's
+    /// home, and whether the blob is a *large file*: one without a digest that is stored whole, but
+    /// normally shared in parts.
     async fn report_blobs(&self, is_selected: impl Fn(NodeId, bool) -> bool) {
         for (task, geometry) in self.store.recent_tasks(REPORTED_BLOBS_MAX) {
             let Some(home) = self.tracker.home(&task) else {
@@ -143,7 +146,7 @@ impl BlobReporter {
                     .pulls
                     .sizes()
                     .exceeds_split_threshold(geometry.length());
-            // A running pull has already registered with its home, and reports to it itself.
+            // A running pull has already registered with its home, and sends its own reports.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
                 let may_gossip = true;
                 self.pulls.register_stored(home, task, may_gossip).await;
@@ -164,32 +167,33 @@ impl BlobReporter {
 
     /// Queues a reply to a home's query after a random delay, if this node has some of the blob.
     fn schedule_reply(&self, queries: &mut Vec<HolderQuery>, task: TaskId, home: NodeId) {
-        let is_held = self
+        let has_pieces = self
             .store
             .find(&task)
             .is_some_and(|blob| !blob.stored_pieces().is_empty());
         let roster = self.gossip.roster();
-        let is_member = roster.borrow().other_members.contains_key(&home);
-        if !is_held || !is_member || queries.len() >= QUERIES_MAX {
+        let is_home_known = roster.borrow().other_members.contains_key(&home);
+        if !has_pieces || !is_home_known || queries.len() >= QUERIES_MAX {
             return;
         }
-        let members = roster.borrow().other_members.len() as u32;
-        let spread = (REPLY_JITTER_PER_MEMBER * members).min(REPLY_JITTER_MAX);
-        let due = Instant::now() + spread.mul_f64(rand::rng().random());
+        let member_count = roster.borrow().other_members.len() as u32;
+        let delay_max = (REPLY_JITTER_PER_MEMBER * member_count).min(REPLY_JITTER_MAX);
+        let due = Instant::now() + delay_max.mul_f64(rand::rng().random());
         queries.push(HolderQuery { task, home, due });
     }
 
     /// Reports a blob to the home that asked, unless enough complete holders are known by now.
-    /// `ADVERTISERS` are enough, because a home has only that many announce a blob in gossip.
+    /// `ADVERTISERS` holders are enough, because that is the number which a home asks to announce a
+    /// blob in gossip.
     async fn reply(&self, task: TaskId, home: NodeId) {
         // Gossip says how many quarters of the blob each holder has.
-        let holders = self
+        let complete_holder_count = self
             .gossip
             .announced_quarters_by_peer(&task)
             .into_iter()
             .filter(|(_, quarters)| *quarters == QUARTERS_ALL)
             .count();
-        if holders < ADVERTISERS
+        if complete_holder_count < ADVERTISERS
             && self.store.find(&task).is_some()
             && !self.pulls.running.tasks().contains(&task)
         {
@@ -199,8 +203,9 @@ impl BlobReporter {
     }
 }
 
-/// Returns the next query from a home, or `None` once gossip has ended. A query lost in a burst is
-/// repeated for the next client, as long as the home knows no holder.
+/// Returns the next query from a home, or `None` once gossip has ended. Queries can be lost when
+/// events arrive too fast. As long as the home knows no holder, it repeats its query when the next
+/// client wants the blob.
 async fn next_query(events: &mut broadcast::Receiver<MembershipEvent>) -> Option<(TaskId, NodeId)> {
     loop {
         match events.recv().await {
@@ -215,7 +220,7 @@ async fn next_query(events: &mut broadcast::Receiver<MembershipEvent>) -> Option
     }
 }
 
-/// Sleeps until `at`, or for ever without one.
+/// Sleeps until `at`, or forever if that is `None`.
 async fn sleep_until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
@@ -235,5 +240,5 @@ pub(super) async fn wait_for_members(mut roster: watch::Receiver<Arc<Roster>>) {
         // stops changing.
         while let Ok(Ok(())) = tokio::time::timeout(MEMBERS_SETTLE_TIME, roster.changed()).await {}
     };
-    let _ = tokio::time::timeout(SETTLE_MAX, settled).await;
+    let _ = tokio::time::timeout(MEMBERS_WAIT_MAX, settled).await;
 }

@@ -1,5 +1,5 @@
 //! What the commands that query an agent have in common: their arguments, and the reading of
-//! responses that an agent of another release may lack.
+//! responses. The agent may be of another release, and then may not serve every path.
 
 use anyhow::Context as _;
 use darter_tools::admin_client::AdminArgs;
@@ -31,14 +31,14 @@ pub(super) async fn fetch_outages(agent: &AdminArgs) -> OutagesView {
     parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }
 
-/// Reads a response as the type that the agent wrote.
+/// Deserializes a response. `T` is the type that an agent of this release has serialized.
 pub(super) fn parse<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
     T::deserialize(response)
         .context("the agent's answer cannot be read; use the agent's own release")
 }
 
-/// Like [`parse`], but returns the default if the response cannot be read, as when an older agent
-/// does not serve this path.
+/// Like [`parse`], but returns the default if the response cannot be read, as when it is the `null`
+/// that stands for a failed request.
 pub(super) fn parse_or_default<T: DeserializeOwned + Default>(response: &Value) -> T {
     parse(response).unwrap_or_default()
 }

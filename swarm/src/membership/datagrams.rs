@@ -14,7 +14,7 @@ use super::fallback::{GossipTcpFallback, Transport};
 use super::seal::{OpenOutcome, Opener, Sealer};
 use crate::identity::ClusterKeys;
 
-/// Limit on queued datagrams. Further ones are dropped, as the network might do.
+/// Limit on the datagrams in each send queue. Further ones are dropped, as the network might do.
 const QUEUED_MAX: usize = 4096;
 
 /// A datagram to send over TCP.
@@ -22,7 +22,7 @@ const QUEUED_MAX: usize = 4096;
 pub struct TcpTransmit {
     /// The remote end of the connection to use, if it is still open.
     pub connection_address: SocketAddr,
-    /// The address to dial otherwise.
+    /// The receiver's address, which is dialled if that connection is not open.
     pub to: SocketAddr,
     /// The sealed bytes.
     pub datagram: Vec<u8>,
@@ -32,7 +32,7 @@ pub struct TcpTransmit {
 pub(super) struct Datagrams {
     sealer: Sealer,
     opener: Opener,
-    queue: VecDeque<(SocketAddr, Vec<u8>)>,
+    udp_queue: VecDeque<(SocketAddr, Vec<u8>)>,
     tcp_queue: VecDeque<TcpTransmit>,
     /// Chooses between UDP and TCP, so that gossip works where UDP is dropped.
     pub(super) fallback: GossipTcpFallback,
@@ -44,14 +44,15 @@ impl Datagrams {
         Ok(Self {
             sealer,
             opener: Opener::new(keys),
-            queue: VecDeque::new(),
+            udp_queue: VecDeque::new(),
             tcp_queue: VecDeque::new(),
             fallback: GossipTcpFallback::new(),
         })
     }
 
-    /// Opens a received datagram. That may need the sealer, for a challenge by which a new sender
-    /// shows that its datagrams are no replays, or for the answer to such a challenge.
+    /// Opens a received datagram. A new sender must first answer a random *challenge*, to prove
+    /// that its datagrams are not replays. The sealer is needed to send such a challenge, or to
+    /// answer one.
     pub(super) fn unseal(
         &mut self,
         datagram: &[u8],
@@ -61,9 +62,9 @@ impl Datagrams {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
-    /// Seals a plaintext and queues it. Unlike a `send_with_tcp_retry`, it is never repeated. It
-    /// goes over both UDP and TCP if the receiver has not been heard from, and UDP seems to be
-    /// dropped.
+    /// Seals a plaintext and queues it. Unlike `send_with_tcp_retry`, this does not repeat the
+    /// datagram. If the receiver has not been heard from and the network seems to drop UDP, the
+    /// datagram goes over both UDP and TCP.
     pub(super) fn send(&mut self, to: SocketAddr, plaintext: &[u8]) {
         for transport in self
             .fallback
@@ -71,13 +72,13 @@ impl Datagrams {
             .into_iter()
             .flatten()
         {
-            self.send_by(transport, to, plaintext);
+            self.seal_and_queue(transport, to, plaintext);
         }
     }
 
     /// Sends a request over UDP, and later over TCP unless it is answered.
     pub(super) fn send_with_tcp_retry(&mut self, to: SocketAddr, plaintext: Vec<u8>, now: Instant) {
-        self.send_by(Transport::Udp, to, &plaintext);
+        self.seal_and_queue(Transport::Udp, to, &plaintext);
         self.fallback.record_request(to, plaintext, now);
     }
 
@@ -85,11 +86,11 @@ impl Datagrams {
     /// may have arrived, and an identical one would be dropped as a replay.
     pub(super) fn repeat_requests(&mut self, now: Instant) {
         while let Some((to, transport, plaintext)) = self.fallback.pop_unanswered(now) {
-            self.send_by(transport, to, &plaintext);
+            self.seal_and_queue(transport, to, &plaintext);
         }
     }
 
-    fn send_by(&mut self, transport: Transport, to: SocketAddr, plaintext: &[u8]) {
+    fn seal_and_queue(&mut self, transport: Transport, to: SocketAddr, plaintext: &[u8]) {
         match self.sealer.seal(plaintext) {
             Ok(datagram) => self.queue_sealed(transport, to, datagram),
             Err(error) => tracing::warn!(%error, "cannot seal a datagram"),
@@ -99,7 +100,9 @@ impl Datagrams {
     /// Queues a sealed datagram.
     pub(super) fn queue_sealed(&mut self, transport: Transport, to: SocketAddr, datagram: Vec<u8>) {
         match transport {
-            Transport::Udp if self.queue.len() < QUEUED_MAX => self.queue.push_back((to, datagram)),
+            Transport::Udp if self.udp_queue.len() < QUEUED_MAX => {
+                self.udp_queue.push_back((to, datagram));
+            }
             Transport::Tcp(connection_address) if self.tcp_queue.len() < QUEUED_MAX => {
                 self.tcp_queue.push_back(TcpTransmit {
                     connection_address,
@@ -116,8 +119,8 @@ impl Datagrams {
         self.tcp_queue.pop_front()
     }
 
-    /// Returns the next datagram to send over UDP.
+    /// Returns the next datagram to send over UDP, with its receiver.
     pub(super) fn poll_udp(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
-        self.queue.pop_front()
+        self.udp_queue.pop_front()
     }
 }

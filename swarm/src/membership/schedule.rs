@@ -13,17 +13,18 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-/// Initial retry delay while alone, and its growth factor. This gives five attempts in the first
-/// four seconds. A join takes four datagrams, and at 10 % loss all of them arrive in two out of
-/// three attempts.
+/// Initial delay between announcements while alone. With `ALONE_GROWTH`, this gives five attempts
+/// in the first four seconds. A join takes four datagrams, and at 10 % packet loss all of them
+/// arrive in two out of three attempts.
 const ALONE_DELAY_MIN: Duration = Duration::from_millis(500);
+/// The factor by which that delay grows with each announcement.
 const ALONE_GROWTH: f64 = 1.25;
-/// Maximum retry delay while alone. It bounds the extra startup time of a node that starts before
-/// its network.
+/// Maximum delay between announcements while alone. It bounds the extra startup time of a node that
+/// starts before its network is up.
 const ALONE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Interval between announcements after joining. If a partition has lasted so long that the two
-/// sides have forgotten each other's members, it heals in about this time, since every member on
-/// both sides announces.
+/// sides have forgotten each other's members, the partition heals in about this time, since every
+/// member on both sides announces.
 const JOINED_INTERVAL: Duration = Duration::from_secs(30);
 /// How long views are compared frequently after joining. SWIM's updates spread slowly when a whole
 /// cluster starts at once, and at 10 % loss a member can miss an update for up to 20 s.
@@ -31,13 +32,13 @@ const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// Interval between comparisons during that period.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between later comparisons. A few of them repair anything that SWIM has missed. Each
-/// costs 150 bytes with a hundred members, and 700 with thousands.
+/// sends 150 bytes with a hundred members, and 700 bytes with thousands.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Bootstrap addresses contacted per attempt while alone. A few are enough even if a thousand are
 /// listed.
 const BOOTSTRAP_ADDRESSES_PER_ATTEMPT: usize = 5;
-/// Limit on bootstrap addresses, enough for a headless service of the largest supported cluster.
-/// Further ones are ignored.
+/// Limit on bootstrap addresses, enough for a headless Kubernetes Service that lists every node of
+/// the largest supported cluster. Further ones are ignored.
 const BOOTSTRAP_ADDRESSES_MAX: usize = 16_384;
 /// Relative jitter on deadlines, which desynchronizes nodes that started together.
 const JITTER: f64 = 0.25;
@@ -46,10 +47,10 @@ const JITTER: f64 = 0.25;
 pub(super) struct ContactSchedule {
     me: SocketAddr,
     bootstrap_addresses: BTreeSet<SocketAddr>,
-    /// When the next announcement is due.
-    due: Option<Instant>,
+    /// When the next announcement is due, or `None` until one is first scheduled.
+    announce_at: Option<Instant>,
     /// The delay after the next announcement, while alone.
-    delay: Duration,
+    alone_delay: Duration,
     /// The end of the period of frequent comparisons.
     startup_until: Option<Instant>,
     /// The next comparison, or `None` while alone.
@@ -61,8 +62,8 @@ impl ContactSchedule {
         Self {
             me,
             bootstrap_addresses: BTreeSet::new(),
-            due: None,
-            delay: ALONE_DELAY_MIN,
+            announce_at: None,
+            alone_delay: ALONE_DELAY_MIN,
             startup_until: None,
             compare_at: None,
         }
@@ -74,18 +75,23 @@ impl ContactSchedule {
         self.bootstrap_addresses.remove(&me);
     }
 
+    /// Returns when the next announcement or comparison is due.
     pub(super) fn due(&self) -> Option<Instant> {
-        [self.due, self.compare_at].into_iter().flatten().min()
+        [self.announce_at, self.compare_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Replaces the bootstrap addresses, excluding this node's own address.
     pub(super) fn set_bootstrap_addresses(
         &mut self,
         addresses: BTreeSet<SocketAddr>,
-        joined: bool,
+        has_joined: bool,
         now: Instant,
         rng: &mut impl RngExt,
     ) {
+        // An IPv4 address may come in its IPv6 form, `::ffff:a.b.c.d`.
         let canonical = addresses
             .into_iter()
             .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
@@ -95,9 +101,9 @@ impl ContactSchedule {
             .collect();
         let changed = addresses != self.bootstrap_addresses;
         self.bootstrap_addresses = addresses;
-        if self.due.is_none() || (changed && !joined) {
-            self.delay = ALONE_DELAY_MIN;
-            self.due = Some(if joined {
+        if self.announce_at.is_none() || (changed && !has_joined) {
+            self.alone_delay = ALONE_DELAY_MIN;
+            self.announce_at = Some(if has_joined {
                 now + jitter(JOINED_INTERVAL, rng)
             } else {
                 now
@@ -109,14 +115,14 @@ impl ContactSchedule {
     pub(super) fn set_joined(&mut self, now: Instant, rng: &mut impl RngExt) {
         self.startup_until = Some(now + STARTUP_PERIOD);
         self.compare_at = Some(now + jitter(STARTUP_INTERVAL, rng));
-        self.due = Some(now + jitter(JOINED_INTERVAL, rng));
+        self.announce_at = Some(now + jitter(JOINED_INTERVAL, rng));
     }
 
     /// Switches to the schedule of a lone member.
     pub(super) fn set_alone(&mut self, now: Instant, rng: &mut impl RngExt) {
-        self.delay = ALONE_DELAY_MIN;
+        self.alone_delay = ALONE_DELAY_MIN;
         self.compare_at = None;
-        self.due = Some(now + jitter(ALONE_DELAY_MIN, rng));
+        self.announce_at = Some(now + jitter(ALONE_DELAY_MIN, rng));
     }
 
     /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
@@ -124,22 +130,22 @@ impl ContactSchedule {
     /// member.
     pub(super) fn poll_announcement_targets(
         &mut self,
-        joined: bool,
+        has_joined: bool,
         live: &BTreeSet<SocketAddr>,
         now: Instant,
         rng: &mut impl RngExt,
     ) -> Option<Vec<SocketAddr>> {
-        if self.due? > now {
+        if self.announce_at? > now {
             return None;
         }
-        let (delay, targets) = if joined {
+        let (delay, targets) = if has_joined {
             (
                 JOINED_INTERVAL,
                 pick_random_addresses(self.bootstrap_addresses.difference(live).copied(), 1, rng),
             )
         } else {
-            let delay = self.delay;
-            self.delay = delay.mul_f64(ALONE_GROWTH).min(ALONE_DELAY_MAX);
+            let delay = self.alone_delay;
+            self.alone_delay = delay.mul_f64(ALONE_GROWTH).min(ALONE_DELAY_MAX);
             (
                 delay,
                 pick_random_addresses(
@@ -149,7 +155,7 @@ impl ContactSchedule {
                 ),
             )
         };
-        self.due = Some(now + jitter(delay, rng));
+        self.announce_at = Some(now + jitter(delay, rng));
         Some(targets)
     }
 

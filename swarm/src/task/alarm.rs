@@ -1,4 +1,4 @@
-//! Schedules a task's wake-ups and detects late ones.
+//! Schedules the wake-ups of a task's `Downloader`, and detects late ones.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,9 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(super) struct Alarm {
     /// Notices a wake-up that comes much later than planned, as after this process was frozen.
-    monitor: OwnStallDetector,
-    /// The time of the last full pass over the task's state (`Downloader::advance`).
-    last_pass: Instant,
+    stall_detector: OwnStallDetector,
+    /// When `Downloader::advance` last ran. It makes a full pass over the task's state.
+    advanced_at: Instant,
     /// The cached deadline, or `None` if it must be recomputed.
     deadline: Option<Instant>,
 }
@@ -21,20 +21,19 @@ pub(super) struct Alarm {
 impl Alarm {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            monitor: OwnStallDetector::default(),
-            last_pass: now,
+            stall_detector: OwnStallDetector::default(),
+            advanced_at: now,
             deadline: None,
         }
     }
 
-    /// Records a full pass over the task's state.
+    /// Records a call of `Downloader::advance`.
     pub(super) fn record_advance(&mut self, now: Instant) {
-        self.monitor.record_wake(now);
-        self.last_pass = now;
+        self.stall_detector.record_wake(now);
+        self.advanced_at = now;
         self.deadline = None;
     }
 
-    /// Invalidates the cached deadline.
     pub(super) fn invalidate_deadline(&mut self) {
         self.deadline = None;
     }
@@ -48,19 +47,20 @@ impl Alarm {
         self.deadline
     }
 
-    /// Sets the deadline and returns the wake-up time.
+    /// Caches the deadline, and returns the wake-up time, which may be later because of
+    /// `SLEEP_MIN`.
     pub(super) fn set(&mut self, deadline: Instant) -> Instant {
         self.deadline = Some(deadline);
-        // Measure from the last pass, not from now. Otherwise repeated polls would postpone an
-        // expired deadline forever.
-        let wake = deadline.max(self.last_pass + SLEEP_MIN);
-        self.monitor.expect_wake_by(wake);
-        wake
+        // `SLEEP_MIN` counts from `advanced_at`, not from now. Otherwise repeated polls would
+        // postpone an expired deadline forever.
+        let wake_at = deadline.max(self.advanced_at + SLEEP_MIN);
+        self.stall_detector.expect_wake_by(wake_at);
+        wake_at
     }
 
     /// The end of the grace period after a late wake-up, during which a silent peer does not count
     /// as failed.
     pub(super) fn stall_grace_end(&self, now: Instant) -> Option<Instant> {
-        self.monitor.stall_grace_end(now)
+        self.stall_detector.stall_grace_end(now)
     }
 }

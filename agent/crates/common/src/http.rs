@@ -18,9 +18,9 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Sends a request on `stream`, and returns the response as soon as its head arrives. The
-/// response's extensions own the connection, so the caller must keep the head, which has the
-/// extensions, while it reads the body.
+/// Sends a request on `stream`, and returns the response as soon as its head arrives. Dropping the
+/// response's `extensions` closes the connection. A caller that splits the response must therefore
+/// keep its `Parts` while it reads the body.
 ///
 /// # Errors
 /// If the server does not speak HTTP, or the connection breaks before the response begins.
@@ -30,11 +30,11 @@ where
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-    let driver = AbortOnDropHandle::new(tokio::spawn(async move {
+    let connection_task = AbortOnDropHandle::new(tokio::spawn(async move {
         // A connection error also reaches the caller, through the response or its body.
         let _ = connection.with_upgrades().await;
     }));
     let mut response = sender.send_request(request).await?;
-    response.extensions_mut().insert(Arc::new(driver));
+    response.extensions_mut().insert(Arc::new(connection_task));
     Ok(response)
 }

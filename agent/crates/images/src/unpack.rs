@@ -1,10 +1,13 @@
 //! Unpacks images into containerd's snapshots before containerd pulls them (`docs/unpack.md`).
 //!
-//! Such a pull skips each layer whose snapshot exists. The agent writes no image record, so the
-//! pull still needs the registry's manifest, and with it the pod's own credentials.
+//! Such a pull skips each layer whose snapshot exists. The agent does not register the image with
+//! containerd, so the pull still needs the registry's manifest, and with it the pod's own
+//! credentials.
 //!
-//! This module decides whether a node unpacks, `job` does the work, and `rollout` starts it in
-//! rolling updates.
+//! This module decides whether a node unpacks, `job` does the work, and `rollout` starts a job for
+//! the new image of a rolling update. `space` watches containerd's disks. `leases` manages the
+//! agent's leases in containerd, which protect snapshots and layers from its garbage collection and
+//! are unrelated to a home's leases.
 
 mod job;
 mod leases;
@@ -30,24 +33,26 @@ use crate::containerd::{RuntimeClient, SNAPSHOTTER};
 use crate::image::ImageName;
 use crate::plan::{UnpackPlan, UnpackState};
 
-/// The most images that a node unpacks or has queued. Further ones are refused.
+/// The limit on a node's running and queued *orders*, each of which is a request to unpack one
+/// image. Further ones are skipped.
 const ORDERS_MAX: usize = 16;
 
-/// The time for one image, including its waits for other images and for containerd's pulls.
+/// The timeout for one image, including its waits for other images and for containerd's pulls.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How long containerd has to respond to a query, or to remove snapshots.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often the agent checks for a full disk, and for those of its leases in containerd that have
-/// ended (see `leases`).
+/// How often the agent deletes the leases in containerd that it no longer needs, or that it must
+/// give up because a disk is full (see `leases`).
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Unpacks images on this node.
 pub(crate) struct Unpacker {
     config: UnpackConfig,
-    /// containerd's socket and the directory of its blobs; `None` if unpacking is off.
-    paths: Option<(PathBuf, PathBuf)>,
+    /// containerd's socket and the directory of its blobs. `None` if unpacking is off or either is
+    /// unknown.
+    socket_and_blobs_dir: Option<(PathBuf, PathBuf)>,
     /// The agent's own pulls, through which it reads the layers.
     pulls: Arc<Pulls>,
     /// One permit for each image that is being unpacked or is queued.
@@ -64,7 +69,7 @@ impl Unpacker {
         let paths = cache.runtime_socket.zip(cache.runtime_blobs_dir);
         Self {
             config: config.unpack,
-            paths: if config.unpack.enabled { paths } else { None },
+            socket_and_blobs_dir: if config.unpack.enabled { paths } else { None },
             pulls,
             job_permits: Semaphore::new(ORDERS_MAX),
             job_lock: Mutex::default(),
@@ -88,8 +93,10 @@ impl Unpacker {
                 }
             }
         });
-        let late = "not finished within an hour: containerd keeps pulling, or is stuck";
-        let ended = ended.await.unwrap_or(UnpackState::Skipped(late.to_owned()));
+        let timeout_reason = "not finished within an hour: containerd keeps pulling, or is stuck";
+        let ended = ended
+            .await
+            .unwrap_or(UnpackState::Skipped(timeout_reason.to_owned()));
         let ended = ended.with_sanitized_reason();
         let image = &plan.name;
         match &ended {
@@ -128,12 +135,13 @@ impl Unpacker {
     /// Connects to containerd, or returns why this node cannot unpack. The returned job is not tied
     /// to an image, and does nothing until it is run.
     async fn connect(&self) -> Result<UnpackJob, String> {
-        let (socket, blobs) = self.paths.as_ref().ok_or("unpack.enabled is not set")?;
-        let ask = async {
+        let paths = self.socket_and_blobs_dir.as_ref();
+        let (socket, blobs_dir) = paths.ok_or("unpack.enabled is not set")?;
+        let connecting = async {
             let runtime = RuntimeClient::connect(socket).await?;
             std::io::Result::Ok((runtime.snapshotter_directory().await?, runtime))
         };
-        let response = timeout(RUNTIME_TIMEOUT, ask).await;
+        let response = timeout(RUNTIME_TIMEOUT, connecting).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let (snapshots_dir, runtime) = response.map_err(|error| match error.kind() {
             ErrorKind::Unsupported => "this containerd does not serve Kubernetes (CRI)".to_owned(),
@@ -143,7 +151,7 @@ impl Unpacker {
         Ok(UnpackJob {
             runtime,
             disks: RuntimeDisks {
-                blobs_dir: blobs.clone(),
+                blobs_dir: blobs_dir.clone(),
                 snapshots_dir,
                 min_free: self.config.min_free,
             },
@@ -153,12 +161,12 @@ impl Unpacker {
     }
 
     /// Unpacks the images of rolling updates, and deletes the agent's leases in containerd once
-    /// they have ended. Never returns.
+    /// they are no longer needed. Never returns.
     pub(crate) async fn run(&self, rollouts: &Rollouts) {
         let unpack_ahead = async {
             while let Some(plan) = rollouts.next_announced_plan().await {
-                let expected = timeout(RUNTIME_TIMEOUT, self.is_likely_to_run(&plan)).await;
-                match expected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                let is_likely = timeout(RUNTIME_TIMEOUT, self.is_likely_to_run(&plan)).await;
+                match is_likely.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                     Ok(true) => _ = self.unpack(&plan, drop).await,
                     Ok(false) => {}
                     Err(error) => log_skipped(&plan.name, &error.to_string()),
@@ -178,23 +186,27 @@ impl Unpacker {
         let mut names = images
             .iter()
             .filter_map(|image| image.parse::<ImageName>().ok());
-        let runs =
+        let runs_repository =
             names.any(|name| name.qualified_repository() == plan.name.qualified_repository());
         match plan.chain_id() {
-            Some(top) if runs => Ok(!runtime.pulled_top_snapshots().await?.contains(&top)),
+            // The chain ID names the snapshot of the image's top layer.
+            Some(top) if runs_repository => {
+                Ok(!runtime.pulled_top_snapshots().await?.contains(&top))
+            }
             _ => Ok(false),
         }
     }
 
-    /// Periodically deletes the agent's leases that have ended, unless unpacking is off.
+    /// Periodically deletes the agent's leases in containerd that are no longer needed. Returns at
+    /// once if unpacking is off.
     async fn sweep(&self) {
-        if self.paths.is_none() {
+        if self.socket_and_blobs_dir.is_none() {
             return;
         }
-        let mut connected = None;
+        let mut connected_job = None;
         loop {
             sleep(SWEEP_INTERVAL).await;
-            let job = match connected.take() {
+            let job = match connected_job.take() {
                 Some(job) => job,
                 None => match self.connect().await {
                     Ok(job) => job,
@@ -203,7 +215,7 @@ impl Unpacker {
             };
             let _job_lock = self.job_lock.lock().await;
             match timeout(RUNTIME_TIMEOUT, job.delete_ended_containerd_leases()).await {
-                Ok(Ok(())) => connected = Some(job),
+                Ok(Ok(())) => connected_job = Some(job),
                 error => tracing::debug!(?error, "cannot end the leases of unpacked images"),
             }
         }
@@ -214,8 +226,9 @@ fn log_skipped(image: &ImageName, reason: &str) {
     tracing::info!(%image, reason = &*sanitized(reason), "not unpacked");
 }
 
-/// Refuses all but the default snapshotter. Others load layers lazily, convert them, or keep them
-/// on a device whose space the agent cannot see.
+/// Refuses all but containerd's default snapshotter, which it recognises by the name of its
+/// `directory`. Others load layers lazily, convert them, or keep them on a device whose space the
+/// agent cannot see.
 fn check_snapshotter(directory: &Path) -> Result<(), String> {
     let name = directory.file_name().and_then(|name| name.to_str());
     match name.and_then(|name| name.strip_prefix("io.containerd.snapshotter.v1.")) {
@@ -233,16 +246,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_snapshotters_and_runtimes_are_named() {
+    fn a_refusal_names_the_other_snapshotter_or_directory() {
         let check = |path: &str| check_snapshotter(Path::new(path));
         assert_eq!(check("/a/io.containerd.snapshotter.v1.overlayfs"), Ok(()));
-        for (path, told) in [
+        for (path, expected_text) in [
             ("/a/io.containerd.snapshotter.v1.zfs", "snapshotter is zfs"),
             ("/a/io.containerd.snapshotter.v1.fuse-overlayfs", "is fuse-"),
             ("/var/lib/containers/storage", "in /var/lib/containers/"),
         ] {
             assert!(
-                check(path).is_err_and(|reason| reason.contains(told)),
+                check(path).is_err_and(|reason| reason.contains(expected_text)),
                 "{path}"
             );
         }

@@ -6,12 +6,34 @@
 //! request then passes through the four steps of `pipeline`:
 //!
 //! 1. `identify` parses it into a `ClientRequest`: who asks, for what, and which server is
-//!    contacted.
-//! 2. The adapter for its kind of upstream describes the item: `registry`, `file`, `hub`, `index`,
-//!    `s3` or `other`. `authorize` decides whether the client may have it, and `outage` whether the
-//!    client gets a stale response while the upstream is down.
-//! 3. `open` reads it from the swarm. If that cannot serve it, `forward` asks the upstream.
-//! 4. `respond` turns the outcome into a response, and records why the swarm was not used.
+//! contacted. 2. The adapter for its kind of upstream describes the requested item. The adapters
+//! are `registry`, `file`, `hub` (models), `index` (Python packages), `s3` and `other` (everything
+//! else). `authorize` decides whether the client may have the item, and `outage` whether the client
+//! gets a stale response while the upstream is down. 3. `open` reads the item from the swarm. If
+//! the swarm cannot serve it, `forward` asks the upstream. 4. `respond` turns the outcome into a
+//! response, and records the reason if the swarm was not used.
+//!
+//! The less obvious of the other modules:
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `background` | runs work that no client waits for |
+//! | `browsers` | keeps web pages away from the agent's own web origin |
+//! | `buffers` | has the memory for responses that are buffered whole, such as manifests |
+//! | `clients` | has the accept loop and the limits on connections |
+//! | `confirm` | asks registries to confirm the images that containerd already has |
+//! | `documents` | saves small responses, such as a hub's listings, for outages |
+//! | `framing` | rejects ambiguous requests, to prevent request smuggling |
+//! | `hijack` | intercepts TLS |
+//! | `links` | rewrites the URLs in an upstream's response |
+//! | `per_registry` | has the type for a setting that individual registries can override |
+//! | `provider` | has the trait through which the proxy reads blobs from the swarm |
+//! | `realm` | is the agent's own token service |
+//! | `rewrite` | rewrites the pages of package indexes and the listings of hubs while they stream |
+//! | `routes` | finds the routes that an image's pulls would take, for the forecast |
+//! | `runtime_requests` | records which runtime sends requests for which registry |
+//! | `seal` | encrypts credentials, so that a client can carry them for the agent |
+//! | `signed` | recognises the query parameters of signed URLs |
 //!
 //! The crate `darter_upstream` is the HTTP client for upstreams, and `darter_exchange::pull` brings
 //! blobs to this node.

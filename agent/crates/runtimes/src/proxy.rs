@@ -1,5 +1,6 @@
-//! Makes the agent a runtime's HTTPS proxy, as docker and CRI-O need it for private images: a
-//! drop-in for the runtime's unit, and the names under which the runtime must trust the agent's CA.
+//! Makes the agent a runtime's HTTPS proxy, which docker and CRI-O need for private images. That
+//! takes a drop-in for the runtime's systemd unit, and a copy of the agent's CA in the runtime's
+//! directory `certs.d`, under the name of each intercepted registry.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,8 +17,8 @@ use super::setup::{RuntimePlan, RuntimeSetup};
 use super::unit::{Setting, SystemdUnit, drop_in_path};
 use super::upstream::redacted_host_url;
 
-/// The default `NO_PROXY`: requests to the local host bypass the agent.
-const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
+/// Requests to the local host bypass the agent.
+const DEFAULT_NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
 const HTTPS_PORT: u16 = 443;
 
@@ -35,19 +36,20 @@ pub(super) fn is_intercepted(config: &Config, host: &HostPort) -> bool {
         .any(|pattern| pattern.intercepts(api_host(host), port))
 }
 
-/// Returns the hosts whose TLS the agent intercepts and that the configuration names singly, and
+/// Returns the hosts whose TLS the agent intercepts and that the configuration names individually,
 /// not by a wildcard.
 pub(super) fn intercepted_hosts(config: &Config) -> Vec<HostPort> {
     let patterns = config.intercepted_hosts().into_iter();
-    let single = patterns.filter(|pattern| !pattern.matches_subdomains);
-    single.map(|pattern| pattern.host).collect()
+    let without_wildcard = patterns.filter(|pattern| !pattern.matches_subdomains);
+    without_wildcard.map(|pattern| pattern.host).collect()
 }
 
 /// Returns the names of the directories in `certs.d` that need the agent's CA.
 ///
 /// `selected` are the registries that the command configures. The proxy applies to all pulls, so
-/// the names are those of each intercepted host in `selected` or in [`intercepted_hosts`]. An
-/// image's name may have `:443` or not, and the runtime looks under that name.
+/// the names are those of each intercepted host in `selected` or in [`intercepted_hosts`]. The
+/// runtime looks for the registry as an image's name spells it, which may be with or without
+/// `:443`.
 pub(super) fn folder_names_needing_ca(config: &Config, selected: &[HostPort]) -> Vec<String> {
     let mut hosts = [selected, &intercepted_hosts(config)].concat();
     hosts.retain(|host| is_intercepted(config, host));
@@ -71,14 +73,15 @@ pub fn possible_ca_copy_paths(config: &Config) -> Vec<PathBuf> {
     let paths = |name: String| {
         [DOCKER_CERTS, CRIO_CERTS].map(|certs| Path::new(certs).join(&name).join(AGENT_CERT_FILE))
     };
-    folder_names_needing_ca(config, &[])
+    let selected = &[];
+    folder_names_needing_ca(config, selected)
         .into_iter()
         .flat_map(paths)
         .collect()
 }
 
-/// Fails if a setting names another proxy than the agent. A runtime supports only one proxy, so the
-/// operator must move the existing one to the agent's environment.
+/// Fails if `proxy`, the runtime's current setting, names a proxy other than the agent. A runtime
+/// supports only one proxy, so the operator must move the existing one to the agent's environment.
 pub(super) fn refuse_other_proxy(
     setup: &RuntimeSetup<'_>,
     proxy: Option<&Setting>,
@@ -102,7 +105,8 @@ pub(super) fn refuse_other_proxy(
     )
 }
 
-/// Adds the drop-in for the unit of `service` to `plan`. `more` has any further lines for it.
+/// Adds the drop-in for the unit of `service` to `plan`. `more` has any further lines for the
+/// drop-in's section `[Service]`.
 pub(super) fn add_drop_in(
     setup: &RuntimeSetup<'_>,
     service: &str,
@@ -116,8 +120,8 @@ pub(super) fn add_drop_in(
         Some(Setting { file, value }) => {
             let file = file.display().to_string();
             let is_listed = |host: &String| value.split(',').any(|entry| entry.trim() == host);
-            let mut wanted = setup.args.no_proxy.iter().map(HostPort::to_string);
-            if let Some(missing) = wanted.find(|host| !is_listed(host)) {
+            let mut given_hosts = setup.args.no_proxy.iter().map(HostPort::to_string);
+            if let Some(missing) = given_hosts.find(|host| !is_listed(host)) {
                 bail!(
                     "{file} sets NO_PROXY already: add {missing} there, and leave out --no-proxy"
                 );
@@ -148,28 +152,29 @@ pub(super) fn add_drop_in(
     Ok(())
 }
 
-/// Returns the drop-in's lines for `NO_PROXY`. Hosts that an earlier run has put there stay.
+/// Returns the drop-in's lines for `NO_PROXY`. They also list the hosts that an earlier invocation
+/// of this command has put there.
 fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<String> {
-    let earlier = setup.root.read(&drop_in_path(service))?.unwrap_or_default();
-    let earlier = earlier.lines().find_map(|line| {
+    let earlier_text = setup.root.read(&drop_in_path(service))?.unwrap_or_default();
+    let earlier_list = earlier_text.lines().find_map(|line| {
         line.strip_prefix("Environment=\"NO_PROXY=")?
             .strip_suffix('"')
     });
-    let given: Vec<_> = setup
+    let given_hosts: Vec<_> = setup
         .args
         .no_proxy
         .iter()
         .map(HostPort::to_string)
         .collect();
-    let earlier = earlier.into_iter().flat_map(|list| list.split(','));
-    let mut hosts: Vec<&str> = NO_PROXY.split(',').collect();
-    for host in earlier.chain(given.iter().map(String::as_str)) {
+    let earlier_hosts = earlier_list.into_iter().flat_map(|list| list.split(','));
+    let mut hosts: Vec<&str> = DEFAULT_NO_PROXY.split(',').collect();
+    for host in earlier_hosts.chain(given_hosts.iter().map(String::as_str)) {
         if !hosts.contains(&host) {
             hosts.push(host);
         }
     }
     let hosts = hosts.join(",");
-    let what = if hosts == NO_PROXY {
+    let what = if hosts == DEFAULT_NO_PROXY {
         "this host"
     } else {
         "this host, and what --no-proxy named"
@@ -179,8 +184,9 @@ fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<Str
     ))
 }
 
-/// Returns the explanation to show if a registry that this `NO_PROXY` list covers fails the test
-/// pull. `place` says where the list is set.
+/// Returns the explanation to show if a registry that this `NO_PROXY` list covers fails the test of
+/// whether the runtime pulls through the agent (`crate::connection`). `place` says where the list
+/// is set.
 pub(super) fn cause_from_no_proxy_list(
     setup: &RuntimeSetup<'_>,
     place: &str,
@@ -211,8 +217,8 @@ pub(super) fn cause_from_no_proxy_list(
 /// Returns whether an entry of `NO_PROXY` covers a registry, by the rules of Go:
 /// <https://pkg.go.dev/golang.org/x/net/http/httpproxy#Config>
 fn covers(entry: &str, registry: &HostPort) -> bool {
-    if let Some((network, bits)) = entry.split_once('/') {
-        return is_in_network(&registry.host, network, bits) == Some(true);
+    if let Some((network, prefix_length)) = entry.split_once('/') {
+        return is_in_network(&registry.host, network, prefix_length) == Some(true);
     }
     let domain = entry.trim_start_matches(['*', '.']);
     let is_match = |matches_subdomains| {
@@ -224,12 +230,14 @@ fn covers(entry: &str, registry: &HostPort) -> bool {
             pattern.matches(api_host(registry), registry.port.unwrap_or(HTTPS_PORT))
         })
     };
+    let is_subdomain = is_match(true);
+    let is_domain_itself = is_match(false);
     // With a leading dot, an entry covers only subdomains.
-    entry == "*" || is_match(true) || domain == entry && is_match(false)
+    entry == "*" || is_subdomain || domain == entry && is_domain_itself
 }
 
 /// Returns whether `host` lies in a network, or `None` unless both are addresses of one family.
-pub(super) fn is_in_network(host: &str, network: &str, bits: &str) -> Option<bool> {
+pub(super) fn is_in_network(host: &str, network: &str, prefix_length: &str) -> Option<bool> {
     let common_bits = match (host.parse().ok()?, network.parse().ok()?) {
         (IpAddr::V4(host), IpAddr::V4(network)) => {
             (host.to_bits() ^ network.to_bits()).leading_zeros()
@@ -239,7 +247,7 @@ pub(super) fn is_in_network(host: &str, network: &str, bits: &str) -> Option<boo
         }
         _ => return None,
     };
-    Some(common_bits >= bits.parse().ok()?)
+    Some(common_bits >= prefix_length.parse().ok()?)
 }
 
 #[cfg(test)]

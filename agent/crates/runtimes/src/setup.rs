@@ -1,8 +1,9 @@
-//! The input and the result of planning a runtime's files, for any runtime.
+//! The input (`RuntimeSetup`) and the result (`RuntimePlan`) of planning the files that make a
+//! runtime pull through the agent. All runtimes share these types.
 //!
 //! *The test* is that of `crate::connection`: it has the runtime request an image that cannot
-//! exist, and checks that the request arrives at the agent. A *run* is one invocation of
-//! `darter node configure` or of the init container.
+//! exist, and checks that the request arrives at the agent. A *run* is one invocation of `darter
+//! node configure` or of the Helm chart's init container, which does the same work.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -39,11 +40,11 @@ const CRIO_PATHS: [&str; 3] = ["/run/crio", "/etc/crio", "/usr/bin/crio"];
 #[derive(Debug, Default)]
 pub(super) struct RuntimePlan {
     pub(super) files: Vec<DesiredFile>,
-    /// The registries that are left to the operator without failing the command. `notes` explains
-    /// why.
+    /// The registries that the operator must configure by hand. Unlike those in `refused`, they do
+    /// not make the command fail. `notes` explains why.
     pub(super) skipped: Vec<HostPort>,
     /// The registries that cannot be configured to use the agent, each with the reason. `files` has
-    /// nothing for them. The text is a registry's name, `ALL_REGISTRIES_LABEL` or
+    /// nothing for them. The `String` is a registry's name, `ALL_REGISTRIES_LABEL` or
     /// `UNNAMED_REGISTRIES_LABEL`, or a list of such names with commas.
     pub(super) refused: Vec<(String, anyhow::Error)>,
     /// The certificates that the runtime has for registries.
@@ -80,8 +81,8 @@ impl RuntimePlan {
         }
     }
 
-    /// Keeps the files and notes that `step` adds only if it succeeds and all its files may be
-    /// written.
+    /// Runs `step`. Removes the files and notes that it has added, unless it succeeds and all those
+    /// files may be written.
     pub(super) fn all_or_nothing(
         &mut self,
         setup: &RuntimeSetup<'_>,
@@ -102,12 +103,12 @@ impl RuntimePlan {
         result
     }
 
-    /// Records that `file` makes the runtime ask the server `first` before the agent, for the
-    /// registry `host`. Without a `host`, that applies to the registries that the configuration
+    /// Records that `file` makes the runtime ask the server `first` before the agent, for
+    /// `registry`. If `registry` is `None`, that applies to the registries that the configuration
     /// does not name.
     pub(super) fn add_host_before_agent(
         &mut self,
-        host: Option<&HostPort>,
+        registry: Option<&HostPort>,
         file: &Path,
         first: &str,
     ) {
@@ -117,7 +118,7 @@ impl RuntimePlan {
             "move the agent's entry to the first place".to_owned(),
         );
         // The test uses one made-up host in place of all unnamed registries.
-        let host = host.cloned().unwrap_or_else(problem::unnamed_test_host);
+        let host = registry.cloned().unwrap_or_else(problem::unnamed_test_host);
         self.hosts_before_agent
             .push(LikelyCause::for_registries(&[host], problem));
     }
@@ -142,8 +143,8 @@ impl RuntimePlan {
 /// The inputs of a plan: the agent as its clients see it, and the registries to configure.
 pub(super) struct RuntimeSetup<'a> {
     pub(super) args: &'a NodeConfigureArgs,
-    /// The host's file system, which this process may see in a directory. Its `locate` turns a path
-    /// of the host into a path for this process.
+    /// The host's file system, which may be mounted below a directory of this process, as in a
+    /// container. Its `locate` turns a path of the host into a path for this process.
     pub(super) root: FsRoot,
     /// The changes of earlier runs.
     pub(super) record: ChangeRecord,
@@ -159,8 +160,8 @@ pub(super) struct RuntimeSetup<'a> {
 }
 
 impl RuntimeSetup<'_> {
-    /// Saves the problems for the agent's health checks. A failure is only printed, because the
-    /// runtime's files are correct regardless.
+    /// Saves the problems for the agent's health checks. A failure to save is only printed, because
+    /// the runtime's files are correct regardless.
     pub(super) fn save_problems(&self, problems: Vec<Problem>) {
         let flags = [
             (self.args.selects_all_registries(), " --registry '*'"),
@@ -170,14 +171,14 @@ impl RuntimeSetup<'_> {
         let given = flags.into_iter().filter(|(is_given, _)| *is_given);
         let flags: String = given.map(|(_, flag)| flag).collect();
         let runtime = args::command_line_name(&self.args.runtime);
-        let again = format!("run `darter node configure --runtime {runtime}{flags}` again");
+        let rerun_step = format!("run `darter node configure --runtime {runtime}{flags}` again");
         let mut problems: Vec<_> = problems
             .into_iter()
-            .map(|problem| problem.with_remedy_step(&again))
+            .map(|problem| problem.with_remedy_step(&rerun_step))
             .collect();
-        let cache = self.root.locate(&self.config.cache.dir);
-        problems.extend(self.untested_problems(&cache));
-        if let Err(error) = problem::save(&cache, &problems) {
+        let cache_dir = self.root.locate(&self.config.cache.dir);
+        problems.extend(self.untested_problems(&cache_dir));
+        if let Err(error) = problem::save(&cache_dir, &problems) {
             print_error(&format!("{error:#}"));
         }
     }
@@ -185,8 +186,8 @@ impl RuntimeSetup<'_> {
     /// Returns the saved problems of registries that have failed an earlier test, and that this run
     /// does not test: those of another runtime, and those of the registries that `--registry`
     /// leaves out.
-    fn untested_problems(&self, cache: &Path) -> Vec<Problem> {
-        let Some(mut saved) = problem::load(cache) else {
+    fn untested_problems(&self, cache_dir: &Path) -> Vec<Problem> {
+        let Some(mut saved) = problem::load(cache_dir) else {
             return Vec::new();
         };
         // The saved problems of all of the runtime's registries are outdated if this run covers
@@ -207,8 +208,8 @@ impl RuntimeSetup<'_> {
             .collect()
     }
 
-    /// Returns the runtime whose requests the agent must see. `--runtime crio` stands for podman
-    /// too, which reads the same files.
+    /// Returns the runtime that this run configures. `--runtime crio` means podman on a host
+    /// without CRI-O, since podman reads the same files.
     pub(super) fn runtime(&self) -> Runtime {
         match self.args.runtime {
             RuntimeKind::Containerd => Runtime::Containerd,
@@ -219,9 +220,9 @@ impl RuntimeSetup<'_> {
     }
 
     /// Returns whether the agent becomes the runtime's HTTP proxy, and not only its mirror. CRI-O
-    /// needs that for private images, but then cannot pull while the agent is down. So if an
-    /// earlier run has chosen between the proxy and mirrors, only `--as-proxy` or `--mirrors-only`
-    /// changes that choice.
+    /// needs the proxy to share private images, but then cannot pull while the agent is down. So if
+    /// an earlier run has chosen between the proxy and mirrors, only `--as-proxy` or
+    /// `--mirrors-only` changes that choice.
     pub(super) fn uses_agent_as_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,
@@ -231,8 +232,9 @@ impl RuntimeSetup<'_> {
         }
     }
 
-    /// Returns whether the agent's configuration lets it be CRI-O's proxy. CRI-O could not verify a
-    /// proxy that has TLS itself.
+    /// Returns whether the agent's configuration lets it be CRI-O's proxy. The agent must intercept
+    /// TLS for some hosts. Its own port must be plain HTTP, because CRI-O could not verify the
+    /// certificate of a proxy.
     pub(super) fn can_be_crio_proxy(&self) -> bool {
         self.runtime() == Runtime::Crio
             && !self.config.hijack.hosts.is_empty()

@@ -18,17 +18,18 @@ pub struct Activity {
 
 #[derive(Clone, Copy, Debug)]
 struct ActivityState {
-    last_io: Instant,
-    /// Since when writes have been blocked.
-    stalled_since: Option<Instant>,
+    last_io_at: Instant,
+    /// Since when writes to the socket have been blocked.
+    writes_stalled_since: Option<Instant>,
     /// The HTTP/2 responses, one per stream.
     streams: ResponseCounts,
     /// Since when all of those responses have been blocked by the flow control of their streams.
     streams_stalled_since: Option<Instant>,
     /// The number of running requests and tunnels. It is `None` before the first one, so that a new
-    /// connection does not count as unused.
+    /// connection does not count as being between requests.
     uses: Option<usize>,
-    /// Whether the connection must end in a way that the client cannot take for a success.
+    /// Whether the connection must end in a way that the client cannot mistake for the regular end
+    /// of a response.
     is_aborted: bool,
 }
 
@@ -43,8 +44,8 @@ pub(crate) struct ResponseCounts {
 impl Activity {
     pub(crate) fn new() -> Self {
         let state = ActivityState {
-            last_io: Instant::now(),
-            stalled_since: None,
+            last_io_at: Instant::now(),
+            writes_stalled_since: None,
             streams: ResponseCounts::default(),
             streams_stalled_since: None,
             uses: None,
@@ -59,17 +60,20 @@ impl Activity {
     /// It is an `Option` so that this function can be the value of
     /// [`ConnectionLimits::idle_since`](super::slots::ConnectionLimits::idle_since).
     pub fn last_io_at(&self) -> Option<Instant> {
-        Some(lock(&self.state).last_io)
+        Some(lock(&self.state).last_io_at)
     }
 
     /// Returns since when the client has left pending data unread, or `None` if it is keeping up.
     pub(crate) fn stalled_since(&self) -> Option<Instant> {
         let ActivityState {
-            stalled_since,
+            writes_stalled_since,
             streams_stalled_since,
             ..
         } = *lock(&self.state);
-        stalled_since.into_iter().chain(streams_stalled_since).min()
+        writes_stalled_since
+            .into_iter()
+            .chain(streams_stalled_since)
+            .min()
     }
 
     /// Counts a request or a tunnel, until the result is dropped.
@@ -84,12 +88,12 @@ impl Activity {
     /// has ended, and the client has read the whole response.
     pub(crate) fn between_requests_since(&self) -> Option<Instant> {
         let state = *lock(&self.state);
-        (state.uses == Some(0) && self.stalled_since().is_none()).then_some(state.last_io)
+        (state.uses == Some(0) && self.stalled_since().is_none()).then_some(state.last_io_at)
     }
 
     /// Updates the counts of HTTP/2 responses. The connection is stalled while all open responses
-    /// are unread, which the socket does not show, because HTTP/2's flow control stops the writes
-    /// before they reach it.
+    /// are unread. No write to the socket blocks then, because HTTP/2's flow control holds the data
+    /// back.
     pub(crate) fn update_response_counts(&self, update: impl FnOnce(&mut ResponseCounts)) {
         let mut state = lock(&self.state);
         update(&mut state.streams);
@@ -105,14 +109,14 @@ impl Activity {
 
     pub(super) fn record_write(&self) {
         let mut state = lock(&self.state);
-        state.last_io = Instant::now();
-        state.stalled_since = None;
+        state.last_io_at = Instant::now();
+        state.writes_stalled_since = None;
     }
 
     /// Records a blocked write, and returns since when writes have been blocked.
     pub(super) fn record_stall(&self) -> Instant {
         *lock(&self.state)
-            .stalled_since
+            .writes_stalled_since
             .get_or_insert_with(Instant::now)
     }
 }
@@ -126,7 +130,7 @@ impl Drop for UseGuard {
     fn drop(&mut self) {
         let mut state = lock(&self.activity.state);
         state.uses = state.uses.map(|count| count - 1);
-        state.last_io = Instant::now();
+        state.last_io_at = Instant::now();
     }
 }
 
@@ -137,7 +141,8 @@ pub struct WatchedConnection<I> {
     io: I,
     activity: Activity,
     stall_timeout: Duration,
-    /// Set at the first blocked write, and postponed if the client has read since.
+    /// Created at the first blocked write. If the client has recovered and stalled again by the
+    /// time that it fires, it is reset to the later deadline.
     stall_timer: Option<Pin<Box<Sleep>>>,
     /// Runs before an aborted connection is closed.
     on_abort: fn(&I),
@@ -214,7 +219,7 @@ impl<I: AsyncRead + Unpin> AsyncRead for WatchedConnection<I> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(Pin::new(&mut this.io).poll_read(cx, buffer))?;
-        lock(&this.activity.state).last_io = Instant::now();
+        lock(&this.activity.state).last_io_at = Instant::now();
         Poll::Ready(Ok(()))
     }
 }
@@ -262,20 +267,22 @@ mod tests {
     use super::*;
 
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+    const BUFFER_BYTES: usize = 10;
 
     #[tokio::test(start_paused = true)]
     async fn stalled_readers_time_out_but_slow_ones_do_not() {
-        let (near, mut far) = duplex(10);
-        let mut watched = WatchedConnection::new(near, STALL_TIMEOUT);
+        let (agent_end, mut client_end) = duplex(BUFFER_BYTES);
+        let mut watched = WatchedConnection::new(agent_end, STALL_TIMEOUT);
         let activity = watched.activity();
         let start = Instant::now();
-        watched.write_all(&[0; 10]).await.unwrap();
+        watched.write_all(&[0; BUFFER_BYTES]).await.unwrap();
         assert_eq!(activity.stalled_since(), None);
-        // One byte every 30 seconds.
+        // The client reads one byte every 30 seconds, and stops after five minutes. The last of the
+        // 11 further bytes then stays blocked.
         let reads = async {
             for _ in 0..10 {
                 sleep(STALL_TIMEOUT / 2).await;
-                far.read_u8().await.unwrap();
+                client_end.read_u8().await.unwrap();
             }
         };
         let (written, ()) = tokio::join!(watched.write_all(&[0; 11]), reads);
@@ -293,8 +300,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_connection_is_not_stalled() {
-        let (near, _far) = duplex(10);
-        let mut watched = WatchedConnection::new(near, STALL_TIMEOUT);
+        let (agent_end, _client_end) = duplex(BUFFER_BYTES);
+        let mut watched = WatchedConnection::new(agent_end, STALL_TIMEOUT);
         let start = Instant::now();
         assert!(
             timeout(10 * STALL_TIMEOUT, watched.read_u8())

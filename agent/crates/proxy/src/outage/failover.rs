@@ -1,4 +1,5 @@
-//! The state machine that decides, for one request, when to retry and when to serve stale.
+//! The state machine that decides, for one request, when to retry and when to serve a stale
+//! response.
 //!
 //! It does no IO and reads no clock. `pipeline::answer::driver` carries out its [`Action`]s and
 //! reports the results as [`Event`]s. An *authoritative response* is a response of the upstream
@@ -6,12 +7,12 @@
 //! and drops the machine. A request to a healthy upstream therefore never leaves the first phase.
 //!
 //! ```text
-//! Waiting
-//!    | every route is suspect
+//! AwaitingFirstAttempt
+//!    | no started route is healthy
 //! LookingUpStale ------------------ the cluster has nothing ------------+
 //!    |                                                                  |
 //! Retrying                                                              |
-//!    | every route has failed, or the client has a fallback             |
+//!    | every route has failed, or the client's fallback responds        |
 //! LookingUpGranted -> AskingMembers     only under `allow`              |
 //!    |                                                                  |
 //! CheckingAge ------> Revalidating      only for a tag or a branch      |
@@ -19,11 +20,15 @@
 //! ServingStale -------------------- nothing can be served ---------> Draining
 //! ```
 //!
-//! `allow` is the value of `when_registry_down` that serves clients without a grant. A client has a
-//! *fallback* if it turns to the registry by itself when the pull-through cache in front of the
-//! registry fails. A verdict is *final* if it is `Down` or `Limiting`. The *node identity* is the
-//! cloud role behind the node's credential providers. Its grants also serve clients without a grant
-//! of their own, so a request that depends on it takes the same phases as under `allow`.
+//! `allow` is the value of `when_registry_down` that serves clients without a grant. The *node
+//! identity* is the cloud role behind the node's credential providers. Its grants also serve
+//! clients without a grant of their own, so a request that depends on it takes the same phases as
+//! under `allow`.
+//!
+//! A client's *fallback* is the registry behind a pull-through cache, if the client turns to that
+//! registry by itself when the cache fails. A verdict is *final* if it is `Down` or `Limiting`,
+//! which means that the upstream rate-limits this client. A *branch* is a git branch of a model on
+//! a hub. Like a tag, it can move.
 //!
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. The client's
 //! *own* route leads to the server that it has asked for. [`Route`] has the rules for a single
@@ -48,19 +53,21 @@ use super::route::{AttemptFailure, Route, RouteConfig, RouteId, Suspicion, Upstr
 enum Phase {
     /// The first attempt is under way, and nothing suggests an outage.
     AwaitingFirstAttempt,
-    /// The upstream is suspect. Retries would only delay the client's error unless the cluster
-    /// has a stale response, so the machine finds that out first.
+    /// The upstream is suspect. Retries would only delay the client's error unless the cluster has
+    /// a stale response, so the machine first looks for one.
     LookingUpStale,
     /// Failed attempts are repeated until every route has a final verdict.
     Retrying,
     /// The upstream is down for this node, but other members have not confirmed that yet. A client
-    /// that has a grant of its own need not wait for them.
+    /// that has a grant of its own need not wait for them, so the machine looks for a stale
+    /// response that such a grant allows.
     LookingUpGranted,
     /// Only the policy `allow` or the node identity would serve the client, so it waits for the
     /// members' probes.
     AskingMembers,
-    /// A verdict rests on silence or on a single failure. That matters only if the stale response
-    /// can be outdated, so the machine looks up its [`StaleKind`].
+    /// A verdict rests only on silence or on a single failure, so the upstream may be working. That
+    /// matters only if the stale response can be outdated, so the machine looks up its
+    /// [`StaleKind`].
     CheckingAge,
     /// The upstream gets one more chance to say where a tag or branch points now.
     Revalidating,
@@ -93,7 +100,7 @@ pub(crate) enum Event {
 pub(crate) enum Action {
     /// Sends the request on this route, in addition to any attempts under way.
     Send(RouteId),
-    /// Has an upstream probed until it responds.
+    /// Asks the monitor (`outage::monitor`) to probe an upstream until it responds.
     Probe(Suspicion),
     /// Finds out whether any candidate has a stale response, without serving it.
     LookUpStale(Vec<Candidate>),
@@ -114,7 +121,7 @@ pub(crate) enum Action {
 pub(crate) enum StaleKind {
     /// Content or a description of it, which may be out of date.
     Content,
-    /// A challenge or a token, which has no age.
+    /// A challenge or a token, which cannot be out of date.
     SignIn,
 }
 
@@ -122,8 +129,8 @@ pub(crate) enum StaleKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) route: RouteId,
-    /// `Down` or `Limiting`. A route without a final verdict has `Limiting` if it has met a 429,
-    /// and otherwise `Down`.
+    /// `Limiting` if the route's failures could be a rate limit on this client or node, as after a
+    /// 429. Otherwise it is `Down`, even if the route has no final verdict yet.
     pub(crate) verdict: Verdict,
     /// The value of `when_registry_down` that this verdict justifies. The adapter for registries
     /// still applies the configured value if it finds an outage that probes cannot see
@@ -153,7 +160,7 @@ impl Candidate {
 pub(crate) enum FinalError {
     /// The failure of the last attempt that has ended.
     LastFailure,
-    /// No attempt has ended, but the probes show that waiting is of no use.
+    /// No attempt has ended, but the probes show that waiting is of no use. The error says why.
     Abandoned(Arc<UpstreamError>),
     /// The route [`RouteId::Own`] has no result.
     NotAttempted,
@@ -173,7 +180,8 @@ pub(crate) struct Failover {
 
 impl Failover {
     /// Creates the failover of a request that may also be sent `via` a pull-through cache. That
-    /// route starts first, unless it is a last resort for when the own route is unreachable.
+    /// route starts first, unless it is a last resort, which is used only if the client's own route
+    /// is unreachable.
     pub(crate) fn new(
         own: RouteConfig,
         via: Option<RouteConfig>,
@@ -211,15 +219,15 @@ impl Failover {
                     route.on_failure(failure, now);
                 }
             }
-            Event::LookedUp(stale) => {
+            Event::LookedUp(stale_kind) => {
                 // A challenge or a token cannot be out of date, so waiting for the end of a rate
                 // limit would gain nothing.
-                if stale == Some(StaleKind::SignIn) {
+                if stale_kind == Some(StaleKind::SignIn) {
                     for route in &mut self.routes {
                         route.give_up_if_rate_limited(now);
                     }
                 }
-                let next = self.phase_after_lookup(stale, upstreams, now);
+                let next = self.phase_after_lookup(stale_kind, upstreams, now);
                 self.enter(next, upstreams, now, &mut actions);
             }
             Event::StaleUnavailable => self.enter(Phase::Draining, upstreams, now, &mut actions),
@@ -269,24 +277,25 @@ impl Failover {
 
     /// Returns the phase that follows the current one, if the current one is over.
     fn next_phase(&self, upstreams: &impl UpstreamView, now: Instant) -> Option<Phase> {
-        let is_settled =
+        let is_done_waiting =
             || self.have_all_failed(upstreams, now) || self.has_working_fallback(upstreams);
         match self.phase {
             Phase::AwaitingFirstAttempt if self.routes.iter().any(Route::is_healthy) => None,
-            // The lookup only serves to avoid useless retries, and a known outage needs no retries.
+            // The phase `LookingUpStale` only serves to avoid useless retries, and a known outage
+            // needs no retries.
             Phase::AwaitingFirstAttempt if self.have_all_failed(upstreams, now) => {
                 Some(Phase::Retrying)
             }
             Phase::AwaitingFirstAttempt => Some(Phase::LookingUpStale),
 
-            Phase::Retrying if !is_settled() => None,
+            Phase::Retrying if !is_done_waiting() => None,
             Phase::Retrying if self.awaits_members(upstreams, now) => Some(Phase::LookingUpGranted),
             Phase::Retrying => Some(self.check_age_or_serve(upstreams, now)),
 
             Phase::AskingMembers if self.awaits_members(upstreams, now) => None,
             Phase::AskingMembers => Some(self.check_age_or_serve(upstreams, now)),
 
-            Phase::Revalidating if !is_settled() => None,
+            Phase::Revalidating if !is_done_waiting() => None,
             Phase::Revalidating => Some(self.serve_or_drain(upstreams, now)),
 
             // These phases end with the result of their action.
@@ -302,11 +311,11 @@ impl Failover {
     /// Returns the phase that follows the result of the current phase's lookup.
     fn phase_after_lookup(
         &self,
-        stale: Option<StaleKind>,
+        stale_kind: Option<StaleKind>,
         upstreams: &impl UpstreamView,
         now: Instant,
     ) -> Phase {
-        match (self.phase, stale) {
+        match (self.phase, stale_kind) {
             (Phase::LookingUpStale, Some(_)) => Phase::Retrying,
             (Phase::LookingUpGranted, Some(_)) => self.check_age_or_serve(upstreams, now),
             (Phase::LookingUpGranted, None) => Phase::AskingMembers,
@@ -352,8 +361,8 @@ impl Failover {
             Phase::Retrying => {
                 // An upstream that the operator has not listed may be a typing mistake, so its
                 // outage is shown to the operator only while a request is heading for a stale
-                // response. That holds from now on, so the routes repeat their `Probe` actions,
-                // which now ask for the outage to be shown.
+                // response. This request is heading for one from now on, so the routes repeat their
+                // `Probe` actions, which now ask for the outage to be shown.
                 self.routes.iter_mut().for_each(Route::repeat_suspicion);
             }
             Phase::Revalidating => {
@@ -437,7 +446,9 @@ impl Failover {
             };
             candidates.push(Candidate::new(route.id, verdict, route.config.policy));
         }
-        // A route that was never started is a candidate for the first lookup, but is never served.
+        // A route that has not been started is a candidate only while another route may still
+        // succeed. That is never the case in `ServingStale`, so such a route counts only in
+        // lookups.
         if let Some((id, config)) = &self.next_route
             && !self.have_all_failed(upstreams, now)
         {
@@ -446,11 +457,13 @@ impl Failover {
         candidates
     }
 
-    /// Returns whether the attempts that are under way, if any, are not worth waiting for. A route
-    /// is *abandoned* if it is down and its client uses the agent as a mirror and does better to
-    /// try the registry by itself. It is *exhausted* once an attempt on it has failed. A route
-    /// through a pull-through cache that the client does not know of is exhausted only once it is
-    /// down.
+    /// Returns whether the attempts that are under way, if any, are not worth waiting for.
+    ///
+    /// A client that uses the agent as a mirror tries the registry by itself after an error. A
+    /// route that is down is *abandoned* if such a client may succeed that way.
+    ///
+    /// A route is *exhausted* once an attempt on it has failed. The exception is a pull-through
+    /// cache that the client does not know of, whose route is exhausted only once it is down.
     fn is_drained(&self, upstreams: &impl UpstreamView) -> bool {
         let is_abandoned = |route: &Route| route.reason_to_abandon(upstreams).is_some();
         self.attempts_under_way == 0
@@ -471,8 +484,9 @@ impl Failover {
         }
     }
 
-    /// Returns the next time at which a retry is due or a verdict may change. It counts from the
-    /// last update, so that no change between that update and an [`Event::DecideAgain`] is missed.
+    /// Returns the next time at which a retry is due or a verdict may change. It is the first such
+    /// time after `updated_at`, not after now. [`Event::DecideAgain`] skips the update, so a change
+    /// since then would otherwise be missed.
     fn deadline(&self, upstreams: &impl UpstreamView) -> Option<Instant> {
         let deadline = |route: &Route| route.deadline(upstreams, self.updated_at);
         self.routes.iter().filter_map(deadline).min()

@@ -1,7 +1,6 @@
 //! Passes the list of upstreams that are down on to the agent's successor in a hot restart.
 //!
-//! The list is saved as JSON in one of this node's facts, which is never sent to other
-//! members.
+//! The list is saved as JSON in a fact. That fact is not sent to other members.
 
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use darter_facts::fact::{FactValue, Scope, Subject};
 
 use super::probe::{ProbeRole, ProbeTarget};
 
-/// An older list is ignored, because it is left over from an earlier hot restart.
+/// A list older than this is ignored, because it is left over from an earlier hot restart.
 const SAVED_LIST_TTL: Duration = Duration::from_secs(60);
 
 /// An upstream's server and probe URL, whether it is a token service, and the start of its outage.
@@ -20,7 +19,7 @@ type SavedOutage = (String, String, bool, WallTime);
 
 /// Saves the upstreams that are down, each with the start of its outage.
 pub(super) fn save_outages(facts: &FactStore, outages: Vec<(ProbeTarget, WallTime)>) {
-    let entry = |(probe_target, since): (ProbeTarget, WallTime)| -> SavedOutage {
+    let to_saved = |(probe_target, since): (ProbeTarget, WallTime)| -> SavedOutage {
         let is_token_service = probe_target.role == ProbeRole::TokenService;
         (
             probe_target.server.to_string(),
@@ -29,7 +28,7 @@ pub(super) fn save_outages(facts: &FactStore, outages: Vec<(ProbeTarget, WallTim
             since,
         )
     };
-    let entries: Vec<SavedOutage> = outages.into_iter().map(entry).collect();
+    let entries: Vec<SavedOutage> = outages.into_iter().map(to_saved).collect();
     let (scope, subject) = fact_key();
     // An empty list is written only to replace an earlier list.
     let needs_update = !entries.is_empty() || facts.get(&scope, &subject).value().is_some();
@@ -48,7 +47,7 @@ pub(super) fn load_outages(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
         }
         _ => Vec::new(),
     };
-    let outage = |(server, url, is_token_service, since): SavedOutage| {
+    let from_saved = |(server, url, is_token_service, since): SavedOutage| {
         let probe_target = ProbeTarget {
             server: server.parse().ok()?,
             url: url.parse().ok()?,
@@ -60,11 +59,12 @@ pub(super) fn load_outages(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
         };
         Some((probe_target, since))
     };
-    entries.into_iter().filter_map(outage).collect()
+    entries.into_iter().filter_map(from_saved).collect()
 }
 
-/// Returns where the outages are stored. No upstream has the empty scope. In the subject's text,
-/// "sources" means upstreams. Other releases read that text, so it must not change.
+/// Returns the key of the fact with the outages. A fact's `Scope` normally names its upstream, so
+/// the empty one collides with no other fact. In the subject's text, "sources" means upstreams.
+/// Other releases read that text, so it must not change.
 fn fact_key() -> (Scope, Subject) {
     let scope = Scope::for_server("");
     (scope, Subject::Document("sources down".to_owned()))

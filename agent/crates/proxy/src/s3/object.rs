@@ -1,9 +1,9 @@
 //! One version of an object as its S3 store has described it, and the tasks for its bytes. A
 //! *signer* is the access key in a request's signature.
 //!
-//! If a signature covers `Range`, the agent sends the store the client's request with the object's
-//! ETag in `If-None-Match`. A 304 then shows, without any content, that the client may read that
-//! version.
+//! If a signature covers `Range`, the agent cannot change the request to ask for less. It sends the
+//! client's request to the store with the object's ETag in `If-None-Match`. A 304 then shows,
+//! without any content, that the client may read that version.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -23,45 +23,48 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri};
 use super::signature::BUCKET_SESSION_HEADER;
 use crate::open::SWARM_FILE_BYTES_MIN;
 
-/// The headers that tell versions apart. The ETag covers only the content.
+/// The headers that tell versions apart. The ETag alone does not, because it covers only the
+/// content and not the metadata.
 const VALIDATORS: [HeaderName; 3] = [
     ETAG,
     LAST_MODIFIED,
     HeaderName::from_static("x-amz-version-id"),
 ];
 
-const ENCRYPTION: HeaderName = HeaderName::from_static("x-amz-server-side-encryption");
+const ENCRYPTION_HEADER: HeaderName = HeaderName::from_static("x-amz-server-side-encryption");
 
 /// The headers that carry the session token of temporary credentials.
-const SESSION_TOKENS: [&str; 2] = ["x-amz-security-token", BUCKET_SESSION_HEADER];
+const SESSION_TOKEN_HEADERS: [&str; 2] = ["x-amz-security-token", BUCKET_SESSION_HEADER];
 
-/// The prefixes of headers that depend on the range, or that need a permission of their own.
-const UNSHARED_HEADERS: [&str; 4] = [
+/// These headers are left out of an object's description. They depend on the range, or the store
+/// sends them only to a signer with an additional permission.
+const UNSHARED_HEADER_PREFIXES: [&str; 4] = [
     "content-md5",
     "x-amz-checksum-",
     "x-amz-object-lock-",
     "x-amz-tagging-",
 ];
 
-/// The number of objects whose description is remembered.
+/// The number of descriptions (`ObjectVersion`) that each table of `KnownObjects` remembers.
 pub(super) const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// How long a description is used. The store still authorizes each request.
 pub(super) const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// The same for an object that is encrypted with a key of AWS's Key Management Service (KMS). Only
-/// a response with content shows that the signer may use the key, and a 304 does not.
+/// How long a description is used if its object is encrypted with a key of AWS's Key Management
+/// Service (KMS). Only a response with content shows that the signer may use the key, and a 304
+/// does not.
 const KMS_LIFETIME: Duration = Duration::from_secs(60);
 
-/// One version of an object that may be shared. Members exchange it with postcard, so the order of
-/// the fields must stay as it is.
+/// The *description* of one version of an object that the swarm may share. Members exchange it in
+/// the postcard format, so the order of the fields must stay as it is.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(super) struct ObjectVersion {
     pub(super) length: u64,
     /// The object's ETag.
     #[serde(with = "darter_upstream::serialized::value")]
     pub(super) etag: HeaderValue,
-    /// The headers that hold for any range of it.
+    /// The response headers that are valid for any range of the object.
     #[serde(with = "darter_upstream::serialized::headers")]
     pub(super) headers: HeaderMap,
 }
@@ -76,12 +79,12 @@ impl ObjectVersion {
             _ => return None,
         };
         let etag = headers.get(ETAG)?.clone();
-        let is_strong_tag = etag.as_bytes().starts_with(b"\"");
+        let is_strong_etag = etag.as_bytes().starts_with(b"\"");
         // An object that is encrypted with its client's own key (SSE-C) must not be stored in the
         // clear.
         let has_client_key =
             headers.contains_key("x-amz-server-side-encryption-customer-algorithm");
-        if !is_strong_tag
+        if !is_strong_etag
             || has_client_key
             || has_content_encoding(&headers)
             || CacheControl::from_headers(&headers).no_store
@@ -90,7 +93,7 @@ impl ObjectVersion {
         }
         retain_headers(&mut headers, |name| {
             ![CONTENT_LENGTH, CONTENT_RANGE, SET_COOKIE].contains(name)
-                && !UNSHARED_HEADERS
+                && !UNSHARED_HEADER_PREFIXES
                     .iter()
                     .any(|prefix| name.as_str().starts_with(prefix))
         });
@@ -102,18 +105,18 @@ impl ObjectVersion {
     }
 
     pub(super) fn needs_kms(&self) -> bool {
-        list_elements(&self.headers, &ENCRYPTION).any(|method| method.starts_with("aws:kms"))
+        list_elements(&self.headers, &ENCRYPTION_HEADER).any(|method| method.starts_with("aws:kms"))
     }
 
-    /// Returns whether other members may use this description. They have no use for that of a short
-    /// object, which the swarm does not serve. Each node must see for itself that the signer may
-    /// use a KMS key.
+    /// Returns whether other members may use this description. They have no use for the description
+    /// of a small object, which the swarm does not serve. Each node must see for itself that the
+    /// signer may use a KMS key.
     pub(super) fn may_be_shared_with_members(&self) -> bool {
         self.length >= SWARM_FILE_BYTES_MIN && !self.needs_kms()
     }
 
-    /// Returns the object with the date and the request ID of a 304, unless that 304 is about
-    /// another version.
+    /// Returns this description with the date and the request IDs from the headers of a 304, or
+    /// `None` if that 304 is about another version.
     pub(super) fn revalidate(mut self, not_modified: &HeaderMap) -> Option<Self> {
         let is_same = |name| {
             let sent = validator(not_modified, name);
@@ -130,36 +133,38 @@ impl ObjectVersion {
         Some(self)
     }
 
-    /// Returns the task for the object at `url`, or for a range that is fetched on its own. It is
-    /// the same for all users.
+    /// Returns the task for the object at `url`, or for a `range` of it that is fetched on its own.
+    /// The task is the same for all signers.
     pub(super) fn task(&self, url: &Uri, range: Option<&Range<u64>>) -> TaskId {
-        let mut name = hasher("darter: one version of an S3 object", url);
+        let mut hasher = hasher_with_url("darter: one version of an S3 object", url);
         for header in &VALIDATORS {
-            add(&mut name, validator(&self.headers, header));
+            add(&mut hasher, validator(&self.headers, header));
         }
-        name.update(&self.length.to_le_bytes());
+        hasher.update(&self.length.to_le_bytes());
         if let Some(Range { start, end }) = range {
-            name.update(&start.to_le_bytes()).update(&end.to_le_bytes());
+            hasher
+                .update(&start.to_le_bytes())
+                .update(&end.to_le_bytes());
         }
-        TaskId::file(*name.finalize().as_bytes())
+        TaskId::file(*hasher.finalize().as_bytes())
     }
 }
 
 /// The objects that their stores have recently described to each signer.
 ///
-/// A 304 has neither the length nor the other headers of an object. It also counts as a grant only
-/// after a successful response to the same signer, because some stores check conditions before
-/// permissions.
+/// A 304 alone is not enough to serve an object, because it lacks the length and most other
+/// headers. It also counts as a grant only after a successful response to the same signer, because
+/// some stores check `If-None-Match` before they check permissions.
 pub(super) struct KnownObjects {
     without_kms: Expiring<blake3::Hash, ObjectVersion>,
-    under_kms: Expiring<blake3::Hash, ObjectVersion>,
+    with_kms: Expiring<blake3::Hash, ObjectVersion>,
 }
 
 impl KnownObjects {
     pub(super) fn new() -> Self {
         Self {
             without_kms: Expiring::new(OBJECTS_MAX, LIFETIME),
-            under_kms: Expiring::new(OBJECTS_MAX, KMS_LIFETIME),
+            with_kms: Expiring::new(OBJECTS_MAX, KMS_LIFETIME),
         }
     }
 
@@ -167,22 +172,23 @@ impl KnownObjects {
         let key = key(request, signer);
         self.without_kms
             .get(&key)
-            .or_else(|| self.under_kms.get(&key))
+            .or_else(|| self.with_kms.get(&key))
     }
 
     pub(super) fn remove(&self, request: &UpstreamRequest, signer: &str) {
         let key = key(request, signer);
         self.without_kms.remove(&key);
-        self.under_kms.remove(&key);
+        self.with_kms.remove(&key);
     }
 
     pub(super) fn insert(&self, request: &UpstreamRequest, signer: &str, object: ObjectVersion) {
         self.remove(request, signer);
-        if !fit_in_cache_entry(&object.headers, 0) {
+        let other_bytes = 0;
+        if !fit_in_cache_entry(&object.headers, other_bytes) {
             return;
         }
         let table = if object.needs_kms() {
-            &self.under_kms
+            &self.with_kms
         } else {
             &self.without_kms
         };
@@ -190,9 +196,9 @@ impl KnownObjects {
     }
 }
 
-/// Returns an ID for all versions of an object, as one signer requests it. It names the
-/// descriptions that members share and the records of aborted responses, which keep a client from
-/// resuming in another version (see `VersionGuard`), but never a task that is pulled.
+/// Returns an ID for all versions of an object, as one signer requests it. No task with this ID is
+/// pulled. Members exchange the object's description under it. It also names the record of an
+/// aborted response, which keeps a client from resuming in another version (see `VersionGuard`).
 pub(super) fn versionless_id(request: &UpstreamRequest, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }
@@ -201,30 +207,31 @@ pub(super) fn is_checksum(header: &HeaderName) -> bool {
     header.as_str().starts_with("x-amz-checksum-")
 }
 
-/// Returns a validator. The version `null` counts as absent, because MinIO sends it only with a
-/// 304.
+/// Returns the value of one of the `VALIDATORS`. The version ID `null` counts as absent, because
+/// MinIO sends it only with a 304.
 fn validator<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a HeaderValue> {
     headers.get(name).filter(|value| *value != "null")
 }
 
 /// Returns the key under which the description of the requested object is kept for `signer`.
 fn key(request: &UpstreamRequest, signer: &str) -> blake3::Hash {
-    let mut key = hasher("darter: an S3 object for one signer", &request.url);
+    let mut key = hasher_with_url("darter: an S3 object for one signer", &request.url);
     add(&mut key, Some(signer));
-    // A parameter may choose a version or a header, but `x-id` only names the operation.
+    // Query parameters count, because they may select a version or override a response header.
+    // `x-id` only names the operation.
     let parameters = request.url.query().unwrap_or_default().split('&');
     let parameters: Vec<_> = parameters
         .filter(|parameter| !parameter.starts_with("x-id="))
         .collect();
     add(&mut key, Some(parameters.join("&")));
-    for name in SESSION_TOKENS {
+    for name in SESSION_TOKEN_HEADERS {
         add(&mut key, request.headers.get(name));
     }
     key.finalize()
 }
 
 /// Starts a hash of an object's URL without its query.
-fn hasher(context: &str, url: &Uri) -> blake3::Hasher {
+fn hasher_with_url(context: &str, url: &Uri) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new_derive_key(context);
     add(&mut hasher, url.scheme_str());
     add(
@@ -236,6 +243,6 @@ fn hasher(context: &str, url: &Uri) -> blake3::Hasher {
 }
 
 /// Adds a field to a hash. An absent field counts as an empty one.
-fn add(hasher: &mut blake3::Hasher, part: Option<impl AsRef<[u8]>>) {
-    add_field(hasher, part.as_ref().map_or(&[][..], AsRef::as_ref));
+fn add(hasher: &mut blake3::Hasher, field: Option<impl AsRef<[u8]>>) {
+    add_field(hasher, field.as_ref().map_or(&[][..], AsRef::as_ref));
 }

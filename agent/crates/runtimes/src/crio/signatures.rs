@@ -1,7 +1,8 @@
 //! Tells CRI-O and podman where to find the signatures of images that come through the agent.
 //!
-//! They look the location up by the name of the mirror that serves the image. So each scope (a
-//! registry, or a path in it) is repeated with the agent's address. The format is described in
+//! The location of signatures is a setting of a *scope*, which is a registry or a path in one. Both
+//! programs look it up by the name of the mirror that serves the image, so darter repeats each
+//! scope with the agent's address in place of the registry. The format is described in
 //! containers-registries.d(5):
 //! <https://github.com/containers/image/blob/137bd7e0ff101e9b833f5e1b83a512b77a59afd7/docs/containers-registries.d.5.md>
 
@@ -19,10 +20,10 @@ const FOLDER: &str = "/etc/containers/registries.d";
 /// The file that `darter node configure` writes.
 const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 
-/// Returns the file with the scopes of `mirrors`, if there are any, or if the file already exists.
-/// `darter node configure` owns all of it (`DesiredFile::wholly_owned`).
+/// Returns the desired `AGENT_FILE`, which has the scopes for `mirrors`. Returns `None` if there
+/// are no such scopes and the file does not exist.
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
-    let mut existing = Map::new();
+    let mut existing_scopes = Map::new();
     let mut agent_scopes = Map::new();
     for file in root.files_with_extension(Path::new(FOLDER), "yaml")? {
         let text = if file == Path::new(AGENT_FILE) {
@@ -30,10 +31,10 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         } else {
             root.read(&file)?
         };
-        if let Some(Value::Object(found)) =
+        if let Some(Value::Object(scopes)) =
             parse_yaml(&file, &text.unwrap_or_default())?.get("docker")
         {
-            existing.extend(found.clone());
+            existing_scopes.extend(scopes.clone());
         }
     }
     for mirror in mirrors {
@@ -45,13 +46,15 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         let wildcards = host
             .rmatch_indices('.')
             .map(|(dot, _)| format!("*{}", &host[dot..]));
-        let inherited = wildcards.chain([name.clone()]);
-        let inherited = inherited.filter_map(|scope| existing.get(&scope)?.as_object());
-        let settings = inherited.fold(Map::new(), override_with);
+        let settings = wildcards
+            .chain([name.clone()])
+            .filter_map(|scope| existing_scopes.get(&scope)?.as_object())
+            .fold(Map::new(), override_with);
         if !settings.is_empty() {
             agent_scopes.insert(address.clone(), settings.into());
         }
-        for (scope, settings) in &existing {
+        // The scopes for paths in the registry are copied as they are.
+        for (scope, settings) in &existing_scopes {
             let rest = scope
                 .strip_prefix(&name)
                 .filter(|rest| rest.starts_with('/'));
@@ -59,7 +62,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         }
     }
     // A scope that appears in two files makes every pull fail.
-    agent_scopes.retain(|scope, _| !existing.contains_key(scope));
+    agent_scopes.retain(|scope, _| !existing_scopes.contains_key(scope));
     let is_needed = !agent_scopes.is_empty() || root.locate(Path::new(AGENT_FILE)).exists();
     Ok(is_needed.then(|| {
         DesiredFile::wholly_owned(
@@ -69,7 +72,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
     }))
 }
 
-/// Applies the settings of a narrower scope. It inherits those that it does not set.
+/// Returns the `settings` of a wider scope, overridden by those of a `narrower` one.
 fn override_with(
     mut settings: Map<String, Value>,
     narrower: &Map<String, Value>,

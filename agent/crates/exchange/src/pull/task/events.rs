@@ -1,8 +1,8 @@
 //! The events that a pull's readers and jobs send to the node's loop.
 //!
 //! A *reader* is a response that streams the blob to a client. A *job* is a tokio task that does IO
-//! for the pull. A *turn* is a peer's offer to upload now, and a *batch* is consecutive pieces that
-//! a peer sends on one turn.
+//! for the pull. A *turn* is a peer's permission to download now, and a *batch* is consecutive
+//! pieces that a peer sends on one turn.
 
 use darter_store::StoreError;
 use darter_swarm::node::{PeerRefusal, RequestNumber};
@@ -23,11 +23,11 @@ pub(crate) enum PullEvent {
     /// A client joins, with a URL and headers to fetch with. The pull confirms on the channel that
     /// it has added the client.
     ClientJoined(Box<PullClient>, oneshot::Sender<()>),
-    /// Readers have come, moved or gone.
+    /// A reader has started, has moved to another position in the blob, or has ended.
     ReadersChanged,
     /// A session is open: a peer has answered this node's [`Offer`], the list of its pieces, with
-    /// its own. The number identifies the attempt to open the session, here and in the next two
-    /// events.
+    /// its own. The `RequestNumber` identifies the attempt to open the session, as it does in
+    /// `SessionDeclined` and `Unreachable`.
     SessionOpened(
         NodeId,
         RequestNumber,
@@ -39,9 +39,9 @@ pub(crate) enum PullEvent {
     Unreachable(RequestNumber),
     /// A neighbour has new pieces. Its session reads no further frame while the permit is held.
     Have(NodeId, Vec<PieceRange>, OwnedSemaphorePermit),
-    /// A session has ended. The flag is whether the peer keeps serving pieces.
+    /// A session has ended. The `bool` says whether the peer still serves its pieces.
     SessionEnded(NodeId, SessionId, bool),
-    /// A peer offers a turn.
+    /// A peer gives this node a turn.
     Turn(NodeId, Box<OfferedTurn>),
     /// A request for a turn has failed.
     TurnRequestFailed(NodeId, PeerRefusal),
@@ -60,15 +60,16 @@ pub(crate) enum PullEvent {
     RunPiecesStored(RunId, PieceRange),
     /// Bytes from the upstream have arrived, but have not completed a piece.
     RunProgress(RunId),
-    /// The upstream has not yet responded to the request for a run.
+    /// The upstream has not yet responded to the request for a run. This event is repeated until it
+    /// does.
     RunAwaitsHeaders(RunId),
     RunFailed(RunId, Box<UpstreamError>),
     /// A probe with this client's URL and headers has ended (see
-    /// `PullIo::probe_upstream_per_client`). The error is `None` if the upstream has served it.
+    /// `PullIo::probe_upstream_per_client`). The error is `None` if the probe has succeeded.
     Probed(Box<PullClient>, Option<Box<UpstreamError>>),
     /// A status page asks for the pull's current state.
     Snapshot(oneshot::Sender<PullSnapshot>),
-    /// A write has failed.
+    /// A write to the cache has failed.
     StoreFailed(Box<StoreError>),
     /// The blob's status has changed, or the agent is stopping.
     BlobStatusChangedOrStopping,
