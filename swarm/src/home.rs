@@ -62,7 +62,7 @@ pub struct Home {
     /// The manifests that image tags have resolved to. A tag has a home too, so that only one
     /// member asks the registry for it.
     tags: TagCache,
-    next_lease_id: u64,
+    last_lease_id: u64,
     /// When the next *pulse*, the periodic call of [`Self::handle_pulse`], is due. A request or
     /// pulse that is handled much later shows that this process has stalled.
     next_pulse_at: Option<Instant>,
@@ -84,7 +84,7 @@ impl Home {
             tags: TagCache::default(),
             // Lease ids start at a random value, so they are not confused with those from before a
             // restart. The top bit is cleared, which leaves room to count up.
-            next_lease_id: rng_seed & (u64::MAX >> 1),
+            last_lease_id: rng_seed & (u64::MAX >> 1),
             next_pulse_at: None,
             next_update_at: None,
             tuning: Tuning::DEFAULT,
@@ -186,7 +186,7 @@ impl Home {
             request,
             now,
             &self.zones,
-            &mut self.next_lease_id,
+            &mut self.last_lease_id,
             &mut self.rng,
         );
         // A member that registers without a piece layout, only to learn the blob's length, leaves
@@ -225,7 +225,7 @@ impl Home {
             request,
             now,
             self.cluster_size,
-            &mut self.next_lease_id,
+            &mut self.last_lease_id,
             &mut self.rng,
         )
     }
