@@ -360,7 +360,8 @@ mod tests {
     proptest! {
         #[test]
         fn pieces_tile_the_blob(length in 1..200_000_000u64, piece_size_log2 in 12..24u32) {
-            let geometry = Geometry::new(length, PieceSize::new(1 << piece_size_log2).unwrap()).unwrap();
+            let piece_size = PieceSize::new(1 << piece_size_log2).unwrap();
+            let geometry = Geometry::new(length, piece_size).unwrap();
             let total_bytes: u64 = (0..geometry.pieces())
                 .map(|index| u64::from(geometry.piece_length(PieceIndex(index))))
                 .sum();
