@@ -1,4 +1,5 @@
-//! Backoff that a registry has requested.
+//! The pauses in which members leave an upstream alone, and the keys that say which upstream is
+//! meant.
 
 use std::time::Duration;
 
@@ -7,10 +8,10 @@ use serde::{Deserialize, Serialize};
 /// Deprecated: the earlier path of [`crate::Added`].
 pub use crate::added::Added;
 
-/// An opaque identifier of an upstream. Members only need to know whether they use the same one. A
-/// key may also stand for something narrower. The key that the agent sends to homes is one hash of
-/// a URL and its user, since a rate limit may apply to that user alone. The default key is a
-/// placeholder, for code that does not know the upstream.
+/// An opaque identifier of an upstream. Members only need to know whether they use the same
+/// upstream. A key may also stand for less than a whole upstream: the key that the agent sends to
+/// homes is a hash of a URL together with the user who requests it, since a rate limit may apply to
+/// that user alone. The default key is a placeholder, for code that does not know the upstream.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -20,11 +21,11 @@ pub struct UpstreamKey(pub u64);
 pub use UpstreamKey as RegistryTag;
 
 impl UpstreamKey {
-    /// Returns the key for `origin`, such as `scheme://host:port`. The text must be canonical,
-    /// since different spellings give different keys.
+    /// Returns the key for a text that names the upstream, such as `scheme://host:port`. The text
+    /// must be canonical, since different spellings give different keys.
     #[must_use]
-    pub fn of(origin: &str) -> Self {
-        let hash = blake3::hash(origin.as_bytes());
+    pub fn of(upstream_name: &str) -> Self {
+        let hash = blake3::hash(upstream_name.as_bytes());
         let mut key = [0; 8];
         key.copy_from_slice(&hash.as_bytes()[..8]);
         Self(u64::from_le_bytes(key))
@@ -35,7 +36,7 @@ impl UpstreamKey {
 /// (429 or 503 with `Retry-After`), or it is still preparing its response to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// The registry.
+    /// The registry, or the URL and user, that the pause applies to.
     pub registry: UpstreamKey,
     /// The remaining time.
     pub left: Duration,
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registries_are_told_apart() {
+    fn keys_are_equal_only_for_the_same_upstream_name() {
         assert_eq!(
             UpstreamKey::of("https://a:443"),
             UpstreamKey::of("https://a:443")

@@ -19,21 +19,23 @@ use serde::{Deserialize, Serialize};
 use super::status::{HoldStatus, entry_id};
 
 /// The line for an agent that has not applied the newest list of entries yet.
-const OUTDATED: &str = "this agent does not follow the newest ConfigMap yet. That takes up to two \
+const OUTDATED_LIST_LINE: &str =
+    "this agent does not follow the newest ConfigMap yet. That takes up to two \
     minutes, or a new pod if more than hold has changed";
 
-/// One entry of `/api/v1/hold`.
+/// The state of one entry in the cluster, as the admin port's `/api/v1/hold` reports it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryView {
     pub(crate) name: String,
+    /// The image, the model or the file's URL. A URL's secrets are removed.
     pub(crate) source: String,
-    /// The number of nodes that its label selector matches, including those that cannot say whether
-    /// it does.
+    /// The number of nodes that the entry's label selector matches. It includes the nodes for which
+    /// that is unknown, for example because they do not reply.
     pub(crate) nodes: usize,
-    /// The number of those nodes that hold it.
+    /// The number of those nodes that have all of the entry.
     pub(crate) ready: usize,
-    /// Whether it selects at least one node, all selected nodes hold it, this agent knows all
-    /// members, and no member is being replaced by a new agent (a hot restart).
+    /// Whether the entry selects at least one node, all selected nodes have it, this agent knows
+    /// all members, and no member is being replaced by a new agent (a hot restart).
     pub(crate) is_ready: bool,
     /// A line for each state, with the nodes that are in it.
     pub(crate) states: Vec<String>,
@@ -49,61 +51,63 @@ impl EntryView {
             ready,
             ..
         } = self;
-        let head = format!("{name} ({source}) is ready on {ready} of {nodes} nodes");
+        let heading = format!("{name} ({source}) is ready on {ready} of {nodes} nodes");
         let states = self.states.iter().map(|state| format!("  {state}"));
-        [head]
+        [heading]
             .into_iter()
             .chain(states)
             .map(|line| sanitized(&line).into_owned())
             .collect()
     }
 
-    /// Shows that the agent has not got the newest list of entries yet.
+    /// Marks the entry as not ready, because this agent has not applied the newest list of entries
+    /// yet.
     pub(crate) fn mark_list_outdated(&mut self) {
         self.is_ready = false;
-        self.states.push(OUTDATED.to_owned());
+        self.states.push(OUTDATED_LIST_LINE.to_owned());
     }
 
-    /// Summarises the nodes' states for one entry. `knows_all_members` is as in `views`.
+    /// Summarises one entry. `node_states` has each node's name and its state for the entry.
+    /// `knows_all_members` says that the list of members is complete, and none is in a hot restart.
     fn summarise(
         entry: &HoldEntry,
-        nodes: Vec<(&str, HoldState)>,
+        node_states: Vec<(&str, HoldState)>,
         knows_all_members: bool,
     ) -> Self {
         let selected = Vec::from_iter(
-            nodes
+            node_states
                 .iter()
                 .filter(|(_, state)| *state != HoldState::Unselected),
         );
         let is_ready = |(_, state): &&&(&str, HoldState)| matches!(state, HoldState::Ready { .. });
-        let ready = selected.iter().filter(is_ready).count();
-        let fetching = selected.iter().filter_map(|(_, state)| match state {
+        let ready_count = selected.iter().filter(is_ready).count();
+        // `bytes` is the total that a node must download. It is 0 while the node does not know it.
+        let done_and_total_bytes = selected.iter().filter_map(|(_, state)| match state {
             HoldState::Working { done, bytes } if *bytes > 0 => Some((*done, *bytes)),
             _ => None,
         });
-        // The text describes the node that has downloaded the least. A total of 0 bytes means that
-        // a node does not know yet what it must download.
-        let working = match fetching.min() {
+        // The text describes the node that has downloaded the least.
+        let working_text = match done_and_total_bytes.min() {
             None => "asking its source".to_owned(),
-            Some((done, bytes)) if done >= bytes => "writing or unpacking".to_owned(),
-            Some((done, bytes)) => {
+            Some((done, total)) if done >= total => "writing or unpacking".to_owned(),
+            Some((done, total)) => {
                 format!(
                     "fetching, at least {} of {}",
                     ByteSize(done),
-                    ByteSize(bytes)
+                    ByteSize(total)
                 )
             }
         };
-        let mut groups = BTreeMap::<String, Vec<&str>>::new();
+        let mut nodes_by_state_text = BTreeMap::<String, Vec<&str>>::new();
         for (node, state) in &selected {
-            groups
-                .entry(describe(state, &working))
+            nodes_by_state_text
+                .entry(describe(state, &working_text))
                 .or_default()
                 .push(node);
         }
-        groups.values_mut().for_each(|nodes| nodes.sort_unstable());
+        nodes_by_state_text.values_mut().for_each(|nodes| nodes.sort_unstable());
         let line = |(state, nodes)| format!("{}: {state}", abbreviated_list(nodes));
-        let mut states = Vec::from_iter(groups.into_iter().map(line));
+        let mut states = Vec::from_iter(nodes_by_state_text.into_iter().map(line));
         if selected.is_empty() {
             states.push(format!("no node has {}", entry.node_selector));
         }
@@ -114,15 +118,16 @@ impl EntryView {
                 _ => redact(&entry.source),
             },
             nodes: selected.len(),
-            ready,
-            is_ready: knows_all_members && ready > 0 && ready == selected.len(),
+            ready: ready_count,
+            is_ready: knows_all_members && ready_count > 0 && ready_count == selected.len(),
             states,
         }
     }
 }
 
-/// Describes a state. All working nodes share the text `working`, so that they form one group.
-fn describe(state: &HoldState, working: &str) -> String {
+/// Describes a state. All nodes that are fetching the entry share `working_text`, so that they
+/// appear on one line.
+fn describe(state: &HoldState, working_text: &str) -> String {
     match state {
         HoldState::Ready { commit, problem } => {
             let commit = commit.as_ref().map(|commit| format!(" at {commit}"));
@@ -133,7 +138,7 @@ fn describe(state: &HoldState, working: &str) -> String {
                 problem.unwrap_or_default()
             )
         }
-        HoldState::Working { .. } => working.to_owned(),
+        HoldState::Working { .. } => working_text.to_owned(),
         HoldState::Failed(reason) => reason.clone(),
         // `Unselected` does not occur, because the caller leaves those nodes out.
         HoldState::EntryNotConfigured | HoldState::Unselected => {
@@ -142,38 +147,40 @@ fn describe(state: &HoldState, working: &str) -> String {
     }
 }
 
-/// Asks all members about this node's entries. `commander` is `None` if the agent runs without
-/// peers. `knows_all_members` says that this node's list of members is complete, and that none of
-/// them is in a hot restart. If `age_max` returns a time for an entry's name, members start a check
-/// of that entry's upstream, unless they have made one within that time.
+/// Asks all members for their state of each entry in this node's configuration. `commander` sends
+/// the query to the peers, and is `None` if the agent runs without peers. `knows_all_members` says
+/// that this node's list of members is complete, and that none of them is in a hot restart. If
+/// `upstream_check_age_max` returns a duration for an entry's name, members check that entry's
+/// upstream for a new revision, unless their last check is more recent than that.
 pub(crate) async fn views(
     status: &HoldStatus,
     commander: Option<&Commander>,
     knows_all_members: bool,
-    age_max: impl Fn(&str) -> Option<Duration>,
+    upstream_check_age_max: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<EntryView> {
     let query = |entry: &HoldEntry| HoldQuery {
         entry_id: entry_id(entry),
         node_selector: entry.node_selector.clone(),
-        upstream_check_age_max: age_max(&entry.name),
+        upstream_check_age_max: upstream_check_age_max(&entry.name),
     };
     let entries = status.entries();
     let queries = Vec::from_iter(entries.iter().map(query));
-    let others = commander.filter(|_| !queries.is_empty());
-    let others = OptionFuture::from(others.map(|commander| commander.query_hold(&queries)));
-    let (own, others) = tokio::join!(status.report(&queries), others);
-    let mut nodes = vec![(own.name, own.states)];
-    let others = others.into_iter().flatten();
-    // No entry selects a seed, so even one that does not reply is not counted.
-    for (member, response) in others.filter(|(member, _)| member.role != Role::Seed) {
-        let unknown = |reason: &str| {
+    let commander = commander.filter(|_| !queries.is_empty());
+    let ask_peers = OptionFuture::from(commander.map(|commander| commander.query_hold(&queries)));
+    let (local_report, peer_responses) = tokio::join!(status.report(&queries), ask_peers);
+    // Each node's name, and its states in the order of `entries`.
+    let mut nodes = vec![(local_report.name, local_report.states)];
+    let peer_responses = peer_responses.into_iter().flatten();
+    // No entry selects a seed, so a seed is not counted even if it does not reply.
+    for (member, response) in peer_responses.filter(|(member, _)| member.role != Role::Seed) {
+        let without_report = |reason: &str| {
             let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
             (member.peer_address.to_string(), states)
         };
         nodes.push(match response {
             MemberResponse::Replied(report) => (report.name, report.states),
-            MemberResponse::Unsupported => unknown("an earlier release runs there"),
-            MemberResponse::NoResponse => unknown("no answer"),
+            MemberResponse::Unsupported => without_report("an earlier release runs there"),
+            MemberResponse::NoResponse => without_report("no answer"),
         });
     }
     let view = |(index, entry): (usize, &HoldEntry)| {

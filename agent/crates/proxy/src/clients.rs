@@ -1,7 +1,8 @@
 //! The accept loop and connection limits, shared by the proxy and the admin port.
 //!
-//! [`slots`] decides which clients are served or evicted. [`activity`] tracks whether a client is
-//! still reading.
+//! A *slot* is the right of one connection to be served. [`slots`] decides which clients get one,
+//! and which idle clients are *evicted*, that is, disconnected to free theirs. [`activity`] tracks
+//! whether a client is still reading.
 
 pub mod activity;
 pub mod slots;
@@ -19,13 +20,13 @@ use self::activity::WatchedConnection;
 pub use self::slots::is_loopback;
 use self::slots::{ConnectionLimits, ConnectionSlots};
 
-/// Pause after a failed accept. The usual cause is too few file descriptors, which passes as
-/// connections end.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The delay after a failed accept. The usual cause is a lack of file descriptors, which ends as
+/// connections close.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Runs the accept loop of a port until `stop`, and spawns the future from `handler` for each
-/// client. Returns the connections that are still open. While `is_paused`, new clients wait in the
-/// kernel's backlog.
+/// Runs the accept loop of a port until `stop` is cancelled, and spawns the future from `handler`
+/// for each client. Returns the tokio tasks of the connections that are still open. While
+/// `is_paused` is true, new clients wait in the kernel's backlog.
 pub async fn serve<F>(
     listener: &TcpListener,
     limits: ConnectionLimits,
@@ -39,38 +40,39 @@ where
     let mut slots = ConnectionSlots::new(limits);
     let mut connections = JoinSet::new();
     loop {
-        while let Some((client, stream)) = slots.dequeue() {
+        while let Some((client_address, stream)) = slots.dequeue() {
             let stream = WatchedConnection::new(stream, limits.stall_timeout);
             let activity = stream.activity();
-            let task = connections.spawn(handler(stream, client));
-            slots.occupy(client.ip(), activity, task);
+            let abort_handle = connections.spawn(handler(stream, client_address));
+            slots.occupy(client_address.ip(), activity, abort_handle);
         }
-        let next_check = slots.evict_idle(Instant::now());
-        let accepts = slots.can_enqueue() && !*is_paused.borrow_and_update();
+        let next_eviction_check_at = slots.evict_idle(Instant::now());
+        let may_accept = slots.can_enqueue() && !*is_paused.borrow_and_update();
         tokio::select! {
             () = stop.cancelled() => break,
             Ok(()) = is_paused.changed() => {}
             Some(result) = connections.join_next_with_id() => {
-                let task = match result {
-                    Ok((task, ())) => task,
+                let tokio_task_id = match result {
+                    Ok((id, ())) => id,
                     Err(error) => {
                         log_panic(&error);
                         error.id()
                     }
                 };
-                slots.release(task);
+                slots.release(tokio_task_id);
             }
-            (stream, client) = accept(listener), if accepts => {
-                slots.enqueue(client, stream);
+            (stream, client_address) = accept(listener), if may_accept => {
+                slots.enqueue(client_address, stream);
             }
-            () = sleep_until(next_check.unwrap_or_else(Instant::now)), if next_check.is_some() => {}
+            () = sleep_until(next_eviction_check_at.unwrap_or_else(Instant::now)),
+                if next_eviction_check_at.is_some() => {}
         }
     }
     // The queued clients have left the kernel's backlog, so the new agent that inherits the socket
     // in a hot restart cannot accept them. They are served here, even beyond the limits.
-    for (client, stream) in slots.into_waiting() {
+    for (client_address, stream) in slots.into_waiting() {
         let stream = WatchedConnection::new(stream, limits.stall_timeout);
-        connections.spawn(handler(stream, client));
+        connections.spawn(handler(stream, client_address));
     }
     connections
 }
@@ -82,13 +84,14 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
             Ok(accepted) => return accepted,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a client");
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-/// Logs a connection task that has panicked. A cancelled task was evicted, which `slots` logs.
+/// Logs a connection's tokio task if it has panicked. If it was cancelled instead, its client was
+/// evicted, which `slots` logs.
 pub(crate) fn log_panic(error: &JoinError) {
     if !error.is_cancelled() {
         tracing::error!(%error, "a client's connection ended with an internal error");
@@ -111,16 +114,16 @@ mod tests {
         stall_timeout: Duration::from_secs(1800),
     };
 
-    /// Larger than the kernel's socket buffers.
-    const ANSWER: &[u8] = &[0; 32 << 20];
+    /// This is larger than the kernel's socket buffers, so sending stalls unless the client reads.
+    const RESPONSE: &[u8] = &[0; 32 << 20];
 
     #[tokio::test(start_paused = true)]
     async fn stalled_clients_free_a_slot_within_two_minutes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let answer = |mut stream: WatchedConnection<TcpStream>, _| async move {
-            let _ = stream.write_all(ANSWER).await;
+        let respond = |mut stream: WatchedConnection<TcpStream>, _| async move {
+            let _ = stream.write_all(RESPONSE).await;
         };
         let clients = async {
             let mut stalled = Vec::new();
@@ -132,12 +135,12 @@ mod tests {
             let start = Instant::now();
             for _ in 0..2 {
                 let mut client = TcpStream::connect(address).await.unwrap();
-                let mut whole = vec![client.read_u8().await.unwrap()];
+                let mut received = vec![client.read_u8().await.unwrap()];
                 // A paused clock would jump whenever the kernel delays a packet.
                 tokio::time::resume();
-                client.read_to_end(&mut whole).await.unwrap();
+                client.read_to_end(&mut received).await.unwrap();
                 tokio::time::pause();
-                assert_eq!(whole.len(), ANSWER.len());
+                assert_eq!(received.len(), RESPONSE.len());
             }
             assert!(
                 (80..120).contains(&start.elapsed().as_secs()),
@@ -147,12 +150,13 @@ mod tests {
             stop.cancel();
             stalled
         };
-        let (mut left, _stalled) = tokio::join!(
-            serve(&listener, LIMITS, &stop, watch::channel(false).1, answer),
+        let (_pause_sender, is_paused) = watch::channel(false);
+        let (mut open_connections, _stalled) = tokio::join!(
+            serve(&listener, LIMITS, &stop, is_paused, respond),
             clients
         );
-        while left.try_join_next().is_some() {}
-        assert_eq!(left.len(), LIMITS.slots - 1, "nobody else had to go");
-        left.shutdown().await;
+        while open_connections.try_join_next().is_some() {}
+        assert_eq!(open_connections.len(), LIMITS.slots - 1, "nobody else had to go");
+        open_connections.shutdown().await;
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps the cookies of different upstreams apart, for a client that knows them all under the
-//! agent's one host name.
+//! Keeps the cookies of different upstreams apart, for a client that reaches all those upstreams
+//! under the agent's one host name.
 //!
 //! In a response, each cookie's name gets a prefix that identifies its upstream. In a request, that
 //! prefix is removed, and the cookies of all other upstreams are dropped. A cookie without a prefix
@@ -19,8 +19,8 @@ fn prefix(upstream: &Server) -> Vec<u8> {
 }
 
 /// Adds the upstream's prefix to the cookies that a response sets.
-pub(crate) fn add_prefixes(response: &mut HeaderMap, upstream: &Server) {
-    for (_, value) in response.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
+pub(crate) fn add_prefixes(response_headers: &mut HeaderMap, upstream: &Server) {
+    for (_, value) in response_headers.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
         if let Ok(prefixed) =
             HeaderValue::from_bytes(&[&prefix(upstream), value.as_bytes()].concat())
         {
@@ -29,9 +29,9 @@ pub(crate) fn add_prefixes(response: &mut HeaderMap, upstream: &Server) {
     }
 }
 
-/// Keeps only those cookies of a request that are meant for `upstream`, without their prefix.
-pub(crate) fn select_for_upstream(request: &mut HeaderMap, upstream: &Server) {
-    let cookies: Vec<&[u8]> = request
+/// Removes the prefix from a request's cookies for `upstream`, and drops those of other upstreams.
+pub(crate) fn select_for_upstream(request_headers: &mut HeaderMap, upstream: &Server) {
+    let cookies: Vec<&[u8]> = request_headers
         .get_all(COOKIE)
         .iter()
         .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'))
@@ -45,19 +45,19 @@ pub(crate) fn select_for_upstream(request: &mut HeaderMap, upstream: &Server) {
         return;
     }
     let prefix = prefix(upstream);
-    let mut kept = Vec::new();
+    let mut forwarded = Vec::new();
     for cookie in cookies {
-        if let Some(original) = cookie.strip_prefix(&prefix[..]) {
-            kept.push(original);
+        if let Some(unprefixed) = cookie.strip_prefix(&prefix[..]) {
+            forwarded.push(unprefixed);
         } else if !cookie.starts_with(PREFIX_START) {
-            kept.push(cookie);
+            forwarded.push(cookie);
         }
     }
-    let joined = HeaderValue::from_bytes(&kept.join(&b"; "[..]));
-    request.remove(COOKIE);
+    let joined = HeaderValue::from_bytes(&forwarded.join(&b"; "[..]));
+    request_headers.remove(COOKIE);
     if let Ok(joined) = joined
         && !joined.is_empty()
     {
-        request.insert(COOKIE, joined);
+        request_headers.insert(COOKIE, joined);
     }
 }

@@ -1,9 +1,10 @@
-//! Finds, in containerd's `hosts.toml` for a registry, the host that the agent replaces: the host
-//! from which containerd would pull without the agent. That host is the registry itself, or a
-//! mirror that the operator has set up. A mirror may exist for speed, for policy or for lack of
-//! internet access, so the agent must not bypass it. If there is such a mirror, the agent is
-//! inserted only if `registries.HOST.via` in its own configuration names that mirror, so that the
-//! agent pulls from there too.
+//! Finds the host that the agent replaces in containerd's `hosts.toml` for a registry. That file
+//! lists *hosts* in the order in which containerd tries them, each with an *entry*, its table of
+//! settings. The replaced host is the one from which containerd would pull without the agent: the
+//! registry itself, or a mirror that the operator has set up. A mirror may exist for speed, for
+//! policy or for lack of internet access, so the agent must not bypass it. If there is such a
+//! mirror, the agent is added to the file only if `registries.HOST.via` in the agent's
+//! configuration names that mirror, so that the agent pulls from there too.
 //!
 //! An empty URL in the list of hosts stands for the registry itself (see `hosts_in_order`).
 
@@ -23,16 +24,17 @@ use super::setup::RuntimeSetup;
 /// The host that the agent replaces.
 #[derive(Debug, Default)]
 pub(super) struct UpstreamHost {
-    /// The capabilities to give the agent. A mirror may be trusted to serve layers but not to
-    /// resolve tags.
+    /// The `capabilities` of the agent's entry, which are `pull` and perhaps `resolve`. A mirror
+    /// may be trusted to serve layers but not to resolve tags.
     pub(super) capabilities: Vec<&'static str>,
-    /// Headers for that host, which the agent forwards.
+    /// The headers that containerd sends to that host. It is to send them to the agent, which
+    /// forwards them.
     pub(super) headers: Option<InlineTable>,
     /// Whether the host is the operator's mirror rather than the registry.
     pub(super) is_operator_mirror: bool,
     /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
     pub(super) forbids_registry_fallback: bool,
-    /// Notes about settings that the agent does not support.
+    /// Messages for the operator about that host's settings which the agent does not support.
     pub(super) notes: Vec<String>,
 }
 
@@ -50,17 +52,17 @@ pub(super) fn find(
     host: &HostPort,
 ) -> anyhow::Result<UpstreamHost> {
     let config = &setup.config;
-    let agent = setup.agent_url();
-    let hosts_in_order: Vec<_> = hosts_in_order(document)
+    let agent_url = setup.agent_url();
+    let other_hosts: Vec<_> = hosts_in_order(document)
         .into_iter()
-        .filter(|(url, _)| *url != agent)
+        .filter(|(url, _)| *url != agent_url)
         .collect();
-    let first_with = |capability| {
-        hosts_in_order
+    let first_index_with = |capability| {
+        other_hosts
             .iter()
-            .position(|(url, table)| url.is_empty() || has_capability(table, capability))
+            .position(|(url, entry)| url.is_empty() || has_capability(entry, capability))
     };
-    let Some(pull_index) = first_with("pull") else {
+    let Some(pull_index) = first_index_with("pull") else {
         bail!(
             "{} allows no host to serve images of {host}, so the agent is not added either. Leave \
              {host} out by listing the other registries with --registry",
@@ -69,28 +71,28 @@ pub(super) fn find(
     };
     // The agent may resolve tags only if the host that it replaces is also the one that resolves
     // them.
-    let capabilities = if first_with("resolve") == Some(pull_index) {
+    let capabilities = if first_index_with("resolve") == Some(pull_index) {
         vec!["pull", "resolve"]
     } else {
         vec!["pull"]
     };
-    let Some((url, table)) = hosts_in_order.get(pull_index) else {
+    let Some((url, entry)) = other_hosts.get(pull_index) else {
         return Ok(UpstreamHost::default());
     };
     // A host's *base URL* is the root of its registry API. It ends in `/v2` unless the entry has
     // `override_path`.
-    let base = api_base_url(url, table);
+    let base_url = api_base_url(url, entry);
     let mut upstream = UpstreamHost {
         capabilities,
-        headers: headers(table),
+        headers: headers(entry),
         ..UpstreamHost::default()
     };
     if url.is_empty()
-        || base
+        || base_url
             .as_ref()
-            .is_some_and(|base| is_registry_itself(base, host))
+            .is_some_and(|base_url| is_registry_itself(base_url, host))
     {
-        if table.contains_key("rewrite") {
+        if entry.contains_key("rewrite") {
             bail!(
                 "{} has rewrite for {host}, which the agent does not apply",
                 file.display()
@@ -99,30 +101,32 @@ pub(super) fn find(
         return Ok(upstream);
     }
     upstream.is_operator_mirror = true;
-    upstream.forbids_registry_fallback = !hosts_in_order
+    upstream.forbids_registry_fallback = !other_hosts
         .iter()
-        .any(|(url, table)| resolves_at_registry(url, table, host));
-    let via = config
+        .any(|(url, entry)| resolves_at_registry(url, entry, host));
+    let configured_via = config
         .registries
         .iter()
         .find(|(name, _)| same_registry(name, host))
         .and_then(|(_, registry)| registry.via.as_ref());
     let url = redacted_host_url(url);
-    if skips_verify(table) {
+    if skips_verify(entry) {
         upstream.notes.push(format!(
             "skip_verify of {url} is not supported: the agent verifies every certificate; use \
              ca_file to trust a CA"
         ));
     }
-    if via
-        .zip(base.as_ref())
-        .is_some_and(|(via, base)| same_base(via, base))
+    if configured_via
+        .zip(base_url.as_ref())
+        .is_some_and(|(via, base_url)| is_same_base_url(via, base_url))
     {
         return Ok(upstream);
     }
+    // The agent does not use the mirror, so the rest builds the error. `via` is the setting that
+    // would make it use the mirror.
     let shown = file.display();
-    let base = base.filter(|base| base.path().split('/').any(|part| part == "v2"));
-    let Some(via) = base.map(url::redact) else {
+    let base_url = base_url.filter(|base_url| base_url.path().split('/').any(|segment| segment == "v2"));
+    let Some(via) = base_url.map(url::redact) else {
         bail!(
             "{shown} uses {url} for images of {host}, but the agent cannot use it because its path \
              has no /v2. Leave {host} out by listing the other registries with --registry"
@@ -142,15 +146,16 @@ pub(super) fn find(
     Err(Problem::new(cause, remedy).into())
 }
 
-/// Returns the first host that the `text` of a `hosts.toml` lists for pulls before the agent at
-/// `agent_url`. Returns `None` if there is none, or if the agent is not listed.
+/// Returns the URL of the first host that containerd would ask for pulls before the agent at
+/// `agent_url`. `text` is the content of a `hosts.toml`. Returns `None` if there is none, or if the
+/// agent is not listed.
 pub(super) fn host_before_agent(text: &str, agent_url: &str) -> Option<String> {
     let document = text.parse().ok()?;
     let hosts = hosts_in_order(&document);
     let is_agent = |url: &str| url.trim_end_matches("/v2") == agent_url;
     let position = hosts.iter().position(|(url, _)| is_agent(url))?;
     let mut earlier = hosts[..position].iter();
-    let (url, _) = earlier.find(|(_, table)| has_capability(table, "pull"))?;
+    let (url, _) = earlier.find(|(_, entry)| has_capability(entry, "pull"))?;
     Some(redacted_host_url(url))
 }
 
@@ -164,7 +169,7 @@ pub(super) fn redacted_host_url(url: &str) -> String {
 }
 
 /// Returns the host that the agent replaces in `_default/hosts.toml`, which containerd reads for
-/// registries without a folder of their own. That host is whichever registry an image names.
+/// registries without a directory of their own. That host is whichever registry an image names.
 pub(super) fn for_default_folder(document: &DocumentMut) -> UpstreamHost {
     UpstreamHost {
         capabilities: vec!["pull", "resolve"],
@@ -174,22 +179,23 @@ pub(super) fn for_default_folder(document: &DocumentMut) -> UpstreamHost {
 }
 
 /// Returns a host's `header` table as an inline table.
-fn headers(host: &Table) -> Option<InlineTable> {
-    let headers = host.get("header")?.as_table_like()?.iter();
+fn headers(entry: &Table) -> Option<InlineTable> {
+    let headers = entry.get("header")?.as_table_like()?.iter();
+    // `decorated` replaces any comments around a value, which an inline table cannot have.
     let headers = headers
         .filter_map(|(name, header)| Some((name, header.as_value()?.clone().decorated(" ", ""))));
     Some(headers.collect())
 }
 
 /// Returns whether a host's entry turns off the verification of certificates.
-pub(super) fn skips_verify(host: &Table) -> bool {
-    host.get("skip_verify")
+pub(super) fn skips_verify(entry: &Table) -> bool {
+    entry.get("skip_verify")
         .is_some_and(|setting| setting.as_bool() != Some(false))
 }
 
-/// Returns whether a host has a capability. A host that lists none has all.
-fn has_capability(host: &Table, capability: &str) -> bool {
-    let listed = host
+/// Returns whether a host has a capability. An entry that lists no capabilities has all of them.
+fn has_capability(entry: &Table, capability: &str) -> bool {
+    let listed = entry
         .get("capabilities")
         .and_then(Item::as_array)
         .filter(|listed| !listed.is_empty());
@@ -200,22 +206,22 @@ fn has_capability(host: &Table, capability: &str) -> bool {
 }
 
 /// Returns whether an entry lets containerd resolve tags at the registry itself.
-fn resolves_at_registry(url: &str, table: &Table, host: &HostPort) -> bool {
+fn resolves_at_registry(url: &str, entry: &Table, registry: &HostPort) -> bool {
     url.is_empty()
-        || has_capability(table, "resolve")
-            && api_base_url(url, table).is_some_and(|base| is_registry_itself(&base, host))
+        || has_capability(entry, "resolve")
+            && api_base_url(url, entry).is_some_and(|base_url| is_registry_itself(&base_url, registry))
 }
 
 /// Returns whether a base URL is that of the registry itself.
-pub(super) fn is_registry_itself(base: &Uri, host: &HostPort) -> bool {
-    let named = base
+pub(super) fn is_registry_itself(base_url: &Uri, registry: &HostPort) -> bool {
+    let named_host = base_url
         .authority()
         .and_then(|authority| authority.as_str().parse::<HostPort>().ok());
-    base.path() == "/v2" && named.is_some_and(|named| same_registry(&named, host))
+    base_url.path() == "/v2" && named_host.is_some_and(|named_host| same_registry(&named_host, registry))
 }
 
 /// Returns whether two base URLs are equal, apart from default ports and the case of the host.
-fn same_base(a: &Uri, b: &Uri) -> bool {
+fn is_same_base_url(a: &Uri, b: &Uri) -> bool {
     let port = |url: &Uri| {
         url.port_u16()
             .unwrap_or(if url.scheme_str() == Some("http") {
@@ -228,10 +234,11 @@ fn same_base(a: &Uri, b: &Uri) -> bool {
     (a.scheme(), host(a), port(a), a.path()) == (b.scheme(), host(b), port(b), b.path())
 }
 
-/// Returns the agent's entry for the table `host` of a `hosts.toml`.
+/// Returns the agent's entry for a `hosts.toml`. `tls_cert` is the file with the certificate that
+/// containerd must trust, if the agent's port has TLS.
 pub(super) fn agent_entry(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> Table {
-    let mut host = Table::new();
-    host.insert(
+    let mut entry = Table::new();
+    entry.insert(
         "capabilities",
         value(
             upstream
@@ -242,10 +249,10 @@ pub(super) fn agent_entry(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> T
         ),
     );
     if let Some(cert) = tls_cert {
-        host.insert("ca", value(cert.display().to_string()));
+        entry.insert("ca", value(cert.display().to_string()));
     }
     if let Some(headers) = &upstream.headers {
-        host.insert("header", value(headers.clone()));
+        entry.insert("header", value(headers.clone()));
     }
-    host
+    entry
 }

@@ -1,10 +1,10 @@
 //! Chooses the blobs to evict: least recently used first, and never one that is in use.
 //!
-//! The cache admits no blob that would exceed its size limit. It also leaves `min_free` bytes of
-//! the disk to other programs, with one exception, the *relay allowance*: a small amount of space
-//! in which a node with a full disk briefly stores blobs, to pass them on to its peers. The node
-//! then takes part in the swarm like any other node. The exception does little harm, because a blob
-//! that a client pulls will use space on this disk anyway, once the runtime writes it.
+//! The cache admits no blob that would take it beyond `max_bytes`. It also leaves `min_free_bytes`
+//! of the disk to other programs, with one exception, the *relay allowance*: a small amount of
+//! space in which a node with a full disk briefly stores blobs, to pass them on to its peers. The
+//! node then takes part in the swarm like any other node. The exception does little harm, because a
+//! blob that a client pulls will use space on this disk anyway, once the runtime writes it.
 //!
 //! This module only decides. [`Store`](crate::context::Store) removes the files.
 
@@ -36,19 +36,18 @@ impl DiskSpace {
     }
 }
 
-/// The base size of the relay allowance, which applies regardless of the space to leave free. It
-/// fits the largest layers of most images.
+/// The base size of the relay allowance. The largest layers of most images fit in it.
 pub const RELAY_ALLOWANCE_BYTES: u64 = 1 << 30;
 
 /// The relay allowance is at most the free space divided by this.
-const RELAY_DIVISOR: u64 = 4;
+const RELAY_CAP_DIVISOR: u64 = 4;
 
 /// On a large disk, the relay allowance grows to the free space divided by this. Machine learning
-/// images have layers of several GiB, and their nodes have disks to match.
-const LARGE_RELAY_DIVISOR: u64 = 10;
+/// images have layers of several GiB, and their nodes have large disks.
+const LARGE_DISK_RELAY_DIVISOR: u64 = 10;
 
-/// How long a *relayed* blob, which is one that only the relay allowance keeps in the cache, stays
-/// after its last use. The nodes of one rollout request it within this time.
+/// How long a *relayed* blob stays after its last use. That is a blob which is in the cache only
+/// thanks to the relay allowance. The nodes of one rollout request it within this time.
 const RELAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The free space below which a kubelet deletes images and evicts pods. It is the default of
@@ -69,15 +68,15 @@ pub(super) const BLOBS_MAX: usize = 1 << 17;
 pub(super) struct CacheLimits {
     /// The base size of the relay allowance (see `relay_allowance`). 0 disables the allowance.
     pub(super) relay_allowance_bytes: u64,
-    /// The total size of all blobs.
+    /// The limit on the total size of all blobs.
     pub(super) max_bytes: u64,
-    /// The number of blobs.
+    /// The limit on the number of blobs.
     pub(super) max_blobs: usize,
     /// Bytes to leave free on the file system.
     pub(super) min_free_bytes: u64,
     /// The free bytes below which a kubelet deletes images and evicts pods.
     pub(super) kubelet_threshold_bytes: u64,
-    /// How long an unused blob is kept.
+    /// How long an unused blob stays in the cache.
     pub(super) idle_timeout: Duration,
 }
 
@@ -89,7 +88,6 @@ pub(super) struct EvictionCandidate {
     /// bytes are outside the cache.
     pub(super) bytes: u64,
     pub(super) idle_time: Duration,
-    /// Whether the blob is in use.
     pub(super) in_use: bool,
     /// Whether the blob is pinned, because this node has to keep it for an image or for an entry of
     /// the `hold` list (see `pins`).
@@ -101,9 +99,10 @@ pub(super) struct EvictionCandidate {
 
 /// Returns the free bytes that a new blob of `needed_bytes` may count on.
 ///
-/// `closing_bytes` will be free once some deleted files are closed. They count only if the blob
-/// fits above `min_free` without them. A new blob also needs free space for its client's own copy
-/// (see `bytes_over_limits`), and that is the only room that `closing_bytes` can provide.
+/// `closing_bytes` belong to deleted files that are still open, and become free once those are
+/// closed. They count only if the blob leaves `min_free_bytes` free even without them. So they can
+/// only provide the further space that the blob's client needs for its own copy of the blob (see
+/// `bytes_over_limits`).
 pub(super) fn expected_free_bytes(
     needed_bytes: u64,
     limits: &CacheLimits,
@@ -125,24 +124,24 @@ pub(super) fn select_to_fit(
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Option<Vec<TaskId>> {
-    let evictable: u64 = candidates
+    let evictable_bytes: u64 = candidates
         .iter()
         .filter(|blob| !blob.in_use && !blob.pinned)
         .map(|blob| blob.bytes)
         .sum();
     let excess_bytes = bytes_over_limits(needed_bytes, size_total(&candidates), limits, free_bytes);
-    let allowance = relay_allowance(limits, &candidates, free_bytes);
-    let candidates: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
-    let over_allowance = size_total(&candidates)
+    let allowance_bytes = relay_allowance(limits, &candidates, free_bytes);
+    let unpinned: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
+    let bytes_over_allowance = size_total(&unpinned)
         .saturating_add(needed_bytes)
-        .saturating_sub(allowance);
+        .saturating_sub(allowance_bytes);
     // If eviction cannot restore the normal limits, the blob may still fit in the relay allowance.
-    let excess_bytes = if excess_bytes <= evictable {
+    let excess_bytes = if excess_bytes <= evictable_bytes {
         excess_bytes
     } else {
-        over_allowance
+        bytes_over_allowance
     };
-    (excess_bytes <= evictable).then(|| select_lru(candidates, excess_bytes))
+    (excess_bytes <= evictable_bytes).then(|| select_lru(unpinned, excess_bytes))
 }
 
 /// Returns the blobs to evict so that `bytes` become free. Returns an empty list if all evictable
@@ -157,26 +156,27 @@ pub(super) fn select_to_free(bytes: u64, mut candidates: Vec<EvictionCandidate>)
 }
 
 /// Returns the blobs for a periodic sweep to evict: the worthless ones, those idle for too long,
-/// and the oldest beyond `max_blobs`. Further blobs follow, to free as much of the excess over the
-/// limits on space as possible.
+/// and the least recently used beyond `max_blobs`. If the cache then still exceeds a limit on
+/// space, further blobs follow, as far as any can be evicted.
 pub(super) fn select_for_sweep(
     mut remaining_blobs: Vec<EvictionCandidate>,
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<TaskId> {
-    // The list is split in place, because a copy takes 10 MB for 100,000 blobs.
+    // The expired blobs are moved out of `remaining_blobs` in place, because a copy of that list
+    // takes 10 MB for 100,000 blobs.
     let has_expired = |blob: &mut EvictionCandidate| {
         !blob.in_use && (blob.is_worthless || !blob.pinned && blob.idle_time > limits.idle_timeout)
     };
     let mut expired: Vec<_> = remaining_blobs.extract_if(.., has_expired).collect();
-    let surplus = remaining_blobs.len().saturating_sub(limits.max_blobs);
-    if surplus > 0 {
+    let surplus_count = remaining_blobs.len().saturating_sub(limits.max_blobs);
+    if surplus_count > 0 {
         remaining_blobs.sort_unstable_by_key(|blob| Reverse(blob.idle_time));
         let oldest = remaining_blobs.extract_if(.., |blob| !blob.in_use && !blob.pinned);
-        expired.extend(oldest.take(surplus));
+        expired.extend(oldest.take(surplus_count));
     }
-    let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
-    let free_bytes = free_bytes.saturating_add(freed);
+    let freed_bytes: u64 = expired.iter().map(|blob| blob.bytes).sum();
+    let free_bytes = free_bytes.saturating_add(freed_bytes);
     let excess_bytes = bytes_over_limits(0, size_total(&remaining_blobs), limits, free_bytes);
     let mut evicted: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
     if excess_bytes == 0 {
@@ -185,7 +185,7 @@ pub(super) fn select_for_sweep(
     // Pinned blobs are evicted only for the excess that all unpinned blobs together cannot cover.
     // The relayed blobs count among the unpinned ones although they stay for now, because they
     // expire within a minute.
-    let unpinned: u64 = remaining_blobs
+    let unpinned_bytes: u64 = remaining_blobs
         .iter()
         .filter(|blob| !blob.pinned)
         .map(|blob| blob.bytes)
@@ -193,48 +193,48 @@ pub(super) fn select_for_sweep(
     let mut non_relayed = without_relayed(remaining_blobs, limits, free_bytes);
     let pinned = non_relayed.extract_if(.., |blob| blob.pinned).collect();
     evicted.extend(select_lru(non_relayed, excess_bytes));
-    evicted.extend(select_lru(pinned, excess_bytes.saturating_sub(unpinned)));
+    evicted.extend(select_lru(pinned, excess_bytes.saturating_sub(unpinned_bytes)));
     evicted
 }
 
-/// Removes the blobs that the relay allowance protects from `candidates`: the most recently used
-/// ones that fit in it, as long as peers may still request them.
+/// Returns `candidates` without the relayed blobs. Those are the most recently used blobs that fit
+/// in the relay allowance, and have been idle for less than `RELAY_IDLE_TIMEOUT`.
 fn without_relayed(
     mut candidates: Vec<EvictionCandidate>,
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> Vec<EvictionCandidate> {
-    let mut allowance = relay_allowance(limits, &candidates, free_bytes);
+    let mut allowance_bytes = relay_allowance(limits, &candidates, free_bytes);
     candidates.sort_by_key(|blob| blob.idle_time);
     candidates.retain(|blob| {
-        let is_relayed = blob.idle_time < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance;
+        let is_relayed = blob.idle_time < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance_bytes;
         if is_relayed {
-            allowance -= blob.bytes;
+            allowance_bytes -= blob.bytes;
         }
         !is_relayed
     });
     candidates
 }
 
-/// Returns the total size that unpinned blobs may have regardless of the space to leave free.
+/// Returns the total size that unpinned blobs may have regardless of `min_free_bytes`.
 fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_bytes: u64) -> u64 {
     if limits.relay_allowance_bytes == 0 {
         return 0;
     }
     let pinned = candidates.iter().filter(|blob| blob.pinned);
-    let pinned: u64 = pinned.map(|blob| blob.bytes).sum();
+    let pinned_bytes: u64 = pinned.map(|blob| blob.bytes).sum();
     // The space that would be free if the cache held only its pinned blobs.
-    let free = free_bytes.saturating_add(size_total(candidates) - pinned);
-    let allowance = limits.relay_allowance_bytes.max(free / LARGE_RELAY_DIVISOR);
-    let room = limits.max_bytes.saturating_sub(pinned);
+    let free_with_only_pinned = free_bytes.saturating_add(size_total(candidates) - pinned_bytes);
+    let allowance_bytes = limits.relay_allowance_bytes.max(free_with_only_pinned / LARGE_DISK_RELAY_DIVISOR);
+    let max_unpinned_bytes = limits.max_bytes.saturating_sub(pinned_bytes);
     // The allowance must not push the free space below the kubelet's threshold. If the free space
-    // is below the threshold even without the cache, that limit does not apply.
-    let margin = limits.kubelet_threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
-    let headroom = match free.checked_sub(limits.kubelet_threshold_bytes) {
-        Some(above_threshold) => above_threshold.saturating_sub(margin),
-        None => free,
+    // is below the threshold even without the unpinned blobs, that limit does not apply.
+    let margin_bytes = limits.kubelet_threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
+    let max_bytes_for_kubelet = match free_with_only_pinned.checked_sub(limits.kubelet_threshold_bytes) {
+        Some(above_threshold) => above_threshold.saturating_sub(margin_bytes),
+        None => free_with_only_pinned,
     };
-    allowance.min(free / RELAY_DIVISOR).min(room).min(headroom)
+    allowance_bytes.min(free_with_only_pinned / RELAY_CAP_DIVISOR).min(max_unpinned_bytes).min(max_bytes_for_kubelet)
 }
 
 pub(super) fn size_total(candidates: &[EvictionCandidate]) -> u64 {
@@ -251,17 +251,17 @@ pub(super) fn bytes_over_limits(
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> u64 {
-    let over_size = cached_bytes
+    let bytes_over_max = cached_bytes
         .saturating_add(needed_bytes)
         .saturating_sub(limits.max_bytes);
-    // The blob's client may store its own copy on the same disk, so at least the blob's size must
-    // stay free.
-    let over_free = limits
+    // The blob's client may store its own copy of the blob on the same disk, so at least the blob's
+    // size must stay free.
+    let missing_free_bytes = limits
         .min_free_bytes
         .max(needed_bytes)
         .saturating_add(needed_bytes)
         .saturating_sub(free_bytes);
-    over_size.max(over_free)
+    bytes_over_max.max(missing_free_bytes)
 }
 
 /// Returns the least recently used blobs that together free `excess_bytes`, or all unused ones if
@@ -275,14 +275,14 @@ fn select_lru(candidates: Vec<EvictionCandidate>, mut excess_bytes: u64) -> Vec<
         .iter()
         .enumerate()
         .filter(|(_, blob)| !blob.in_use && blob.bytes > 0)
-        .map(|(at, blob)| (blob.idle_time, Reverse(at)))
+        .map(|(index, blob)| (blob.idle_time, Reverse(index)))
         .collect();
     let mut evicted = Vec::new();
     while excess_bytes > 0
-        && let Some((_, Reverse(at))) = oldest.pop()
+        && let Some((_, Reverse(index))) = oldest.pop()
     {
-        excess_bytes = excess_bytes.saturating_sub(candidates[at].bytes);
-        evicted.push(candidates[at].task);
+        excess_bytes = excess_bytes.saturating_sub(candidates[index].bytes);
+        evicted.push(candidates[index].task);
     }
     evicted
 }
@@ -302,12 +302,18 @@ mod tests {
         idle_timeout: Duration::from_secs(3600),
     };
 
-    fn blob(id: u8, bytes: u64, idle: u64, in_use: bool) -> EvictionCandidate {
+    const IN_USE: bool = true;
+    const UNUSED: bool = false;
+
+    /// So much free space that `min_free_bytes` plays no role.
+    const AMPLE_FREE_BYTES: u64 = 1000;
+
+    fn blob(id: u8, bytes: u64, idle_seconds: u64, in_use: bool) -> EvictionCandidate {
         let task = TaskId::blob(Digest::Sha256([id; 32]));
         EvictionCandidate {
             task,
             bytes,
-            idle_time: Duration::from_secs(idle),
+            idle_time: Duration::from_secs(idle_seconds),
             in_use,
             pinned: false,
             is_worthless: false,
@@ -327,39 +333,40 @@ mod tests {
             vec![
                 EvictionCandidate {
                     pinned: true,
-                    ..blob(1, 40, 9999, false)
+                    ..blob(1, 40, 9999, UNUSED)
                 },
-                blob(2, 40, 100, false),
+                blob(2, 40, 100, UNUSED),
             ]
         };
-        assert!(select_for_sweep(cache(), &LIMITS, 1000).is_empty());
+        assert!(select_for_sweep(cache(), &LIMITS, AMPLE_FREE_BYTES).is_empty());
         assert_eq!(
-            select_to_fit(60, cache(), &LIMITS, 1000).map(ids),
+            select_to_fit(60, cache(), &LIMITS, AMPLE_FREE_BYTES).map(ids),
             Some(vec![2])
         );
-        assert_eq!(select_to_fit(61, cache(), &LIMITS, 1000), None);
+        assert_eq!(select_to_fit(61, cache(), &LIMITS, AMPLE_FREE_BYTES), None);
         let pressured = CacheLimits {
             min_free_bytes: 100,
             ..LIMITS
         };
-        assert_eq!(ids(select_for_sweep(cache(), &pressured, 60)), [2]);
-        assert_eq!(ids(select_for_sweep(cache(), &pressured, 59)), [2, 1]);
+        let evicted_with_free_bytes = |free_bytes| ids(select_for_sweep(cache(), &pressured, free_bytes));
+        assert_eq!(evicted_with_free_bytes(60), [2]);
+        assert_eq!(evicted_with_free_bytes(59), [2, 1]);
     }
 
     #[test]
-    fn only_unused_and_unpinned_blobs_make_way_and_only_if_they_suffice() {
+    fn only_unused_and_unpinned_blobs_are_evicted_and_only_if_they_suffice() {
         let pinned = EvictionCandidate {
             pinned: true,
-            ..blob(4, 40, 99, false)
+            ..blob(4, 40, 99, UNUSED)
         };
         let cache = vec![
-            blob(1, 40, 5, false),
-            blob(2, 40, 9, false),
-            blob(3, 40, 50, true),
+            blob(1, 40, 5, UNUSED),
+            blob(2, 40, 9, UNUSED),
+            blob(3, 40, 50, IN_USE),
             pinned,
         ];
-        for (bytes, evicted) in [(40, vec![2]), (80, vec![2, 1]), (81, vec![])] {
-            assert_eq!(ids(select_to_free(bytes, cache.clone())), evicted);
+        for (bytes, evicted_ids) in [(40, vec![2]), (80, vec![2, 1]), (81, vec![])] {
+            assert_eq!(ids(select_to_free(bytes, cache.clone())), evicted_ids);
         }
     }
 
@@ -369,21 +376,22 @@ mod tests {
             max_blobs: 2,
             ..LIMITS
         };
-        let cache = [(1, 7, false), (2, 5, false), (3, 50, true), (4, 9, false)];
-        let cache = cache.map(|(id, idle, in_use)| blob(id, 0, idle, in_use));
-        assert_eq!(ids(select_for_sweep(cache.into(), &limits, 1000)), [4, 1]);
+        let cache = [(1, 7, UNUSED), (2, 5, UNUSED), (3, 50, IN_USE), (4, 9, UNUSED)];
+        let cache = cache.map(|(id, idle_seconds, in_use)| blob(id, 0, idle_seconds, in_use));
+        assert_eq!(ids(select_for_sweep(cache.into(), &limits, AMPLE_FREE_BYTES)), [4, 1]);
     }
 
     #[test]
     fn evicts_lru_first_and_only_as_needed() {
         let cache = || {
             vec![
-                blob(1, 40, 5, false),
-                blob(2, 40, 9, false),
-                blob(3, 20, 50, true),
+                blob(1, 40, 5, UNUSED),
+                blob(2, 40, 9, UNUSED),
+                blob(3, 20, 50, IN_USE),
             ]
         };
-        for (needed_bytes, free, evicted) in [
+        // `free` is the disk's free space in bytes.
+        for (needed_bytes, free, evicted_ids) in [
             (0, 1000, Some(vec![])),
             (1, 1000, Some(vec![2])),
             (40, 1000, Some(vec![2])),
@@ -399,7 +407,7 @@ mod tests {
         ] {
             assert_eq!(
                 select_to_fit(needed_bytes, cache(), &LIMITS, free).map(ids),
-                evicted,
+                evicted_ids,
                 "{needed_bytes} {free}"
             );
         }
@@ -412,17 +420,18 @@ mod tests {
             min_free_bytes: 5000,
             ..LIMITS
         };
-        let cache = || vec![blob(1, 30, 59, false), blob(2, 10, 5, true)];
-        for (needed_bytes, free, evicted) in [
+        let cache = || vec![blob(1, 30, 59, UNUSED), blob(2, 10, 5, IN_USE)];
+        // `free` is the disk's free space in bytes.
+        for (needed_bytes, free, evicted_ids) in [
             (10, 400, Some(vec![])),
             (11, 400, Some(vec![1])),
             (40, 400, Some(vec![1])),
             (41, 400, None),
-            // A quarter of the space that would be free without the cache.
+            // The allowance is at most a quarter of the space that would be free without the cache.
             (5, 20, Some(vec![1])),
             (6, 20, None),
-            // A tenth of that space if it exceeds `relay_allowance_bytes`, capped at the size of
-            // the cache.
+            // It grows to a tenth of that space if that is more than `relay_allowance_bytes`, but
+            // not beyond `max_bytes`.
             (20, 560, Some(vec![])),
             (21, 560, Some(vec![1])),
             (60, 4000, Some(vec![])),
@@ -430,18 +439,19 @@ mod tests {
         ] {
             assert_eq!(
                 select_to_fit(needed_bytes, cache(), &limits, free).map(ids),
-                evicted,
+                evicted_ids,
                 "{needed_bytes} {free}"
             );
         }
-        assert!(select_for_sweep(cache(), &limits, 400).is_empty());
+        let free_bytes = 400;
+        assert!(select_for_sweep(cache(), &limits, free_bytes).is_empty());
         let later = vec![
-            blob(1, 30, 60, false),
-            blob(2, 30, 59, false),
-            blob(3, 30, 1, false),
+            blob(1, 30, 60, UNUSED),
+            blob(2, 30, 59, UNUSED),
+            blob(3, 30, 1, UNUSED),
         ];
         assert_eq!(
-            ids(select_for_sweep(later, &limits, 400)),
+            ids(select_for_sweep(later, &limits, free_bytes)),
             [1, 2],
             "there is room for one"
         );
@@ -455,14 +465,16 @@ mod tests {
             kubelet_threshold_bytes: 300,
             ..LIMITS
         };
-        for (free, most) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
+        // `free` is the disk's free space in bytes.
+        for (free, largest_fitting_bytes) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
             let fits = |bytes| select_to_fit(bytes, Vec::new(), &limits, free).is_some();
-            assert!(fits(most) && !fits(most + 1), "{free}");
+            assert!(fits(largest_fitting_bytes) && !fits(largest_fitting_bytes + 1), "{free}");
         }
     }
 
     #[test]
     fn the_space_of_closing_files_counts_only_if_the_blob_fits_above_min_free() {
+        // `free` and `closing` are the `free_bytes` and `closing_bytes` of `expected_free_bytes`.
         for (min_free_bytes, free, closing, fits) in [
             (10, 199, 0, false),
             (10, 199, 1, true),
@@ -476,8 +488,9 @@ mod tests {
                 kubelet_threshold_bytes: 300,
                 ..LIMITS
             };
-            let soon = expected_free_bytes(100, &limits, free, closing);
-            let evicted = select_to_fit(100, Vec::new(), &limits, soon);
+            let needed_bytes = 100;
+            let expected_free = expected_free_bytes(needed_bytes, &limits, free, closing);
+            let evicted = select_to_fit(needed_bytes, Vec::new(), &limits, expected_free);
             assert_eq!(evicted.is_some(), fits, "{free} {closing}");
         }
     }
@@ -488,14 +501,15 @@ mod tests {
             relay_allowance_bytes: 1000,
             ..LIMITS
         };
-        let kept = EvictionCandidate {
+        let pinned = EvictionCandidate {
             pinned: true,
-            ..blob(1, 40, 9, false)
+            ..blob(1, 40, 9, UNUSED)
         };
-        assert_eq!(select_to_fit(101, Vec::new(), &limits, 100_000), None);
-        assert_eq!(select_to_fit(61, vec![kept], &limits, 100_000), None);
-        let recent = vec![kept, blob(2, 40, 2, false), blob(3, 40, 1, false)];
-        assert_eq!(ids(select_for_sweep(recent, &limits, 100_000)), [2]);
+        let free_bytes = 100_000;
+        assert_eq!(select_to_fit(101, Vec::new(), &limits, free_bytes), None);
+        assert_eq!(select_to_fit(61, vec![pinned], &limits, free_bytes), None);
+        let recent = vec![pinned, blob(2, 40, 2, UNUSED), blob(3, 40, 1, UNUSED)];
+        assert_eq!(ids(select_for_sweep(recent, &limits, free_bytes)), [2]);
     }
 
     #[test]
@@ -505,29 +519,31 @@ mod tests {
             ..super::tests::LIMITS
         };
         let cache = vec![
-            blob(1, 60, 61, false),
-            blob(2, 60, 61, true),
-            blob(3, 30, 60, false),
-            blob(4, 30, 7, false),
+            blob(1, 60, 61, UNUSED),
+            blob(2, 60, 61, IN_USE),
+            blob(3, 30, 60, UNUSED),
+            blob(4, 30, 7, UNUSED),
         ];
-        assert_eq!(ids(select_for_sweep(cache, &LIMITS, 1000)), [1, 3]);
+        assert_eq!(ids(select_for_sweep(cache, &LIMITS, AMPLE_FREE_BYTES)), [1, 3]);
         let poisoned = EvictionCandidate {
             is_worthless: true,
-            ..blob(1, 0, 0, false)
+            ..blob(1, 0, 0, UNUSED)
         };
         assert_eq!(
             ids(select_for_sweep(
-                vec![poisoned, blob(2, 30, 0, false)],
+                vec![poisoned, blob(2, 30, 0, UNUSED)],
                 &LIMITS,
-                1000
+                AMPLE_FREE_BYTES
             )),
             [1]
         );
+        // The space of the idle blob is enough for a full disk, so the other blob stays.
+        let free_bytes = 0;
         assert_eq!(
             ids(select_for_sweep(
-                vec![blob(1, 60, 61, false), blob(2, 10, 1, false)],
+                vec![blob(1, 60, 61, UNUSED), blob(2, 10, 1, UNUSED)],
                 &LIMITS,
-                0
+                free_bytes
             )),
             [1]
         );
@@ -537,29 +553,32 @@ mod tests {
         #[test]
         fn eviction_frees_just_enough_space(
             cache in prop::collection::vec((0..50u64, 0..100u64, any::<bool>()), 0..12),
-            needed_bytes in 0..150u64, free in 0..300u64,
+            needed_bytes in 0..150u64, free_bytes in 0..300u64,
         ) {
             let cache: Vec<_> =
                 cache.into_iter()
                     .zip(0u8..)
-                    .map(|((bytes, idle, used), id)| blob(id, bytes, idle, used))
+                    .map(|((bytes, idle_seconds, in_use), id)| {
+                        blob(id, bytes, idle_seconds, in_use)
+                    })
                     .collect();
             let fits = |evicted: &[TaskId]| {
-                let (out, stay): (Vec<EvictionCandidate>, Vec<EvictionCandidate>) =
+                let (evicted_blobs, remaining_blobs): (Vec<EvictionCandidate>, Vec<_>) =
                     cache.iter().copied().partition(|blob| evicted.contains(&blob.task));
-                let freed: u64 = out.iter().map(|blob| blob.bytes).sum();
-                let kept: u64 = stay.iter().map(|blob| blob.bytes).sum();
-                let to_leave = LIMITS.min_free_bytes.max(needed_bytes);
-                kept + needed_bytes <= LIMITS.max_bytes && free + freed >= to_leave + needed_bytes
+                let freed_bytes: u64 = evicted_blobs.iter().map(|blob| blob.bytes).sum();
+                let remaining_bytes: u64 = remaining_blobs.iter().map(|blob| blob.bytes).sum();
+                let bytes_to_leave_free = LIMITS.min_free_bytes.max(needed_bytes);
+                remaining_bytes + needed_bytes <= LIMITS.max_bytes
+                    && free_bytes + freed_bytes >= bytes_to_leave_free + needed_bytes
             };
             let evictable: Vec<_> =
                 cache.iter().filter(|blob| !blob.in_use).map(|blob| blob.task).collect();
-            match select_to_fit(needed_bytes, cache.clone(), &LIMITS, free) {
+            match select_to_fit(needed_bytes, cache.clone(), &LIMITS, free_bytes) {
                 Some(evicted) => {
                     prop_assert!(fits(&evicted));
                     prop_assert!(evicted.iter().all(|task| evictable.contains(task)));
-                    if let Some((_, fewer)) = evicted.split_last() {
-                        prop_assert!(!fits(fewer));
+                    if let Some((_, all_but_last)) = evicted.split_last() {
+                        prop_assert!(!fits(all_but_last));
                     }
                 }
                 None => prop_assert!(!fits(&evictable)),

@@ -2,7 +2,7 @@
 //!
 //! These rules decide which bytes a reader sees:
 //!
-//! - A piece that matched its digest is available as soon as it is stored.
+//! - A piece that has matched the digest in its proof is available as soon as it is stored.
 //! - Bytes that this node fetches from the upstream are available as they arrive
 //!   ([`BlobReader::stream_unverified`]), because they cannot be verified before the blob is
 //!   complete. They are compared with the stored piece before the reader continues, since that
@@ -31,14 +31,14 @@ use super::state::BlobProgress;
 use super::stream_only::EarlyEnd;
 use super::verify::{self, VerifiedRange};
 
-/// Limit on the chunks that are read from disk at a time. Further readers wait, so that many
-/// readers do not take a thread and a chunk each.
+/// Limit on the chunks that blocking threads read from disk at a time. Further readers wait, so
+/// that many readers do not take a thread and a chunk each.
 pub(crate) const READS_MAX: usize = 32;
 
-/// A chunk, which is the bytes that a reader returns at a time, may be a slice of the buffer in
-/// which its piece arrived, and then keeps that whole buffer alive. While such buffers take more
-/// than this, readers get copies of their chunks instead. The *write buffer*, which has the pieces
-/// that are not on disk yet, does not count towards this limit.
+/// A chunk that a reader returns may be a slice of the buffer in which its piece arrived, and then
+/// keeps that whole buffer alive. While the buffers in use take more than this, readers get copies
+/// of their chunks instead. The *write buffer*, which has the pieces that are not on disk yet, does
+/// not count towards this limit.
 pub(crate) const RETAINED_BYTES_MAX: u64 = 128 << 20;
 
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
@@ -46,22 +46,25 @@ pub(crate) const RETAINED_BYTES_MAX: u64 = 128 << 20;
 pub struct BlobReader {
     blob: Arc<Blob>,
     progress: watch::Receiver<BlobProgress>,
+    /// `None` until the first read opens them.
     files: Option<Arc<BlobFiles>>,
+    /// The offset in the blob of the next byte to return.
     offset: u64,
+    /// The offset in the blob at which the range ends.
     end: u64,
-    /// Whether the range starts at the first byte of the blob.
-    from_start: bool,
+    starts_at_first_byte: bool,
     /// Whether [`Self::end_early`] has shortened the range.
-    ends_early: bool,
+    is_shortened: bool,
     /// The bytes just before `offset` that were streamed before their piece was stored.
-    unverified: Vec<Bytes>,
+    unverified_chunks: Vec<Bytes>,
     /// How many pieces the blob had dropped as corrupt when the reader was created.
-    lost_pieces_at_start: u64,
+    lost_piece_count_at_start: u64,
 }
 
 impl Blob {
     /// Keeps the blob's files open until the result is dropped, so that several calls of
-    /// [`Self::read_piece`] need not open them. Those calls report any error.
+    /// [`Self::read_piece`] need not open them. A failure to open them is ignored here, because
+    /// those calls report it.
     pub async fn keep_files_open(self: &Arc<Self>) -> impl Send + use<> {
         if let Some(files) = self.files_if_open() {
             return Some(files);
@@ -83,10 +86,10 @@ impl Blob {
             files: None,
             offset: range.start.min(end),
             end,
-            from_start: range.start == 0,
-            ends_early: false,
-            unverified: Vec::new(),
-            lost_pieces_at_start: self.with_state(|state| state.lost_piece_count()),
+            starts_at_first_byte: range.start == 0,
+            is_shortened: false,
+            unverified_chunks: Vec::new(),
+            lost_piece_count_at_start: self.with_state(|state| state.lost_piece_count()),
         }
     }
 }
@@ -100,7 +103,7 @@ impl BlobReader {
     /// [`StoreError::BlobIsTransient`] and [`StoreError::StreamedBytesDiffer`] end this reader.
     /// Other errors may be retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
-        self.verify_streamed().await?;
+        self.compare_streamed_with_stored().await?;
         if self.offset >= self.end {
             return Ok(None);
         }
@@ -112,19 +115,20 @@ impl BlobReader {
     }
 
     /// If the cache has stopped storing the blob because its disk is too slow ([`Blob::truncate`]),
-    /// shortens a read that reaches the end of the blob, and returns its new end. The caller must
-    /// get the rest elsewhere and, if the range starts at the first byte, finish the digest. Cancel
-    /// safe.
+    /// this shortens a range that reaches the end of the blob, and returns the new end. The caller
+    /// must get the rest elsewhere. If the range starts at the first byte, the caller must also
+    /// hash that rest and check the digest. Cancel safe.
     pub async fn end_early(&mut self) -> Option<EarlyEnd> {
-        if !self.reaches_end() || self.offset == self.end || !self.unverified.is_empty() {
+        if !self.reaches_end() || self.offset == self.end || !self.unverified_chunks.is_empty() {
             return None;
         }
         let offset = self.offset;
-        let end = if self.from_start {
+        let end = if self.starts_at_first_byte {
             // The caller takes over the hash state, so the read ends at the piece boundary that the
-            // hashing has reached. The call returns `None` at once unless the blob is truncated.
+            // hashing has reached. `wait_until_hashed_up_to` returns `None` at once unless the blob
+            // is truncated.
             self.blob
-                .wait_until_hashed_up_to(offset, self.lost_pieces_at_start)
+                .wait_until_hashed_up_to(offset, self.lost_piece_count_at_start)
                 .await?
         } else if self
             .blob
@@ -138,46 +142,47 @@ impl BlobReader {
             return None;
         };
         self.end = end.offset;
-        self.ends_early = true;
+        self.is_shortened = true;
         Some(end)
     }
 
-    /// Waits until the piece of the bytes that [`Self::stream_unverified`] has passed on is stored,
-    /// and compares the two.
-    async fn verify_streamed(&mut self) -> Result<(), StoreError> {
-        while !self.unverified.is_empty() {
+    /// Compares the bytes that [`Self::stream_unverified`] has passed on with the stored piece that
+    /// contains them. Waits until that piece is stored.
+    async fn compare_streamed_with_stored(&mut self) -> Result<(), StoreError> {
+        while !self.unverified_chunks.is_empty() {
             let unverified_bytes: u64 =
-                self.unverified.iter().map(|bytes| bytes.len() as u64).sum();
+                self.unverified_chunks.iter().map(|bytes| bytes.len() as u64).sum();
             let start = self.offset - unverified_bytes;
             let stored = self
                 .read_stored(self.blob.geometry().piece_at(start), start, self.offset)
                 .await?;
-            let mut rest = &stored[..];
-            for streamed in &mut self.unverified {
-                let (compared, others) = rest.split_at(streamed.len().min(rest.len()));
-                if streamed.split_to(compared.len()) != compared {
+            let mut stored_rest = &stored[..];
+            for streamed in &mut self.unverified_chunks {
+                let (stored_prefix, after_prefix) = stored_rest.split_at(streamed.len().min(stored_rest.len()));
+                if streamed.split_to(stored_prefix.len()) != stored_prefix {
                     return Err(StoreError::StreamedBytesDiffer);
                 }
-                rest = others;
+                stored_rest = after_prefix;
             }
-            self.unverified.retain(|streamed| !streamed.is_empty());
+            self.unverified_chunks.retain(|streamed| !streamed.is_empty());
         }
         Ok(())
     }
 
-    /// Returns whether the piece that the reader waits for may be streamed as it arrives. The
-    /// blob's last piece may not if the range starts at the first byte, and no piece may with
-    /// `verify_before_stream`, or while the blob ends its readers early (see [`Self::end_early`]).
+    /// Returns whether the piece that the reader waits for may be streamed as it arrives. That is
+    /// forbidden for the blob's last piece if the range starts at the first byte. It is forbidden
+    /// for all pieces with `verify_before_stream`, and while the blob is truncated (see
+    /// [`Self::end_early`]).
     #[must_use]
     pub fn may_stream_unverified(&self) -> bool {
-        // Unverified bytes never span two pieces: the first must be compared before the next
-        // begins.
-        let same_piece = self.unverified.is_empty()
+        // Unverified bytes never span two pieces: those of one piece must be compared before the
+        // next piece is streamed.
+        let stays_in_one_piece = self.unverified_chunks.is_empty()
             || self.blob.geometry().piece_at(self.offset - 1) == self.current_piece();
-        let withheld = self.from_start && self.current_piece() == self.blob.geometry().last();
-        same_piece
+        let is_withheld = self.starts_at_first_byte && self.current_piece() == self.blob.geometry().last();
+        stays_in_one_piece
             && self.offset < self.end
-            && !withheld
+            && !is_withheld
             && !self.blob.context.settings.verify_before_stream
             && !self
                 .blob
@@ -185,13 +190,13 @@ impl BlobReader {
     }
 
     /// Advances the reader over `bytes`, which have come straight from the upstream and start at
-    /// its [offset](Self::offset). Returns those within the range, for the client. They are
-    /// compared with the stored piece later.
+    /// its [offset](Self::offset). Returns the bytes that lie within the range, for the client.
+    /// They are compared with the stored piece later.
     pub fn stream_unverified(&mut self, mut bytes: Bytes) -> Bytes {
         let remaining = self.end - self.offset;
         bytes.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
         self.offset += bytes.len() as u64;
-        self.unverified.push(bytes.clone());
+        self.unverified_chunks.push(bytes.clone());
         bytes
     }
 
@@ -203,11 +208,11 @@ impl BlobReader {
         end: u64,
     ) -> Result<Bytes, StoreError> {
         loop {
-            let files = self.files().await?;
+            let files = self.get_or_open_files().await?;
             // The progress is marked as seen before the check, so that no update in between is
             // missed.
             self.progress.borrow_and_update();
-            let Some(lost_pieces) = self.check_readable(piece)? else {
+            let Some(lost_piece_count) = self.lost_piece_count_if_readable(piece)? else {
                 self.progress
                     .changed()
                     .await
@@ -216,16 +221,16 @@ impl BlobReader {
             };
             // The chunk comes from the cheapest place: memory, the page cache, or a blocking read.
             // The pieces in memory belong to the blob's current files, so a reader whose files have
-            // been replaced skips them.
-            let cached = self
+            // been replaced (see `has_replaced_files`) does not use those pieces.
+            let chunk_in_memory = self
                 .blob
                 .piece_in_memory(piece)
                 .filter(|_| !files.is_replaced())
-                .map(|cached| {
-                    cached.range_up_to_one_chunk(self.blob.geometry(), start, end - start)
+                .map(|piece_in_memory| {
+                    piece_in_memory.range_up_to_one_chunk(self.blob.geometry(), start, end - start)
                 })
                 .map(|range| self.copy_if_memory_is_short(range.into_bytes()));
-            let read_inline = || {
+            let read_from_page_cache = || {
                 verify::read_range_without_waiting(
                     &files,
                     &self.blob.context.buffers,
@@ -235,7 +240,7 @@ impl BlobReader {
                 )
                 .map(VerifiedRange::into_bytes)
             };
-            let chunk = match cached.or_else(read_inline) {
+            let chunk = match chunk_in_memory.or_else(read_from_page_cache) {
                 Some(chunk) => chunk,
                 None => match self.read_blocking(&files, piece, start, end - start).await {
                     // The damage is in files that the blob no longer uses. Its current files may be
@@ -248,7 +253,7 @@ impl BlobReader {
                 },
             };
             // A piece that was dropped and rewritten during the read may be a mix of both versions.
-            if self.check_readable(piece)? == Some(lost_pieces) {
+            if self.lost_piece_count_if_readable(piece)? == Some(lost_piece_count) {
                 return Ok(chunk);
             }
         }
@@ -260,12 +265,12 @@ impl BlobReader {
         if context.buffers.in_use_bytes() <= context.buffer_usage.bytes() + RETAINED_BYTES_MAX {
             return chunk;
         }
-        // Joining a single chunk copies it into a new buffer.
+        // Concatenating a single chunk copies it into a new buffer.
         context.buffers.concat_into_buffer(&[chunk])
     }
 
-    /// Returns the piece that is being read or awaited. At the end of the range, this is its last
-    /// piece.
+    /// Returns the piece that is being read or awaited. At the end of the range, it is the range's
+    /// last piece.
     #[must_use]
     pub fn current_piece(&self) -> PieceIndex {
         let offset = if self.offset >= self.end {
@@ -282,7 +287,8 @@ impl BlobReader {
         self.offset
     }
 
-    /// Returns whether the reader has a complete copy, and so waits for no piece.
+    /// Returns whether the files that the reader uses have the complete blob, so that it waits for
+    /// no piece.
     #[must_use]
     pub fn has_complete_copy(&self) -> bool {
         self.has_replaced_files() || self.progress.borrow().status.is_verified()
@@ -290,16 +296,16 @@ impl BlobReader {
 
     /// Returns whether the range is the whole blob.
     fn is_whole(&self) -> bool {
-        self.from_start && self.reaches_end()
+        self.starts_at_first_byte && self.reaches_end()
     }
 
     fn reaches_end(&self) -> bool {
         self.end == self.blob.geometry().length()
     }
 
-    /// Returns whether the blob has moved to other files since this reader opened it, as it does
-    /// between the cache and the runtime's store. The reader's old files still have the complete
-    /// blob.
+    /// Returns whether the blob has moved to other files since this reader opened it, as happens
+    /// when it moves between the cache and the runtime's store. The reader's old files still have
+    /// the complete blob.
     fn has_replaced_files(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.is_replaced())
     }
@@ -332,47 +338,47 @@ impl BlobReader {
                     StoreError::PieceLost
                 })
         };
-        // The read runs in a task of its own. Otherwise a reader that is no longer polled would
-        // keep its permit, one of `READS_MAX`.
-        let chunk = AbortOnDropHandle::new(tokio::spawn(async move {
+        // The read runs in a tokio task of its own. Otherwise a reader that is no longer polled
+        // would keep its permit, one of `READS_MAX`.
+        let read_job = AbortOnDropHandle::new(tokio::spawn(async move {
             let _permit = context.blocking_read_permits.acquire().await;
             context.blocking(read).await?
         }));
-        chunk.await.map_err(|_| StoreError::Stopped)?
+        read_job.await.map_err(|_| StoreError::Stopped)?
     }
 
-    /// Returns the blob's files, and opens them on the first call.
-    async fn files(&mut self) -> Result<Arc<BlobFiles>, StoreError> {
+    async fn get_or_open_files(&mut self) -> Result<Arc<BlobFiles>, StoreError> {
         if let Some(files) = &self.files {
             return Ok(Arc::clone(files));
         }
         let blob = Arc::clone(&self.blob);
         let files = self.blob.context.blocking(move || blob.files()).await??;
-        // The reader may have to wait for the digest check, and a blob that was recovered at
+        // The reader may have to wait for the digest check, and a blob that was found on disk at
         // startup may have stored pieces that nobody is hashing.
         crate::digest::resume_hashing(&self.blob);
         Ok(Arc::clone(self.files.insert(files)))
     }
 
     /// Checks whether `piece` may be served now, and records the reader's position in the blob's
-    /// state. Returns the blob's count of lost pieces if it may, or `None` if the reader must wait.
-    fn check_readable(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
+    /// state. If it may, returns the number of *lost* pieces, which the blob has dropped as
+    /// corrupt. Returns `None` if the reader must wait.
+    fn lost_piece_count_if_readable(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
         let verify_before_stream = self.blob.context.settings.verify_before_stream;
         self.blob.with_state(|state| {
             // The lost piece was in the blob's new files. This reader still has the old, complete
             // ones.
-            if state.lost_piece_count() > self.lost_pieces_at_start && self.has_replaced_files() {
+            if state.lost_piece_count() > self.lost_piece_count_at_start && self.has_replaced_files() {
                 return Ok(Some(state.lost_piece_count()));
             }
             state.ensure_usable()?;
-            // On a slow disk, a *transient* blob frees the pieces that one reader has passed (see
-            // `stream_only`).
+            // On a slow disk, a *transient* blob frees the pieces that its reader of the whole blob
+            // has passed (see `stream_only`).
             if piece < state.freed_before {
                 return Err(StoreError::BlobIsTransient);
             }
-            // The caller continues the digest from the state that `end_early` returned, and that
-            // state does not cover a repaired piece.
-            if self.ends_early && state.lost_piece_count() > self.lost_pieces_at_start {
+            // The caller goes on hashing from the state that `end_early` has returned. That state
+            // does not cover a piece that was lost and fetched again since.
+            if self.is_shortened && state.lost_piece_count() > self.lost_piece_count_at_start {
                 return Err(StoreError::PieceLost);
             }
             let is_stored = state.stored_pieces().contains(piece);
@@ -384,13 +390,13 @@ impl BlobReader {
             if self.is_whole() {
                 state.whole_blob_reader_piece = Some(piece);
             }
-            let withheld =
-                verify_before_stream || self.from_start && piece == self.blob.geometry().last();
-            let readable = state.status().is_verified() || !withheld;
+            let is_withheld =
+                verify_before_stream || self.starts_at_first_byte && piece == self.blob.geometry().last();
+            let may_be_served = state.status().is_verified() || !is_withheld;
             state.touch();
-            if readable && is_stored {
+            if may_be_served && is_stored {
                 Ok(Some(state.lost_piece_count()))
-            } else if state.lost_piece_count() > self.lost_pieces_at_start {
+            } else if state.lost_piece_count() > self.lost_piece_count_at_start {
                 // The blob has lost a piece, perhaps this one. The pull may assume that the lost
                 // piece is still stored and never fetch it, so the wait might never end.
                 Err(StoreError::PieceLost)

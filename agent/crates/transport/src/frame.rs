@@ -1,8 +1,8 @@
 //! The framing of a stream: frames, with raw bytes between them.
 //!
-//! A frame is a length (u32, little endian) followed by a postcard value. A frame's content
-//! determines whether raw bytes follow, and how many. Lengths are checked before anything is
-//! allocated.
+//! A frame is a *length prefix* (u32, little endian) followed by a *body*, which is a value in the
+//! postcard format. A frame's content determines whether raw bytes follow, and how many. Lengths
+//! are checked before anything is allocated.
 //!
 //! The callers define the messages that the frames carry, such as those in `darter_swarm::wire`.
 
@@ -24,15 +24,15 @@ use super::tcp::half::{TcpRecvHalf, TcpSendHalf};
 pub struct IncomingStream {
     /// The member that opened the stream.
     pub peer: NodeId,
-    /// Its address. An IPv4 address is never in mapped form, even on an IPv6 socket. If the peer
-    /// has dialled over TCP, the port is an ephemeral one, on which the peer does not listen.
+    /// The peer's address. An IPv4 address is never written as an IPv4-mapped IPv6 address, even on
+    /// an IPv6 socket. If the peer has dialled over TCP, the port is an ephemeral one, on which the
+    /// peer does not listen.
     pub remote: SocketAddr,
     /// The stream.
     pub stream: PeerStream,
 }
 
-/// The size of the length prefix.
-const HEADER_BYTES: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// A bidirectional stream to an authenticated peer.
 #[derive(Debug)]
@@ -41,20 +41,20 @@ pub struct PeerStream {
     receiver: FrameReceiver,
 }
 
-/// The sending half of a [`PeerStream`]. Dropping it ends the direction like
+/// The sending half of a [`PeerStream`]. Dropping it ends the sending direction, like
 /// [`FrameSender::finish`].
 #[derive(Debug)]
 pub struct FrameSender {
     half: SendHalf,
     /// The unsent remainder of a cancelled send: the frame, and the raw bytes after it.
     pending: [Bytes; 2],
-    /// Whether the stream has not been split. No other task can be reading then, so over TCP the
-    /// sender processes the peer's keep-alives itself.
-    unsplit: bool,
+    /// Whether both halves are still in one `PeerStream`. No other tokio task can be reading then,
+    /// so over TCP the sender processes the peer's keep-alives itself.
+    is_unsplit: bool,
 }
 
-/// The sending direction on either transport. The guard keeps a QUIC connection from being closed
-/// as idle.
+/// The sending direction on either transport. The `LinkGuard` keeps a QUIC connection from being
+/// closed as idle.
 #[derive(Debug)]
 enum SendHalf {
     Quic(
@@ -64,14 +64,14 @@ enum SendHalf {
     Tcp(TcpSendHalf),
 }
 
-/// The receiving half of a [`PeerStream`]. Dropping it before the end tells the peer to stop
-/// sending.
+/// The receiving half of a [`PeerStream`]. Dropping it before the end of the stream tells the peer
+/// to stop sending.
 #[derive(Debug)]
 pub struct FrameReceiver {
     half: RecvHalf,
-    /// The bytes received so far of the current header, body or piece.
-    partial: BytesMut,
-    /// The length of the frame's body, once its header has arrived.
+    /// The bytes received so far of the current length prefix, body or raw bytes.
+    received: BytesMut,
+    /// The length of the frame's body, once its length prefix has arrived.
     body_len: Option<usize>,
 }
 
@@ -89,11 +89,11 @@ impl PeerStream {
     pub(super) fn quic(
         send: quinn::SendStream,
         receive: quinn::RecvStream,
-        link: LinkGuard,
+        link_guard: LinkGuard,
     ) -> Self {
         Self::new(
-            SendHalf::Quic(send, link.clone()),
-            RecvHalf::Quic(receive, link),
+            SendHalf::Quic(send, link_guard.clone()),
+            RecvHalf::Quic(receive, link_guard),
         )
     }
 
@@ -106,11 +106,11 @@ impl PeerStream {
             sender: FrameSender {
                 half: send,
                 pending: Default::default(),
-                unsplit: true,
+                is_unsplit: true,
             },
             receiver: FrameReceiver {
                 half: receive,
-                partial: BytesMut::new(),
+                received: BytesMut::new(),
                 body_len: None,
             },
         }
@@ -140,7 +140,8 @@ impl PeerStream {
         message: &T,
         bytes: Bytes,
     ) -> Result<(), NetError> {
-        self.sender.push([encode(message)?, bytes], false).await
+        let is_last = false;
+        self.sender.send_buffers([encode(message)?, bytes], is_last).await
     }
 
     /// Sends a frame followed by raw bytes, and ends the sending direction; see
@@ -150,12 +151,14 @@ impl PeerStream {
         message: &T,
         bytes: Bytes,
     ) -> Result<(), NetError> {
-        self.sender.push([encode(message)?, bytes], true).await
+        let is_last = true;
+        self.sender.send_buffers([encode(message)?, bytes], is_last).await
     }
 
     /// Sends raw bytes. Cancellation behaves as in [`FrameSender::send`].
     pub async fn send_bytes(&mut self, bytes: Bytes) -> Result<(), NetError> {
-        self.sender.push([Bytes::new(), bytes], false).await
+        let is_last = false;
+        self.sender.send_buffers([Bytes::new(), bytes], is_last).await
     }
 
     /// Ends the sending direction; see [`FrameSender::finish`].
@@ -188,22 +191,22 @@ impl PeerStream {
         self.receiver.receive_bytes(len).await
     }
 
-    /// Fills `into` with raw bytes. After a cancelled call, the stream is unusable.
+    /// Fills `buffer` with raw bytes. After a cancelled call, the stream is unusable.
     ///
     /// # Errors
     /// [`NetError::Truncated`], or a connection error.
-    pub async fn receive_raw_bytes(&mut self, mut into: &mut [u8]) -> Result<(), NetError> {
-        while let remaining @ 1.. = into.len() {
-            self.receiver.half.read(&mut into, remaining).await?;
+    pub async fn receive_raw_bytes(&mut self, mut buffer: &mut [u8]) -> Result<(), NetError> {
+        while let remaining @ 1.. = buffer.len() {
+            self.receiver.half.read(&mut buffer, remaining).await?;
         }
         Ok(())
     }
 
-    /// Splits the stream into its two directions, for use by two tasks.
+    /// Splits the stream into its two directions, for use by two tokio tasks.
     pub fn split(self) -> (FrameSender, FrameReceiver) {
         (
             FrameSender {
-                unsplit: false,
+                is_unsplit: false,
                 ..self.sender
             },
             self.receiver,
@@ -222,12 +225,14 @@ impl FrameSender {
     /// [`NetError::FrameTooLong`] or [`NetError::Malformed`] (postcard cannot encode the value),
     /// with nothing sent. Any other error makes the stream unusable.
     pub async fn send<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
-        self.push([encode(message)?, Bytes::new()], false).await
+        let is_last = false;
+        self.send_buffers([encode(message)?, Bytes::new()], is_last).await
     }
 
     /// Like [`Self::send`], but also ends the sending direction, in the same packet if it fits.
     pub async fn send_last<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
-        self.push([encode(message)?, Bytes::new()], true).await
+        let is_last = true;
+        self.send_buffers([encode(message)?, Bytes::new()], is_last).await
     }
 
     /// Ends the sending direction. Data that was sent still arrives, and then the peer's `receive`
@@ -241,40 +246,42 @@ impl FrameSender {
         }
     }
 
-    /// Sends the remainder of a cancelled send, and then `parts`. With `last`, also ends the
-    /// direction.
-    async fn push(&mut self, parts: [Bytes; 2], last: bool) -> Result<(), NetError> {
-        self.flush(false).await?;
-        self.pending = parts;
-        self.flush(last).await
+    /// Sends the remainder of a cancelled send, and then `buffers`: a frame and the raw bytes after
+    /// it, either of which may be empty. With `is_last`, also ends the sending direction.
+    async fn send_buffers(&mut self, buffers: [Bytes; 2], is_last: bool) -> Result<(), NetError> {
+        let is_remainder_last = false;
+        self.flush(is_remainder_last).await?;
+        self.pending = buffers;
+        self.flush(is_last).await
     }
 
-    /// Sends `pending`. Both transports remove what they have accepted from it, which makes this
-    /// cancel safe.
-    async fn flush(&mut self, last: bool) -> Result<(), NetError> {
+    /// Sends `pending`. Both transports remove bytes from `pending` as they accept them, which
+    /// makes this cancel safe.
+    async fn flush(&mut self, is_last: bool) -> Result<(), NetError> {
         match &mut self.half {
             SendHalf::Quic(stream, _) => {
-                while self.pending.iter().any(|part| !part.is_empty()) {
+                while self.pending.iter().any(|buffer| !buffer.is_empty()) {
                     stream.write_chunks(&mut self.pending).await?;
                 }
-                if last {
+                if is_last {
                     // This fails only if the direction has already ended.
                     drop(stream.finish());
                 }
                 Ok(())
             }
-            SendHalf::Tcp(half) => half.write(&mut self.pending, last, self.unsplit).await,
+            SendHalf::Tcp(half) => half.write(&mut self.pending, is_last, self.is_unsplit).await,
         }
     }
 }
 
 impl Drop for FrameReceiver {
     fn drop(&mut self) {
-        // Consume an unread end of stream. Otherwise quinn 0.11 stops the stream when it is
-        // dropped, which costs an extra packet:
+        // If the end of the stream has arrived, this reads it. Otherwise quinn 0.11 would tell the
+        // peer to stop sending when the stream is dropped, which costs an extra packet:
         // <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/recv_stream.rs>
         if let RecvHalf::Quic(stream, _) = &mut self.half {
-            let _ = stream.read_chunk(1, true).now_or_never();
+            let (bytes_max, in_order) = (1, true);
+            let _ = stream.read_chunk(bytes_max, in_order).now_or_never();
         }
     }
 }
@@ -290,14 +297,14 @@ impl FrameReceiver {
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, NetError> {
         let len = match self.body_len {
             Some(len) => len,
-            None => match self.header().await? {
+            None => match self.receive_length_prefix().await? {
                 Some(len) => len,
                 None => return Ok(None),
             },
         };
-        self.fill(len).await?;
+        self.receive_up_to(len).await?;
         self.body_len = None;
-        decode(&self.partial.split()).map(Some)
+        decode(&self.received.split()).map(Some)
     }
 
     /// Receives exactly `len` raw bytes. `len` may not exceed the largest piece size. A cancelled
@@ -310,53 +317,55 @@ impl FrameReceiver {
         if len > PieceSize::MAX_BYTES as usize {
             return Err(NetError::PieceTooLong { bytes: len });
         }
-        self.fill(len).await?;
-        Ok(self.partial.split().freeze())
+        self.receive_up_to(len).await?;
+        Ok(self.received.split().freeze())
     }
 
-    /// Reads and checks the next frame's length. Returns `None` at a clean end.
-    async fn header(&mut self) -> Result<Option<usize>, NetError> {
-        match self.fill(HEADER_BYTES).await {
+    /// Reads and checks the next frame's length. Returns `None` if the stream has ended between
+    /// frames.
+    async fn receive_length_prefix(&mut self) -> Result<Option<usize>, NetError> {
+        match self.receive_up_to(LENGTH_PREFIX_BYTES).await {
             Ok(()) => {}
-            Err(NetError::Truncated) if self.partial.is_empty() => return Ok(None),
+            Err(NetError::Truncated) if self.received.is_empty() => return Ok(None),
             Err(error) => return Err(error),
         }
-        let mut header = [0; HEADER_BYTES];
-        header.copy_from_slice(&self.partial[..HEADER_BYTES]);
-        let len = u32::from_le_bytes(header) as usize;
+        let mut prefix = [0; LENGTH_PREFIX_BYTES];
+        prefix.copy_from_slice(&self.received[..LENGTH_PREFIX_BYTES]);
+        let len = u32::from_le_bytes(prefix) as usize;
         if len > FRAME_BYTES_MAX {
-            // Keep the header, so that every later call returns the same error.
+            // The prefix stays in `received`, so that every later call returns the same error.
             return Err(NetError::FrameTooLong { bytes: len });
         }
-        self.partial.clear();
+        self.received.clear();
         self.body_len = Some(len);
         Ok(Some(len))
     }
 
-    /// Reads until `partial` has `len` bytes and no more.
-    async fn fill(&mut self, len: usize) -> Result<(), NetError> {
-        self.partial.reserve(len.saturating_sub(self.partial.len()));
-        while self.partial.len() < len {
-            let remaining = len - self.partial.len();
-            self.half.read(&mut self.partial, remaining).await?;
+    /// Reads until `received` has `len` bytes and no more.
+    async fn receive_up_to(&mut self, len: usize) -> Result<(), NetError> {
+        self.received.reserve(len.saturating_sub(self.received.len()));
+        while self.received.len() < len {
+            let remaining = len - self.received.len();
+            self.half.read(&mut self.received, remaining).await?;
         }
         Ok(())
     }
 }
 
 impl RecvHalf {
-    /// Reads between one and `max` bytes. Fails with [`NetError::Truncated`] at the end of the
-    /// stream.
-    async fn read(&mut self, into: &mut impl BufMut, max: usize) -> Result<(), NetError> {
+    /// Reads between one and `bytes_max` bytes. Fails with [`NetError::Truncated`] at the end of
+    /// the stream.
+    async fn read(&mut self, buffer: &mut impl BufMut, bytes_max: usize) -> Result<(), NetError> {
+        let in_order = true;
         let has_read = match self {
-            Self::Quic(stream, _) => match stream.read_chunk(max, true).await? {
+            Self::Quic(stream, _) => match stream.read_chunk(bytes_max, in_order).await? {
                 Some(chunk) => {
-                    into.put_slice(&chunk.bytes);
+                    buffer.put_slice(&chunk.bytes);
                     true
                 }
                 None => false,
             },
-            Self::Tcp(half) => half.read(into, max).await?,
+            Self::Tcp(half) => half.read(buffer, bytes_max).await?,
         };
         if has_read {
             Ok(())
@@ -378,12 +387,12 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, NetError> {
 /// Encodes a frame with its length prefix.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, NetError> {
     let mut frame =
-        postcard::to_extend(message, vec![0; HEADER_BYTES]).map_err(|_| NetError::Malformed)?;
-    let bytes = frame.len() - HEADER_BYTES;
-    if bytes > FRAME_BYTES_MAX {
-        return Err(NetError::FrameTooLong { bytes });
+        postcard::to_extend(message, vec![0; LENGTH_PREFIX_BYTES]).map_err(|_| NetError::Malformed)?;
+    let body_len = frame.len() - LENGTH_PREFIX_BYTES;
+    if body_len > FRAME_BYTES_MAX {
+        return Err(NetError::FrameTooLong { bytes: body_len });
     }
     // The cast is safe, because the limit is far below u32::MAX.
-    frame[..HEADER_BYTES].copy_from_slice(&(bytes as u32).to_le_bytes());
+    frame[..LENGTH_PREFIX_BYTES].copy_from_slice(&(body_len as u32).to_le_bytes());
     Ok(frame.into())
 }

@@ -28,37 +28,38 @@ use super::reads::{Audit, StoredPieceCounts};
 /// Limit on the time for reading and hashing the bytes of one audit.
 const AUDIT_TIMEOUT: Duration = times::LONGEST_WAIT;
 
-/// Ranges of stored copies that together make up a blob.
+/// Byte ranges, each of the stored blob or of its stored excerpt, that together make up the blob's
+/// content.
 type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
-/// Starts an audit in the background after the pull of a blob or excerpt has ended.
-pub(super) fn start_after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
-    // The original is the excerpt's blob, or `pulled` itself if that is no excerpt.
-    if let Some(task) = pulls.reads.resolve_excerpt_to_blob(pulled) {
-        drop(latest_or_start(pulls, task));
+/// Starts an audit in the background, if one is due, after the pull of a blob or excerpt has ended.
+pub(super) fn start_after_pull(pulls: &Arc<Pulls>, pulled_task: TaskId) {
+    // If `pulled_task` is no excerpt, it is itself the blob's task.
+    if let Some(blob_task) = pulls.reads.resolve_excerpt_to_blob(pulled_task) {
+        drop(latest_or_start(pulls, blob_task));
     }
 }
 
-/// Returns a task's latest audit, if it has had one. A new audit starts if the task has an excerpt,
-/// and the numbers of stored pieces have changed since the last audit. An audit runs in the
-/// background, so that no client can cancel it.
+/// Returns the latest audit of the blob `task`, if it has had one. A new audit starts if the blob
+/// has an excerpt, and the number of stored pieces of either has changed since the last audit. An
+/// audit runs in the background, so that no client can cancel it.
 pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     // Without a digest there is nothing to compare with.
     task.content()?;
-    let count = |task| {
+    let stored_piece_count = |task| {
         pulls
             .context
             .store
             .peek(&task)
-            .map_or(0, |(_, held)| held.count())
+            .map_or(0, |(_, stored_pieces)| stored_pieces.count())
     };
-    let stored = StoredPieceCounts {
-        of_blob: count(task),
-        of_excerpt: count(excerpt::excerpt_id_of(&task)),
+    let stored_counts = StoredPieceCounts {
+        of_blob: stored_piece_count(task),
+        of_excerpt: stored_piece_count(excerpt::excerpt_id_of(&task)),
     };
-    pulls.reads.latest_audit_or_start(task, stored, || {
+    pulls.reads.latest_audit_or_start(task, stored_counts, || {
         let job_pulls = pulls.clone();
-        let audit = async move { run(&job_pulls, task).await };
+        let audit = async move { run_audit(&job_pulls, task).await };
         let audit = pulls
             .running
             .stopping()
@@ -72,7 +73,7 @@ pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit>
 /// Audits the excerpt of `task`. Wrong bytes are reported to the other members, and discarded. If
 /// the bytes are right and the blob is complete, removes the excerpt, because all ranges are then
 /// read from the blob.
-async fn run(pulls: &Pulls, task: TaskId) {
+async fn run_audit(pulls: &Pulls, task: TaskId) {
     let store = pulls.context.store.clone();
     let excerpt_task = excerpt::excerpt_id_of(&task);
     let (Some(digest), Some(excerpt)) = (task.content(), store.find(&excerpt_task)) else {
@@ -82,17 +83,17 @@ async fn run(pulls: &Pulls, task: TaskId) {
     let Some(slices) = assemble(&excerpt, blob.as_ref()) else {
         return;
     };
-    let copies: Vec<_> = blob.into_iter().chain([excerpt.clone()]).collect();
+    let blob_and_excerpt: Vec<_> = blob.into_iter().chain([excerpt.clone()]).collect();
     let mut open_files = Vec::new();
-    for copy in &copies {
-        open_files.push(copy.keep_files_open().await);
+    for stored in &blob_and_excerpt {
+        open_files.push(stored.keep_files_open().await);
     }
-    let matches = timeout(AUDIT_TIMEOUT, matches(digest, slices)).await;
+    let is_match = timeout(AUDIT_TIMEOUT, matches_digest(digest, slices)).await;
     let is_complete = pulls.find_complete(&task).is_some();
-    match matches {
+    match is_match {
         Ok(Ok(true)) if is_complete => {
-            // The store removes no blob that is in use.
-            drop((excerpt, copies, open_files));
+            // These references would count as a use of the excerpt, and prevent its removal.
+            drop((excerpt, blob_and_excerpt, open_files));
             let _ = spawn_blocking(move || store.remove_unless_in_use(&excerpt_task)).await;
         }
         Ok(Ok(false)) => {
@@ -102,19 +103,20 @@ async fn run(pulls: &Pulls, task: TaskId) {
                 pulls.sizes(),
             ));
             // A complete blob has matched its digest, so only the excerpt can be wrong.
-            let suspects = if is_complete { vec![excerpt] } else { copies };
-            let copies = spawn_blocking(move || {
+            let suspects = if is_complete { vec![excerpt] } else { blob_and_excerpt };
+            let wrong_copies = spawn_blocking(move || {
                 suspects
                     .iter()
                     .map(|copy| WrongCopy::of_blob(copy))
                     .collect()
             });
-            let copies = copies.await.unwrap_or_default();
-            // The bytes that are fetched again need an audit, even if they are as many pieces.
+            let wrong_copies = wrong_copies.await.unwrap_or_default();
+            // The bytes that are fetched again need an audit, even if the numbers of stored pieces
+            // end up the same as now.
             pulls.reads.require_new_audit(task);
             let evidence = Evidence {
                 resume_offset_max,
-                copies,
+                copies: wrong_copies,
                 is_discarded_by_pull: false,
             };
             wrong_bytes::report_wrong_bytes(pulls, task, evidence).await;
@@ -125,39 +127,41 @@ async fn run(pulls: &Pulls, task: TaskId) {
 }
 
 /// Returns whether the concatenated `slices` hash to `digest`.
-async fn matches(digest: Digest, slices: Slices) -> Result<bool, PullError> {
-    let mut digest = FileDigestVerifier::new(digest, None);
-    for (copy, range) in slices {
-        let mut reader = copy.reader(range);
+async fn matches_digest(digest: Digest, slices: Slices) -> Result<bool, PullError> {
+    let cached_part = None;
+    let mut verifier = FileDigestVerifier::new(digest, cached_part);
+    for (stored, range) in slices {
+        let mut reader = stored.reader(range);
         while let Some(bytes) = reader.next().await? {
-            digest.update(bytes).await?;
+            verifier.update(bytes).await?;
         }
     }
     // `FileDigestVerifier` is made for a file that is read part by part. Here all slices count as
     // one part, and ending that part finishes the hashing.
-    digest.end_part().await?;
-    Ok(digest.matches_expected())
+    verifier.end_part().await?;
+    Ok(verifier.matches_expected())
 }
 
-/// Returns all of `excerpt` and the rest from `blob`, or `None` if bytes are missing.
+/// Takes the bytes that `excerpt` has from it, and the others from `blob`. Returns `None` if the
+/// excerpt is empty, or some bytes are in neither.
 fn assemble(excerpt: &Arc<Blob>, blob: Option<&Arc<Blob>>) -> Option<Slices> {
     let geometry = excerpt.geometry();
-    let held = excerpt.stored_pieces();
-    if held.is_empty() {
+    let excerpt_pieces = excerpt.stored_pieces();
+    if excerpt_pieces.is_empty() {
         return None;
     }
     let blob = blob.map(|blob| (blob, blob.stored_pieces()));
     let mut slices = Vec::new();
     let mut offset = 0;
-    for gap in PieceRange::gather(held.missing()) {
-        let gap = bytes_of(gap, geometry);
-        let (blob, held) = blob.as_ref()?;
-        if !has_range(blob.geometry(), held, geometry.length(), &gap) {
+    for missing_pieces in PieceRange::gather(excerpt_pieces.missing()) {
+        let missing_bytes = bytes_of(missing_pieces, geometry);
+        let (blob, blob_pieces) = blob.as_ref()?;
+        if !has_range(blob.geometry(), blob_pieces, geometry.length(), &missing_bytes) {
             return None;
         }
-        slices.push((excerpt.clone(), offset..gap.start));
-        offset = gap.end;
-        slices.push((Arc::clone(blob), gap));
+        slices.push((excerpt.clone(), offset..missing_bytes.start));
+        offset = missing_bytes.end;
+        slices.push((Arc::clone(blob), missing_bytes));
     }
     slices.push((excerpt.clone(), offset..geometry.length()));
     Some(slices)

@@ -4,11 +4,12 @@ use darter_store::{Blob, StoreError};
 use darter_swarm::retry::ErrorClass;
 use darter_upstream::UpstreamError;
 
-/// The reason that a pull has failed. Verified pieces stay in the cache and a retry resumes from
-/// them, except after `Poisoned`.
+/// The reason that a pull has failed. Most variants also say what the caller should do then.
+/// Verified pieces stay in the cache and a retry resumes from them, except after `Poisoned`.
 ///
-/// After a hot restart, the new agent sends this error as JSON to the old agent, whose release may
-/// differ. So the serialised names must stay as they are.
+/// After a hot restart, the retired agent reads the rest of its transfers from its successor, which
+/// sends this error as JSON. The two may be of different releases. So the serialised names must
+/// stay as they are.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum PullError {
     /// The swarm cannot handle the blob, for example because it is empty or has too many pieces.
@@ -16,7 +17,7 @@ pub enum PullError {
     #[error("the swarm cannot handle the blob: {reason}")]
     #[serde(rename = "Unsuited")]
     UnsuitedForSwarm {
-        /// The reason it is unsuitable.
+        /// Why the blob is unsuitable.
         reason: String,
     },
     /// The upstream has replaced the content. Forward the request to it.
@@ -44,12 +45,13 @@ pub enum PullError {
     /// registry.
     #[error("the bytes do not match the digest")]
     Poisoned,
-    /// The client may hold wrong bytes from this or an earlier response. It must start again from
-    /// the first byte.
+    /// The client may have received wrong bytes from this or an earlier response. It must start
+    /// again from the first byte.
     #[error("bytes that were already sent may be damaged")]
     #[serde(rename = "Damaged")]
     UnsafeResume,
-    /// The cache is full. Forward the request, or wait for other clients to finish reading.
+    /// The cache is full. Forward the request to the upstream, or wait for other clients to finish
+    /// reading.
     #[error("{reason}")]
     #[serde(rename = "Full")]
     CacheFull {
@@ -62,8 +64,8 @@ pub enum PullError {
         /// The disk error.
         reason: String,
     },
-    /// The pull has ended because no client is left. A client that has arrived just then starts a
-    /// new pull.
+    /// The pull has ended because no client is left. If a client tries to join the pull just as it
+    /// ends, the caller should start a new pull.
     #[error("no client reads the rest")]
     #[serde(rename = "Resting")]
     Abandoned,

@@ -1,7 +1,8 @@
-//! Holds back the end of a download until its check has passed.
+//! Holds back the end of a download until a *check* of its bytes, such as the comparison with a
+//! digest, has passed.
 //!
-//! A check reports a mismatch by ending its stream with an error after the last bytes. The client
-//! then never gets those last bytes, so wrong bytes never look like a complete download.
+//! A check reports a mismatch by ending the stream of chunks with an error after the last bytes.
+//! The client then never gets those last bytes, so wrong bytes never look like a complete download.
 
 use bytes::Bytes;
 use darter_store::verify::BlobHasher;
@@ -11,29 +12,29 @@ use futures_util::stream::{self, BoxStream, Fuse};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
-/// The number of extra bytes, just before the withheld end, that are held back as keepalives.
-/// During the check, one of them is sent every two seconds ([`times::GONE`]), so that the client
-/// does not time out. They last for over two hours.
+/// The number of extra bytes, just before the withheld end, that are held back as keep-alives.
+/// While the check runs, one of them is sent every two seconds ([`times::GONE`]), so that the
+/// client does not time out. They last for over two hours.
 const TRICKLED_BYTES: u64 = 4096;
 
 type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 
-/// Hashes `chunks`, and withholds the last one until all have matched `digest`. Otherwise the
-/// stream ends with the error from `mismatch`.
+/// Hashes `chunks`, and withholds the last one until their hash has matched `digest`. If it does
+/// not match, the stream ends with the result of `mismatch_error`.
 pub fn verify_digest<E: Send + 'static>(
     chunks: Chunks<E>,
     digest: Digest,
-    mismatch: fn() -> E,
+    mismatch_error: fn() -> E,
 ) -> Chunks<E> {
-    let start = (chunks, BlobHasher::new(&digest));
-    let hashed = stream::try_unfold(start, move |(mut chunks, mut hasher)| async move {
+    let initial_state = (chunks, BlobHasher::new(&digest));
+    let hashed = stream::try_unfold(initial_state, move |(mut chunks, mut hasher)| async move {
         match chunks.try_next().await? {
             Some(chunk) => {
                 hasher.update(&chunk);
                 Ok(Some((chunk, (chunks, hasher))))
             }
             None if hasher.matches_or_has_no_digest(&digest) => Ok(None),
-            None => Err(mismatch()),
+            None => Err(mismatch_error()),
         }
     });
     withhold_last_chunk(hashed.boxed())
@@ -41,12 +42,13 @@ pub fn verify_digest<E: Send + 'static>(
 
 /// Passes on the last chunk only once `chunks` have ended without an error.
 pub(super) fn withhold_last_chunk<E: Send + 'static>(chunks: Chunks<E>) -> Chunks<E> {
-    withhold_end(chunks, None, 0)
+    let (length, unused_end_bytes) = (None, 0);
+    withhold_end(chunks, length, unused_end_bytes)
 }
 
-/// Passes on the end of `chunks` only once they have ended without an error. The end is the last
-/// `end_bytes` of `length`, or without a `length` the last chunk. With a `length`, the
-/// [`TRICKLED_BYTES`] before the end are held back too.
+/// Passes on the end of `chunks` only once they have ended without an error. If their total
+/// `length` is known, the end is the last `end_bytes` bytes, and the [`TRICKLED_BYTES`] before it
+/// are held back too. Otherwise the end is the last chunk.
 pub(super) fn withhold_end<E: Send + 'static>(
     chunks: Chunks<E>,
     length: Option<u64>,
@@ -69,6 +71,7 @@ struct Withholding<E> {
     /// The number of bytes that may still pass without waiting for the check. It is `None` if the
     /// length is unknown, and the latest chunk is then withheld.
     passable_bytes: Option<u64>,
+    /// The length of the end, of which no byte is sent as a keep-alive.
     end_bytes: u64,
     withheld: Bytes,
 }
@@ -91,7 +94,7 @@ impl<E> Withholding<E> {
                 let end = std::mem::take(&mut self.withheld);
                 return Ok((!end.is_empty()).then_some(end));
             };
-            let released = self.add(bytes);
+            let released = self.withhold_or_release(bytes);
             if !released.is_empty() {
                 return Ok(Some(released));
             }
@@ -99,7 +102,7 @@ impl<E> Withholding<E> {
     }
 
     /// Takes the next chunk, and returns the bytes that may pass now.
-    fn add(&mut self, mut bytes: Bytes) -> Bytes {
+    fn withhold_or_release(&mut self, mut bytes: Bytes) -> Bytes {
         match &mut self.passable_bytes {
             _ if bytes.is_empty() => bytes,
             None => std::mem::replace(&mut self.withheld, bytes),
@@ -122,8 +125,9 @@ mod tests {
     const END_BYTES: u64 = 128 << 10;
     const WITHHELD_BYTES: usize = (END_BYTES + TRICKLED_BYTES) as usize;
 
-    /// Returns the chunks that pass and the error, if `check` follows `bytes`.
-    async fn read(
+    /// Streams `bytes` in chunks of `chunk_bytes`, followed by the result of `check`. Returns what
+    /// `withhold_end` passes on.
+    async fn read_with_check(
         bytes: &[u8],
         chunk_bytes: usize,
         check: impl Future<Output = Result<Bytes, ()>> + Send + 'static,
@@ -139,16 +143,16 @@ mod tests {
     #[tokio::test]
     async fn the_end_passes_only_after_the_check() {
         for length in [0, 1, WITHHELD_BYTES, WITHHELD_BYTES + 1, 3 * WITHHELD_BYTES] {
-            let bytes = Vec::from_iter((0..length).map(|at| (at % 251) as u8));
+            let bytes = Vec::from_iter((0..length).map(|offset| (offset % 251) as u8));
             for chunk_bytes in [1000, WITHHELD_BYTES, 1 << 20] {
-                for (check, expected) in [
+                for (check, passed_length) in [
                     (Ok(Bytes::new()), length),
                     (Err(()), length.saturating_sub(WITHHELD_BYTES)),
                 ] {
-                    let read = read(&bytes, chunk_bytes, std::future::ready(check.clone())).await;
-                    assert_eq!(read.contains(&Err(())), check.is_err());
-                    let passed = Vec::from_iter(read.into_iter().flatten().flatten());
-                    assert!(passed == bytes[..expected], "{length} by {chunk_bytes}");
+                    let results = read_with_check(&bytes, chunk_bytes, std::future::ready(check.clone())).await;
+                    assert_eq!(results.contains(&Err(())), check.is_err());
+                    let passed = Vec::from_iter(results.into_iter().flatten().flatten());
+                    assert!(passed == bytes[..passed_length], "{length} by {chunk_bytes}");
                 }
             }
         }
@@ -157,12 +161,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_check_lets_out_single_bytes_but_not_the_end() {
         let check = async {
-            // Any delay will do that outlasts the keepalives "c" and "d".
+            // Any delay will do that outlasts the keep-alives "c" and "d".
             tokio::time::sleep(times::LONGEST_WAIT).await;
             Err(())
         };
         let bytes = [&b"cd"[..], &[0; END_BYTES as usize]].concat();
         let expected = [Ok(Bytes::from("c")), Ok(Bytes::from("d")), Err(())];
-        assert_eq!(read(&bytes, 1000, check).await, expected);
+        let chunk_bytes = 1000;
+        assert_eq!(read_with_check(&bytes, chunk_bytes, check).await, expected);
     }
 }

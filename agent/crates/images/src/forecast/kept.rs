@@ -1,9 +1,9 @@
-//! The health check that the images which this node keeps (see `keep`) could be served during an
-//! outage. A *gap* is a reason that an image could not.
+//! A health check for the images that this node keeps (see `keep`). It fails if one of them could
+//! not be served during an outage. A *gap* is the reason why it could not.
 //!
-//! A node that keeps an image gets a copy of its facts, and hears when a member finds that the
-//! registry has deleted the image or refuses a client that had a grant. The node therefore asks the
-//! other members only about images for which its own facts are not enough.
+//! A node that keeps an image gets a copy of the image's facts. It is also told when a member finds
+//! that the registry has deleted the image, or has refused a client that had a grant. The node
+//! therefore asks the other members only about images for which its own facts show a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -22,11 +22,12 @@ use crate::keep::Keeper;
 use crate::search::ImageSearch;
 
 /// How often a node looks at its own facts.
-const INTERVAL: Duration = Duration::from_secs(5);
+const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The pause between two queries of the cluster, per member. However many nodes keep images, each
-/// member then gets about one query a second at most.
-const PAUSE_PER_MEMBER: Duration = Duration::from_secs(1);
+/// A node that has asked all members for their facts waits this long, times the number of its
+/// peers, before it asks again. However many nodes keep images, each member then gets about one
+/// query a second at most.
+const QUERY_DELAY_PER_MEMBER: Duration = Duration::from_secs(1);
 
 /// Runs the health check for the kept images.
 pub(crate) struct KeptImagesCheck<'a> {
@@ -39,11 +40,11 @@ pub(crate) struct KeptImagesCheck<'a> {
 
 impl KeptImagesCheck<'_> {
     /// Keeps `problem`, the text of the failing health check, up to date. Never returns.
-    pub(crate) async fn run(&self, proxy: &dyn PullRoutes, problem: &Mutex<Option<String>>) {
+    pub(crate) async fn run(&self, routes: &dyn PullRoutes, problem: &Mutex<Option<String>>) {
         let mut gaps = BTreeMap::new();
-        let mut due_at = Instant::now();
+        let mut next_query_at = Instant::now();
         loop {
-            sleep(INTERVAL).await;
+            sleep(LOCAL_CHECK_INTERVAL).await;
             let mut images: Vec<_> = self
                 .keeper
                 .images()
@@ -51,33 +52,34 @@ impl KeptImagesCheck<'_> {
                 .into_iter()
                 .filter_map(to_located_image)
                 .collect();
-            let forecaster = Forecaster::new(self.repositories, proxy, &images);
-            images.retain(|image| unwanted_gap(&forecaster, self.facts, image).is_some());
+            let forecaster = Forecaster::new(self.repositories, routes, &images);
+            images.retain(|image| unintended_gap(&forecaster, self.facts, image).is_some());
+            // A gap from an earlier query counts only while the node's own facts still show one.
             gaps.retain(|name, _| images.iter().any(|image| image.name == *name));
-            if !images.is_empty() && Instant::now() >= due_at {
+            if !images.is_empty() && Instant::now() >= next_query_at {
                 gaps = self.ask_cluster(&forecaster, images).await;
-                due_at = Instant::now() + PAUSE_PER_MEMBER * self.members.others().len() as u32;
+                next_query_at = Instant::now() + QUERY_DELAY_PER_MEMBER * self.members.others().len() as u32;
             }
             *lock(problem) = describe(&gaps);
         }
     }
 
-    /// Returns the gaps that remain with the facts of all members.
+    /// Collects the facts of all members, and returns the gaps that those facts still show.
     async fn ask_cluster(
         &self,
         forecaster: &Forecaster<'_>,
         images: Vec<LocatedImage>,
     ) -> BTreeMap<ImageName, OfflineGap> {
-        let facts = self
+        let cluster_facts = self
             .facts
             .collect_from_cluster(&forecaster.fact_filter(&images))
             .await;
         let mut gaps = BTreeMap::new();
         for image in images {
-            let mut gap = unwanted_gap(forecaster, &facts, &image);
+            let mut gap = unintended_gap(forecaster, &cluster_facts, &image);
             if gap == Some(OfflineGap::TagMoved) {
                 // The tag points to another image now. That is no gap if some node has that image.
-                for digest in forecaster.current_digests(&facts, &image) {
+                for digest in forecaster.current_digests(&cluster_facts, &image) {
                     if self
                         .search
                         .latest_in_cluster(&image.name.with_digest(digest))
@@ -94,9 +96,9 @@ impl KeptImagesCheck<'_> {
     }
 }
 
-/// Describes a kept image for the forecast. This node has all of it, so nothing is missing, and a
-/// search is assumed to find it. The platforms' names stay empty, because the health check does not
-/// show them.
+/// Describes a kept image for the forecast. This node has all of the image, so no blob is missing.
+/// In a `shared` repository, `ImageSearch` is assumed to find the image both by digest and by name.
+/// The platforms' names stay empty, because the health check does not show them.
 fn to_located_image(image: Image) -> Option<LocatedImage> {
     let root = image.root()?.digest;
     Some(LocatedImage {
@@ -119,8 +121,9 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
 }
 
 /// Returns the image's gap, unless it follows from a setting such as `when_registry_down: deny`,
-/// which forbids serving in an outage. An operator who has chosen that keeps images only for speed.
-fn unwanted_gap(
+/// which forbids serving in an outage. An operator who has chosen such a setting keeps images only
+/// for speed.
+fn unintended_gap(
     forecaster: &Forecaster<'_>,
     facts: &FactStore,
     image: &LocatedImage,

@@ -1,4 +1,4 @@
-//! HTTP/1 for clients.
+//! Serves a client's connection with HTTP/1.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -29,9 +29,9 @@ use crate::framing::heads::{HEADER_BYTES_MAX, HEADERS_MAX, inspect_heads};
 
 /// Serves requests until the connection ends or is upgraded.
 ///
-/// A client might not retry a request that meets a closing connection. So after `stop`, the
-/// connection stays open for a moment, and a client that is still sending requests gets
-/// `Connection: close` in its next response.
+/// A client might not retry a request that meets a closing connection. So after `stop` is
+/// cancelled, the connection stays open for a moment, and a client that is still sending requests
+/// gets `Connection: close` in its next response.
 pub(super) async fn serve<F>(
     io: impl Io + 'static,
     activity: &Activity,
@@ -40,22 +40,23 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Response<ResponseBody>>,
 {
-    // Some S3 clients close a connection that is idle while they wait for a response. A *heartbeat*
-    // prevents that: it is an interim response, or a few bytes of the body.
+    // While they wait for a response, some S3 clients close the connection if nothing arrives on
+    // it. A *heartbeat* prevents that: it is an interim response, or a few bytes of the body.
     let heartbeat = Heartbeat::default();
     let (io, ambiguous_framing) = inspect_heads(heartbeat.wrap(io));
-    let requested = Notify::new();
+    let request_arrived = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {
-        // The connection has sent a head with both a length and a transfer coding.
-        // `framing::check_safe_to_forward` refuses a request that has this extension.
+        // The framing is *ambiguous* once a request on this connection has had both
+        // `Content-Length` and `Transfer-Encoding`. `framing::check_safe_to_forward` refuses a
+        // request that is marked with this extension.
         if ambiguous_framing.was_seen() {
             request.extensions_mut().insert(ambiguous_framing.clone());
         }
-        requested.notify_one();
+        request_arrived.notify_one();
         let is_connect = request.method() == Method::CONNECT;
-        let closes_connection = closes_connection(&request);
+        let forbids_next_request = closes_connection(&request);
         let has_expect = request.headers().contains_key(EXPECT);
-        let supports_chunks = request.version() != Version::HTTP_10;
+        let supports_chunked_encoding = request.version() != Version::HTTP_10;
         let heartbeat = heartbeat::is_needed(&request).then(|| heartbeat.clone());
         let response = handle(request);
         let activity = activity.clone();
@@ -64,20 +65,20 @@ pub(super) async fn serve<F>(
                 Some(heartbeat) => heartbeat.send_during(response).await,
                 None => response.await,
             };
-            if !supports_chunks && !response.headers().contains_key(CONTENT_LENGTH) {
-                // Such a body ends when its connection closes, so only a TCP reset can signal a
-                // failure. `mark_aborted` makes the close send one.
+            if !supports_chunked_encoding && !response.headers().contains_key(CONTENT_LENGTH) {
+                // Without a length or chunked encoding, the body ends when the connection closes.
+                // So only a TCP reset can signal a failure, and `mark_aborted` makes the close send
+                // one.
                 response = response.map(|body| {
                     let body = body.inspect_err(move |_| activity.mark_aborted());
                     body.boxed_unsync()
                 });
             }
-            // `framing::closes_connection` has the requests after which no other may follow. A
-            // CONNECT is exempt from `stop`, because its connection becomes the tunnel.
-            let is_last = closes_connection || stop.is_cancelled() && !is_connect;
+            // A CONNECT is exempt from `stop`, because its connection becomes the tunnel.
+            let is_last_request = forbids_next_request || stop.is_cancelled() && !is_connect;
             // After a refused `Expect`, the client may never send its body. Its next request would
             // then be read as that body.
-            if is_last || has_expect && !response.status().is_success() {
+            if is_last_request || has_expect && !response.status().is_success() {
                 response
                     .headers_mut()
                     .insert(CONNECTION, HeaderValue::from_static("close"));
@@ -94,14 +95,15 @@ pub(super) async fn serve<F>(
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
     let mut connection = pin!(connection);
-    let closing = async {
+    let time_to_close = async {
         stop.cancelled().await;
-        // A connection that has never had a request may be about to send its first.
-        tokio::join!(requested.notified(), sleep(REQUEST_GAP_MAX));
+        // A client that has sent no request yet may be about to, so this also waits for the
+        // connection's first request.
+        tokio::join!(request_arrived.notified(), sleep(REQUEST_GAP_MAX));
     };
     let result = tokio::select! {
         result = connection.as_mut() => result,
-        () = closing => {
+        () = time_to_close => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -114,11 +116,11 @@ pub(super) async fn serve<F>(
 /// A timer that separates the header timeout from the idle timeout, which hyper 1.12 treats as one:
 /// <https://github.com/hyperium/hyper/blob/v1.12.0/src/proto/h1/conn.rs>
 ///
-/// hyper starts one sleep per request. The first is left unchanged, and later ones are extended to
-/// the idle timeout.
+/// hyper starts one sleep of `HEADERS_TIMEOUT` whenever it waits for a request. The first sleep is
+/// left unchanged, and later ones are extended to `IDLE_TIMEOUT`.
 #[derive(Clone, Default)]
 struct HeaderTimer {
-    has_slept: Arc<AtomicBool>,
+    has_started_a_sleep: Arc<AtomicBool>,
 }
 
 impl Timer for HeaderTimer {
@@ -127,13 +129,13 @@ impl Timer for HeaderTimer {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        let is_subsequent = self.has_slept.swap(true, Ordering::Relaxed);
-        let extension = if is_subsequent {
+        let is_later_request = self.has_started_a_sleep.swap(true, Ordering::Relaxed);
+        let extra_time = if is_later_request {
             IDLE_TIMEOUT.saturating_sub(HEADERS_TIMEOUT)
         } else {
             Duration::ZERO
         };
-        TokioTimer::new().sleep_until(deadline + extension)
+        TokioTimer::new().sleep_until(deadline + extra_time)
     }
 
     fn now(&self) -> Instant {

@@ -1,6 +1,8 @@
-//! Handles a configuration with the table `registry.mirrors`, as on GKE. The table can name the
-//! agent too, but it stops containerd from reading `hosts.toml`. containerd rejects a configuration
-//! that has both the table and `config_path`, for example in 1.7.30:
+//! Handles a configuration of containerd that has the table `registry.mirrors`, as on GKE. Each
+//! *entry* of the table lists a registry's *endpoints*, the URLs that containerd tries in order.
+//! The agent can be such an endpoint, but the table stops containerd from reading any `hosts.toml`.
+//! containerd rejects a configuration that has both the table and `config_path`, the setting that
+//! locates those files, for example in 1.7.30:
 //! <https://github.com/containerd/containerd/blob/v1.7.30/pkg/cri/config/config.go#L510>
 
 use std::fmt::Write as _;
@@ -17,12 +19,13 @@ use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 /// The key of the entry that applies to all registries without one of their own.
 const WILDCARD: &str = "*";
 
-/// Checks that `registry.mirrors` names the agent first for each registry. The returned lookup has
-/// no directories, so no file is written. Its field `unconfigurable_registries` has the registries
-/// that lack an entry, and the lines that the operator must append for them.
+/// Checks that `registry.mirrors` names the agent first for each registry. The returned
+/// `HostsLookup` has no directories for `hosts.toml` files, so no file is written. Its field
+/// `unconfigurable_registries` has the registries that lack an entry, and the lines that the
+/// operator must append for them.
 ///
 /// Returns `None` if there is no such table, or if appending entries would not be enough. The
-/// caller then treats the configuration as one for `hosts.toml`.
+/// caller then configures containerd through `hosts.toml` files.
 pub(super) fn hosts_lookup_if_table_suffices(
     setup: &RuntimeSetup<'_>,
     settings: &ContainerdSettings,
@@ -36,33 +39,35 @@ pub(super) fn hosts_lookup_if_table_suffices(
     let is_agent_first = |name: &str| {
         first_endpoint(name).map(|endpoint| endpoint.trim_end_matches('/')) == Some(&url)
     };
-    let mut missing: Vec<_> = setup.registries.iter().map(registry_name).collect();
-    missing.extend(
+    let mut lacking_agent: Vec<_> = setup.registries.iter().map(registry_name).collect();
+    lacking_agent.extend(
         setup
             .includes_unnamed_registries
             .then(|| WILDCARD.to_owned()),
     );
-    missing.retain(|name| !is_agent_first(name));
+    lacking_agent.retain(|name| !is_agent_first(name));
     let credentials = NodeCredentials::from_settings(settings, &setup.config)?;
+    // Whether containerd's configuration has credentials for a registry that is to use the agent.
     let needs_credentials = credentials.hosts().any(|host| {
         let name = registry_name(host);
-        missing.contains(&name)
+        lacking_agent.contains(&name)
             || setup.includes_unnamed_registries
             || first_endpoint(&name) == Some(&url)
     });
-    // Only a `hosts.toml` can pass credentials to the agent. An existing entry without the agent
-    // would have to be edited. In both cases, appending is not enough.
-    if needs_credentials || missing.iter().any(|name| entry(name).is_some()) {
+    // Only a `hosts.toml` can pass credentials to the agent. And if a registry already has an entry
+    // without the agent first, that entry would have to be edited. Appending entries solves neither
+    // problem.
+    if needs_credentials || lacking_agent.iter().any(|name| entry(name).is_some()) {
         return Ok(None);
     }
     let path = file.path.display();
-    if missing.is_empty() {
+    if lacking_agent.is_empty() {
         let next_steps = format!("registry.mirrors in {path} names the agent: nothing was written");
         // containerd applies the wildcard only to registries without an entry of their own.
-        let others = mirrors.iter().map(|(name, _)| name);
-        let others =
-            others.filter(|name| setup.includes_unnamed_registries && !is_agent_first(name));
-        let notes = others.map(|name| {
+        let bypassing_entries = mirrors.iter().map(|(name, _)| name);
+        let bypassing_entries =
+            bypassing_entries.filter(|name| setup.includes_unnamed_registries && !is_agent_first(name));
+        let notes = bypassing_entries.map(|name| {
             format!(
                 "left out: {name}. Its own entry in registry.mirrors does not begin with the \
                  agent. To share its images, put \"{url}\" first in its endpoints, and give the \
@@ -77,13 +82,14 @@ pub(super) fn hosts_lookup_if_table_suffices(
     }
     let plugin = file.registry_plugin_name();
     let mut lines = String::new();
-    for name in &missing {
+    for name in &lacking_agent {
         let _ = write!(
             lines,
             "\n[plugins.\"{plugin}\".registry.mirrors.\"{name}\"]\nendpoint = [\"{url}\"]"
         );
     }
-    // An inline table cannot be extended.
+    // The result is invalid TOML if `registry.mirrors` is an inline table, which cannot be
+    // extended.
     if (file.text.clone() + &lines).parse::<DocumentMut>().is_err() {
         return Ok(None);
     }
@@ -91,7 +97,7 @@ pub(super) fn hosts_lookup_if_table_suffices(
         format!("{path} has registry.mirrors, which stops containerd from reading hosts.toml"),
         format!("add these lines at the end of {path}:{lines}\nthen {RESTART_COMMAND}"),
     );
-    let names = missing
+    let names = lacking_agent
         .join(", ")
         .replace(WILDCARD, UNNAMED_REGISTRIES_LABEL);
     Ok(Some(HostsLookup {

@@ -1,10 +1,11 @@
-//! The member that reads a file of unknown length from its upstream on behalf of the cluster.
+//! Reads a file of unknown length from its upstream on behalf of the cluster. The file is shared in
+//! slices with a task each, its *segments*.
 //!
-//! This member holds the *claim*, the permission to do so. The claim is an ordinary lease from the
-//! home of the file's ID, for a one-byte blob that is never stored. The claim is renewed during the
-//! read and released at its end. Like any lease, it expires if this member falls silent. The file
-//! is shared in slices with a task each, its *segments*. After an expiry, the next member that
-//! lacks a segment reads the upstream from the start and stores the missing ones.
+//! The member that reads has the *claim*, which is the permission to do so. The claim is an
+//! ordinary lease from the home of the file's own task. That task poses as a one-byte blob, and is
+//! never stored. The claim is renewed during the read and released at its end. Like any lease, it
+//! expires if its member falls silent. The next member that lacks a segment then reads the file
+//! from the start, and stores the missing segments.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -34,8 +35,9 @@ const UPSTREAM_READS_MAX: usize = 8;
 const PADDING: u8 = 0;
 
 impl UpstreamReads {
-    /// Starts a read that stores a file from `offset`. Reuses a suitable read, because two clients
-    /// may get here at once.
+    /// Starts a read that stores the segments of the claimed file from `offset` on. Two clients may
+    /// get here at once, so this returns a running read instead if that has yet to store the
+    /// segment at `offset`.
     pub(super) fn begin(
         &self,
         mut claim: UpstreamClaim,
@@ -44,11 +46,11 @@ impl UpstreamReads {
         let task = claim.file.task;
         let mut reading = lock(&self.reading);
         reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_open()));
-        let current = reading.get(&task).and_then(Weak::upgrade);
-        if let Some(current) = current.filter(|read| read.will_store(offset)) {
-            // That read holds this node's claim, so dropping `claim` must not release it.
-            claim.is_held = false;
-            return Ok(current);
+        let running_read = reading.get(&task).and_then(Weak::upgrade);
+        if let Some(running_read) = running_read.filter(|read| read.will_store(offset)) {
+            // That read needs this node's claim, so dropping `claim` must not release it.
+            claim.may_be_granted = false;
+            return Ok(running_read);
         }
         // The limit applies only at the start of a file. Once a client has received bytes, its
         // request can no longer be forwarded to the upstream.
@@ -57,18 +59,18 @@ impl UpstreamReads {
                 "too many files of unknown length are being read",
             ));
         }
-        claim.is_used = true;
-        let (sender, stored_up_to) = watch::channel(Ok(offset));
+        claim.is_used_by_read = true;
+        let (progress, stored_up_to) = watch::channel(Ok(offset));
         let undelivered = Arc::<UndeliveredSegments>::default();
         let job_undelivered = undelivered.clone();
         let pulls = claim.file.pulls.clone();
         let job = pulls.running.spawn_uncancelled(async move {
-            let ended = tokio::select! {
-                ended = claim.file.read(offset, &job_undelivered, &sender) => ended,
-                never = claim.renew() => match never {},
+            let result = tokio::select! {
+                result = claim.file.read_and_store(offset, &job_undelivered, &progress) => result,
+                never = claim.renew_forever() => match never {},
             };
-            if let Err(error) = ended {
-                drop(sender.send_replace(Err(error)));
+            if let Err(error) = result {
+                drop(progress.send_replace(Err(error)));
             }
         });
         let read = Arc::new(UpstreamRead {
@@ -81,13 +83,13 @@ impl UpstreamReads {
     }
 }
 
-/// The permission to read an upstream for the cluster. Dropping it releases it.
+/// The permission to read an upstream for the cluster. Dropping this value releases the claim at
+/// the home.
 pub(super) struct UpstreamClaim {
     file: SegmentedFile,
     /// Whether a home may believe that this node has the claim.
-    is_held: bool,
-    /// Whether a read uses this claim.
-    is_used: bool,
+    may_be_granted: bool,
+    is_used_by_read: bool,
 }
 
 impl UpstreamClaim {
@@ -95,22 +97,23 @@ impl UpstreamClaim {
     pub(super) async fn acquire(file: &SegmentedFile) -> Option<Self> {
         let mut claim = Self::without_home(file);
         // The home may grant the claim even if this future is cancelled.
-        claim.is_held = true;
-        claim.is_held = claim.register().await;
-        claim.is_held.then_some(claim)
+        claim.may_be_granted = true;
+        claim.may_be_granted = claim.request_lease().await;
+        claim.may_be_granted.then_some(claim)
     }
 
-    /// Creates a claim that no home has granted. A node that has waited too long reads with it.
+    /// Creates a claim that no home has granted. A node reads with such a claim once it has waited
+    /// too long for a granted one.
     pub(super) fn without_home(file: &SegmentedFile) -> Self {
         Self {
             file: file.clone(),
-            is_held: false,
-            is_used: false,
+            may_be_granted: false,
+            is_used_by_read: false,
         }
     }
 
-    /// Asks the home for the lease, and returns whether this node has it.
-    async fn register(&self) -> bool {
+    /// Asks the home for the lease, and returns whether this node may read the upstream.
+    async fn request_lease(&self) -> bool {
         let tracker = &self.file.pulls.context.tracker;
         let task = self.file.task;
         let Some(home) = tracker.home(&task) else {
@@ -120,7 +123,8 @@ impl UpstreamClaim {
         let Ok(geometry) = Geometry::new(1, PieceSizeRule::Auto.piece_size(1)) else {
             return true;
         };
-        let mut request = RegisterRequest::new(task, Some(geometry), None);
+        let stored_pieces = None;
+        let mut request = RegisterRequest::new(task, Some(geometry), stored_pieces);
         request.runs.push(batch::single(PieceIndex(0)));
         // This flag requests the lease for an upstream that serves a blob only whole, in one
         // response. The home grants only one such lease at a time.
@@ -131,12 +135,13 @@ impl UpstreamClaim {
             .is_ok_and(|response| !response.leases.is_empty())
     }
 
-    /// Renews the claim. If another member has taken it, both members keep reading. That costs one
-    /// extra copy, but no client waits.
-    async fn renew(&self) -> Infallible {
+    /// Renews the claim, and the registrations of the recent segments. If another member has taken
+    /// the claim, both members go on reading. That costs one extra download from the upstream, but
+    /// no client waits.
+    async fn renew_forever(&self) -> Infallible {
         loop {
             sleep(times::SIGN_OF_LIFE).await;
-            self.register().await;
+            self.request_lease().await;
             self.file.register_segments().await;
         }
     }
@@ -144,12 +149,12 @@ impl UpstreamClaim {
 
 impl Drop for UpstreamClaim {
     fn drop(&mut self) {
-        if !self.is_held {
+        if !self.may_be_granted {
             return;
         }
         // The home sees one claim per node, and another client's read may still need it.
         let reads = self.file.pulls.reads.unknown_length_upstream_reads();
-        if !self.is_used && reads.find(&self.file.task).is_some() {
+        if !self.is_used_by_read && reads.find(&self.file.task).is_some() {
             return;
         }
         let pulls = self.file.pulls.clone();
@@ -167,14 +172,15 @@ impl Drop for UpstreamClaim {
 }
 
 impl SegmentedFile {
-    /// Reads the upstream to its end, and stores the segments that begin at `from` or later.
-    /// `stored` is told the offset up to which that is done. Each such segment is added to
-    /// `undelivered`, which keeps it from eviction until the clients have received it.
-    async fn read(
+    /// Reads the whole file from the upstream, and stores the segments that begin at the offset
+    /// `store_from` or later. `stored_up_to` is told the offset up to which they are stored. Each
+    /// such segment is added to `undelivered`, which keeps it from eviction until the clients have
+    /// received it.
+    async fn read_and_store(
         &self,
-        from: u64,
+        store_from: u64,
         undelivered: &UndeliveredSegments,
-        stored: &watch::Sender<Result<u64, PullError>>,
+        stored_up_to: &watch::Sender<Result<u64, PullError>>,
     ) -> Result<(), PullError> {
         let mut body = self
             .pulls
@@ -182,51 +188,54 @@ impl SegmentedFile {
             .upstream
             .fetch_unknown_length(&self.upstream_request)
             .await?;
-        let mut offset = 0;
+        let mut next_offset = 0;
         let mut bytes = self.read_segment(&mut body, 0).await?;
         loop {
-            let at = offset;
-            let length = bytes.len() as u64;
-            let is_last = length < segment_length(at, self.pulls.sizes());
-            if is_last && at < from {
-                // The file is shorter than it was for other members.
+            let segment_offset = next_offset;
+            let padded_length = bytes.len() as u64;
+            let is_last = padded_length < segment_length(segment_offset, self.pulls.sizes());
+            if is_last && segment_offset < store_from {
+                // The file ends before `store_from`, so it is shorter than when the earlier
+                // segments were read.
                 return Err(UpstreamError::FileChanged.into());
             }
-            offset += length - 1;
+            // The padding byte is not in the file.
+            next_offset += padded_length - 1;
             let store = async {
-                let existing = self.find_identical(at, &bytes).await?;
-                if at < from {
+                let existing = self.find_identical(segment_offset, &bytes).await?;
+                if segment_offset < store_from {
                     return Ok(());
                 }
                 let blob = if let Some(existing) = existing {
                     existing
                 } else {
-                    self.store_segment(at, &bytes, undelivered).await?
+                    self.store_segment(segment_offset, &bytes, undelivered).await?
                 };
-                lock(undelivered).insert(at, blob);
-                // The last segment may contain only the padding byte, so that `offset` equals `at`.
-                // Those who wait for that segment need to see an offset beyond `at`.
-                drop(stored.send_replace(Ok(offset.max(at + 1))));
+                lock(undelivered).insert(segment_offset, blob);
+                // The last segment may contain only the padding byte, and `next_offset` then equals
+                // `segment_offset`. The clients that wait for that segment need to see an offset
+                // beyond its start.
+                drop(stored_up_to.send_replace(Ok(next_offset.max(segment_offset + 1))));
                 Ok(())
             };
             if is_last {
                 return store.await;
             }
             // Read the next segment while this one is stored.
-            let ((), next) = tokio::try_join!(store, self.read_segment(&mut body, offset))?;
-            bytes = next;
+            let ((), next_bytes) = tokio::try_join!(store, self.read_segment(&mut body, next_offset))?;
+            bytes = next_bytes;
         }
     }
 
-    /// Reads the segment at `offset` from `body`.
+    /// Reads the segment at `offset` from `body`, and appends the padding byte.
     async fn read_segment(&self, body: &mut RangeBody, offset: u64) -> Result<Bytes, PullError> {
         let download = &self.download;
-        let capacity = segment_length(offset, self.pulls.sizes()) as usize - 1;
+        let unpadded_length = segment_length(offset, self.pulls.sizes()) as usize - 1;
         let mut bytes = BytesMut::new();
-        while bytes.len() < capacity {
+        while bytes.len() < unpadded_length {
             download.bandwidth_limit.wait_for_capacity().await;
             let Some(chunk) = body
-                .read(UPSTREAM_READ_BYTES.min(capacity - bytes.len()))
+                .read(UPSTREAM_READ_BYTES.min(unpadded_length - bytes.len()))
                 .await?
             else {
                 break;
@@ -239,8 +248,9 @@ impl SegmentedFile {
         Ok(bytes.freeze())
     }
 
-    /// Returns the stored copy of a segment, if any. Fails if it differs from `bytes`, because an
-    /// upstream may serve different content under the same version.
+    /// Returns the stored copy of the segment at `offset`, if any. Fails if it differs from
+    /// `bytes`. That can happen, because an upstream may serve different content under the same
+    /// version.
     async fn find_identical(
         &self,
         offset: u64,
@@ -249,12 +259,12 @@ impl SegmentedFile {
         let Some(blob) = self.pulls.find_complete(&self.segment_id(offset)) else {
             return Ok(None);
         };
-        let mut same = blob.geometry().length() == bytes.len() as u64;
+        let mut is_identical = blob.geometry().length() == bytes.len() as u64;
         for (piece, piece_bytes) in pieces(*blob.geometry(), bytes) {
             let (proof, _) = blob.read_piece(piece).await?;
-            same &= proof.digest == HashedBytes::hash(piece_bytes).await?.digest();
+            is_identical &= proof.digest == HashedBytes::hash(piece_bytes).await?.digest();
         }
-        if same {
+        if is_identical {
             Ok(Some(blob))
         } else {
             Err(UpstreamError::FileChanged.into())
@@ -270,20 +280,20 @@ impl SegmentedFile {
     ) -> Result<Arc<Blob>, PullError> {
         let task = self.segment_id(offset);
         let pulls = &self.pulls;
-        let layout = pulls.known_or_new_geometry(&task, bytes.len() as u64)?;
+        let geometry = pulls.known_or_new_geometry(&task, bytes.len() as u64)?;
         let blob = loop {
-            match pulls.create_blob(task, layout).await {
+            match pulls.create_blob(task, geometry).await {
                 // The segments in `undelivered` can be evicted once the clients have received them,
-                // so space frees up as the clients read on.
+                // so space becomes free as the clients read on.
                 Err(PullError::CacheFull { .. }) if !lock(undelivered).is_empty() => {
                     sleep(times::PULSE).await;
                 }
                 created => break created?,
             }
         };
-        let count = pieces(*blob.geometry(), bytes).count() as u32;
+        let piece_count = pieces(*blob.geometry(), bytes).count() as u32;
         pulls
-            .store_pieces_until_complete(&blob, count, bytes.clone())
+            .store_pieces_until_complete(&blob, piece_count, bytes.clone())
             .await?;
         pulls
             .reads
@@ -293,32 +303,34 @@ impl SegmentedFile {
         Ok(blob)
     }
 
-    /// Registers the latest segments with their homes, and again whenever a home changes.
+    /// Registers each recently stored segment with its current home, unless it is registered there
+    /// already.
     async fn register_segments(&self) {
         let pulls = &self.pulls;
         let recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments).clone();
+        let may_gossip = false;
         for (segment, registered_with) in recent {
             if let Some(home) = pulls.context.tracker.home(&segment)
                 && registered_with != Some(home)
-                && pulls.register_stored(home, segment, false).await
+                && pulls.register_stored(home, segment, may_gossip).await
             {
                 let mut recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments);
-                for (_, registered) in recent.iter_mut().filter(|(task, _)| *task == segment) {
-                    *registered = Some(home);
+                for (_, registered_with) in recent.iter_mut().filter(|(task, _)| *task == segment) {
+                    *registered_with = Some(home);
                 }
             }
         }
     }
 }
 
-/// Splits a segment into pieces. Stops at the end of `bytes` if the layout is that of a longer
-/// segment with the same ID.
+/// Splits a segment into pieces. `geometry` may be that of a longer segment with the same task ID,
+/// so this stops at the first piece that `bytes` does not have in full.
 fn pieces(geometry: Geometry, bytes: &Bytes) -> impl Iterator<Item = (PieceIndex, Bytes)> {
     (0..geometry.pieces())
         .map(PieceIndex)
         .map_while(move |piece| {
-            let at = geometry.offset(piece) as usize;
-            let end = at + geometry.piece_length(piece) as usize;
-            (end <= bytes.len()).then(|| (piece, bytes.slice(at..end)))
+            let start = geometry.offset(piece) as usize;
+            let end = start + geometry.piece_length(piece) as usize;
+            (end <= bytes.len()).then(|| (piece, bytes.slice(start..end)))
         })
 }
