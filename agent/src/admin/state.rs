@@ -1,4 +1,4 @@
-//! The parts of the agent that the admin port reports on and acts on.
+//! The components of the agent that the admin port reports on and acts on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ use crate::preheat::Preheats;
 const PAGES_MAX: usize = 8;
 
 /// Whether the agent is ready: each discovery source has answered once, and the agent has learnt
-/// the members. Both waits end after a few seconds. Without the cluster's secret, they are skipped.
+/// who the members are. The agent waits at most a few seconds for each of the two, and without the
+/// cluster's secret not at all.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(CancellationToken);
 
@@ -65,37 +66,37 @@ impl Readiness {
 pub struct AdminState {
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// The members, and the tasks that they are known to have. It is `None` without peers, which
-    /// means that the agent lacks the cluster's secret.
+    /// The members, and the tasks that they are known to have. It is `None` if the agent lacks the
+    /// cluster's secret.
     pub gossip: Option<Arc<Gossip>>,
-    /// The bootstrap addresses that discovery has found; `None` without peers.
+    /// The bootstrap addresses that discovery has found; `None` without the cluster's secret.
     pub discovery: Option<Seeds>,
-    /// The tracker, which knows whether this node is isolated: it can reach no peer for pieces.
+    /// Makes this node's calls to homes, and knows whether this node is isolated.
     pub tracker: Arc<GossipTracker>,
     /// The cache.
     pub store: Arc<Store>,
     /// The pulls.
     pub pulls: Arc<Pulls>,
-    /// The images of the cluster.
+    /// Knows the cluster's images by name.
     pub images: Arc<Images>,
-    /// The running and recent preheats, which download content before any client asks for it.
+    /// The running and recent preheats.
     pub preheats: Arc<Preheats>,
-    /// The entries of the configuration's section `hold`, and their states on this node. They are
-    /// the images and models that nodes must always have.
+    /// The entries of the configuration's section `hold`, and their states on this node.
     pub hold: Arc<HoldStatus>,
-    /// Sends commands to other members; `None` without peers.
+    /// Sends commands to other members; `None` without the cluster's secret.
     pub commander: Option<Commander>,
-    /// The members' names; `None` without peers.
+    /// The members' names; `None` without the cluster's secret.
     pub member_names: Option<Arc<MemberNames>>,
-    /// Asks the members for their health; `None` without peers.
+    /// Asks the members for their health; `None` without the cluster's secret.
     pub member_reports: Option<Arc<MemberReports>>,
     /// The faults in the container runtime's configuration.
     pub runtime_problems: RuntimeProblems,
-    /// Whether images are expected to reach the runtime without a pull. It is set if
-    /// `cache.runtime_socket` is configured, with which the agent also lists images that were
-    /// imported or built on this node.
+    /// Whether the runtime is expected to have images that it has not pulled, because they were
+    /// loaded from a file or built on this node. It is set if `cache.runtime_socket` is configured,
+    /// because the agent then lists such images too.
     pub expects_unpulled_images: bool,
-    /// The sizes that decide whether a blob can pass through a smaller cache.
+    /// The size thresholds. They decide whether a blob that is larger than the cache can still be
+    /// shared, in parts.
     pub sizes: Sizes,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
     pub trusted_registries: Vec<HostPort>,
@@ -104,9 +105,9 @@ pub struct AdminState {
     pub hijack_hosts: Vec<HostPattern>,
     /// The name of this node.
     pub name: String,
-    /// The dates of the certificates.
+    /// The loaded certificates, for their health check.
     pub certificates: Certificates,
-    /// The access rules.
+    /// Decides who may use the admin port.
     pub access: AdminAccess,
     /// The slots for open web pages. Each page takes one for its *feed*, the stream of its updates.
     pub feed_permits: OpenPagePermits,
@@ -116,12 +117,12 @@ pub struct AdminState {
     pub cluster: String,
     /// The proxy's address.
     pub proxy_address: SocketAddr,
-    /// The proxy, which caches tags.
+    /// The proxy. The admin port can make it forget what a tag has resolved to.
     pub proxy: Arc<Proxy>,
     /// Whether the agent is ready.
     pub readiness: Readiness,
-    /// Whether the agent fails its readiness probe, so that a new pod gets its place; see
-    /// `rollout::make_room`.
+    /// Whether the agent fails its readiness probe on purpose, so that Kubernetes replaces its pod
+    /// with a new one; see `rollout::make_room`.
     pub is_yielding_to_new_pod: AtomicBool,
     /// The traffic and the pulls of this node's earlier agents.
     pub predecessor_history: Arc<History>,
@@ -129,7 +130,7 @@ pub struct AdminState {
     pub degradations: Degradations,
 }
 
-/// The slots for open pages.
+/// The `PAGES_MAX` slots for browsers that have the agent's web page open.
 #[derive(Debug)]
 pub struct OpenPagePermits(Arc<Semaphore>);
 

@@ -1,8 +1,8 @@
 //! The host names that local clients may use for this machine.
 //!
 //! A web page in a local browser can point its own name at 127.0.0.1 (DNS rebinding) and read the
-//! agent's responses. Only the Host header, which carries the page's name, distinguishes its
-//! requests. Names that an attacker can control are therefore rejected.
+//! agent's responses. Only the Host header, which carries the page's name, distinguishes the page's
+//! requests from those of real clients. Names that an attacker can control are therefore rejected.
 
 use std::fs;
 use std::net::IpAddr;
@@ -14,25 +14,27 @@ use http::uri::Authority;
 
 use super::host;
 
-/// The hosts file. Its names are trusted, because the administrator assigns them and not DNS.
+/// The hosts file. Its names are trusted, because they come from the administrator, and not from
+/// DNS.
 const HOSTS_FILE: &str = "/etc/hosts";
 
-/// The names of one machine.
+/// The names by which clients may address this machine.
 #[derive(Clone, Debug, Default)]
 pub struct HostNames {
-    /// The node's name and the host name.
-    own: Vec<String>,
-    /// The patterns of `node.host_names`.
-    extra: Vec<HostPattern>,
+    /// The node's name, and the operating system's host name.
+    machine_names: Vec<String>,
+    /// The patterns of the setting `node.host_names`.
+    configured_patterns: Vec<HostPattern>,
 }
 
 impl HostNames {
-    /// Combines the node's name, the host name and the `extra` names of `node.host_names`.
+    /// Combines the node's name, the operating system's host name, and the patterns of the setting
+    /// `node.host_names`.
     #[must_use]
-    pub fn new(node_name: &str, extra: &[HostPattern]) -> Self {
+    pub fn new(node_name: &str, configured_patterns: &[HostPattern]) -> Self {
         Self {
-            own: vec![node_name.to_owned(), host::name()],
-            extra: extra.to_vec(),
+            machine_names: vec![node_name.to_owned(), host::name()],
+            configured_patterns: configured_patterns.to_vec(),
         }
     }
 
@@ -56,15 +58,15 @@ impl HostNames {
             // These names always resolve to loopback (RFC 6761, section 6.3).
             || host == "localhost"
             || host.ends_with(".localhost")
-            || self.own.iter().any(|own| own.eq_ignore_ascii_case(&host))
-            || self.extra.iter().any(|extra| extra.matches(&host, port))
-            || fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts| is_listed(&hosts, &host))
+            || self.machine_names.iter().any(|name| name.eq_ignore_ascii_case(&host))
+            || self.configured_patterns.iter().any(|pattern| pattern.matches(&host, port))
+            || fs::read_to_string(HOSTS_FILE).is_ok_and(|hosts_text| is_listed(&hosts_text, &host))
     }
 }
 
 /// Returns whether a hosts file lists a name.
-fn is_listed(hosts: &str, name: &str) -> bool {
-    let lines = hosts
+fn is_listed(hosts_text: &str, name: &str) -> bool {
+    let lines = hosts_text
         .lines()
         .map(|line| line.split('#').next().unwrap_or_default());
     lines
@@ -79,9 +81,9 @@ mod tests {
 
     #[test]
     fn untrusted_host_names_are_rejected() {
-        let extra = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
-        let names = HostNames::new("node-7", &extra);
-        let own = host::name();
+        let configured_patterns = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
+        let names = HostNames::new("node-7", &configured_patterns);
+        let host_name = host::name();
         for (host, is_accepted) in [
             ("127.0.0.1:15003", true),
             ("10.0.0.7", true),
@@ -90,7 +92,7 @@ mod tests {
             ("LocalHost.:65001", true),
             ("k3d-registry.localhost:5000", true),
             ("node-7:65001", true),
-            (own.as_str(), true),
+            (host_name.as_str(), true),
             ("mirror.example.org:65001", true),
             ("a.corp.example", true),
             ("", true),
@@ -115,7 +117,7 @@ mod tests {
 
     #[test]
     fn names_in_the_hosts_file_are_trusted() {
-        let hosts = "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 \
+        let hosts_text = "127.0.0.1 localhost\n127.0.1.1\tnode1.example.org  node1 # rebound.example\n#1.2.3.4 \
              old.example\n";
         for (name, listed) in [
             ("node1.example.org", true),
@@ -125,7 +127,7 @@ mod tests {
             ("old.example", false),
             ("example.org", false),
         ] {
-            assert_eq!(is_listed(hosts, name), listed, "{name}");
+            assert_eq!(is_listed(hosts_text, name), listed, "{name}");
         }
     }
 }

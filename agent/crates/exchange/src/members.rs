@@ -1,5 +1,5 @@
-//! Sends a request to one member or to many, and sends keepalives to a member while this node works
-//! on a slow request of that member.
+//! Sends a request to one member or to many. On the responding side, sends keepalives while this
+//! node works on a member's slow request.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -16,7 +16,8 @@ use tokio::time::timeout;
 
 use crate::gossip::Member;
 
-/// Limit on the members that are asked at a time. The others wait for a free slot.
+/// Limit on the members that are asked at a time. The requests to further members wait until one
+/// has ended.
 const CONCURRENT_MEMBERS_MAX: usize = 128;
 
 /// How often a member is told that this node is still working on its request.
@@ -27,7 +28,7 @@ const KEEPALIVE_INTERVAL: Duration = times::BACKOFF;
 pub enum MemberResponse<T> {
     /// The member sent this reply.
     Replied(T),
-    /// The member closed the stream without a reply, as a release does that does not know the
+    /// The member closed the stream without a reply. It does so if its release does not know the
     /// request.
     Unsupported,
     /// The member did not reply in time, or its connection failed.
@@ -44,7 +45,7 @@ impl<T> MemberResponse<T> {
     }
 }
 
-/// Returns the members in their rendezvous rank for a task, so the task's home comes first.
+/// Returns `members` in the order in which they rank as homes of a task, best first.
 #[must_use]
 pub fn in_rendezvous_order(members: &BTreeMap<NodeId, Member>, task: &TaskId) -> Vec<Member> {
     let ids = rendezvous::rank_as_homes(
@@ -80,8 +81,8 @@ pub async fn ask<T: DeserializeOwned>(
     request: OpeningFrame,
     reply_timeout: Duration,
 ) -> MemberResponse<T> {
-    let exchange = async { open(transport, member, &request).await?.receive().await };
-    match timeout(reply_timeout, exchange).await {
+    let request_and_reply = async { open(transport, member, &request).await?.receive().await };
+    match timeout(reply_timeout, request_and_reply).await {
         Ok(Ok(Some(reply))) => MemberResponse::Replied(reply),
         Ok(Ok(None)) => MemberResponse::Unsupported,
         Ok(Err(_)) | Err(_) => MemberResponse::NoResponse,
@@ -90,35 +91,35 @@ pub async fn ask<T: DeserializeOwned>(
 
 /// Runs one request for each of many members, and yields the results as they come.
 pub fn ask_many<F: Future>(requests: impl IntoIterator<Item = F>) -> impl Stream<Item = F::Output> {
-    // The futures are collected first, because a stream that holds the caller's borrowing closures
-    // would not be `Send`.
+    // The futures are collected first, because `requests` may contain closures that borrow from the
+    // caller. A stream with those would not be `Send`.
     stream::iter(Vec::from_iter(requests)).buffer_unordered(CONCURRENT_MEMBERS_MAX)
 }
 
-/// Runs `work`, and sends its result as the last frame. Until then, sends `working` once a second
-/// as a keepalive.
+/// Runs `work`, and sends its result as the last frame. Until then, sends the frame `keepalive`
+/// once a second.
 ///
 /// # Errors
 /// If the member has stopped listening.
 pub async fn respond_with_keepalive<T: Serialize + Sync>(
     stream: &mut PeerStream,
-    working: T,
+    keepalive: T,
     work: impl Future<Output = T>,
 ) -> Result<(), NetError> {
     let mut work = pin!(work);
     loop {
         match timeout(KEEPALIVE_INTERVAL, &mut work).await {
             Ok(reply) => return stream.send_last(&reply).await,
-            Err(_) => stream.send(&working).await?,
+            Err(_) => stream.send(&keepalive).await?,
         }
     }
 }
 
-/// Runs an exchange with a member, and fails with [`NetError::Silent`] after [`times::GONE`], the
-/// time after which a silent member counts as stalled or dead.
+/// Runs an `operation` that waits for a member, and fails with [`NetError::Silent`] after
+/// [`times::GONE`], the time after which a silent member counts as stalled or dead.
 pub(crate) async fn with_member_timeout<T>(
-    exchange: impl Future<Output = Result<T, NetError>>,
+    operation: impl Future<Output = Result<T, NetError>>,
 ) -> Result<T, NetError> {
-    let result = timeout(times::GONE, exchange).await;
+    let result = timeout(times::GONE, operation).await;
     result.unwrap_or(Err(NetError::Silent))
 }

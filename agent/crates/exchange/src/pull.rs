@@ -1,14 +1,12 @@
 //! Turns a client's request for a blob into verified bytes. A node runs one pull per task, however
 //! many clients request it.
 //!
-//! A blob can be shared in three *forms*: whole, in *parts*, which are large slices with a task
-//! each, or through its *excerpt*, a second task with the same bytes in small pieces for short
-//! ranges.
+//! A blob can be shared in three forms: whole, in parts, or through its excerpt.
 //!
-//! [`Pulls`] holds three kinds of state: the clients' recent `reads`, the `running` pulls, and what
-//! is known of wrong bytes (`integrity`).
+//! [`Pulls`], in the module `pulls`, has three main kinds of state: the clients' recent `reads`,
+//! the `running` pulls, and what is known of wrong bytes (`integrity`).
 //!
-//! **A read** takes three steps:
+//! **A read**, which serves one request of a client, takes three steps:
 //!
 //! 1. `plan` decides, without IO, which form serves each range of a `request`: the whole blob, its
 //!    `parts` or its `excerpt`. `forms` gathers what the plan needs to know.
@@ -18,37 +16,40 @@
 //! 3. `open` finds one task in the cache or joins its pull, and `pull_reader` streams it.
 //!
 //! `read` has the entry points, and adds the checks that span a whole range. `withhold` holds back
-//! the end of a download until its check has passed. `file_digest` checks a file in parts, `audit`
-//! checks an excerpt, and `refresh` fetches a range again for `no-cache`. `segments` reads files of
-//! unknown length.
+//! the end of a download until its check has passed. `file_digest` checks a file that is shared in
+//! parts, `audit` checks an excerpt, and `refresh` fetches a range again for
+//! `Cache-Control: no-cache`. `segments` reads files of unknown length. `task_read` describes a
+//! read of one task, so that a successor can continue it.
 //!
 //! **A pull** is found or started by `running`:
 //!
-//! - [`task`] holds its streams and jobs for the node's loop, which makes the decisions.
+//! - [`task`] has the pull's streams and tokio tasks. The node's loop makes the decisions.
 //! - `peer_jobs` fetches from peers, and `run` from the upstream. `scattered` fetches many ranges
-//!   with one request, and `arriving` streams the upstream's bytes as they arrive.
+//!   with one request, and `range_limits` remembers how many of them an upstream accepts.
+//!   `arriving` streams the upstream's bytes to readers before their piece is stored.
 //! - `clients` chooses the URL and headers to fetch with, and `piece_ranges` converts between byte
 //!   ranges and pieces.
 //! - `account` counts a pull's bytes, `ended` logs and traces the totals, and `error` lists the
 //!   reasons for a failure.
 //! - `waits` lists what a pull can spend its time waiting for.
-//! - `live` is a pull's view for the status pages, `history` records finished pulls, and `names`
-//!   maps blobs to images.
+//! - `live` describes a running pull for the status pages, `history` records finished pulls, and
+//!   `names` maps blobs to images.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::prefetch`] decides.
-//!   `repair` fetches from peers without a client.
+//!   `repair` fetches from peers what no client has requested, such as a piece that is corrupt on
+//!   disk.
 //!
 //! **The cache:**
 //!
 //! - `by_digest` finds and removes tasks by their digest, with the help of `split_tasks`, the list
 //!   of the blobs that were read in parts or through an excerpt.
-//! - `in_memory` caches blobs whose download bypassed the swarm, and `held_files` serves blobs to
-//!   peers from files outside the cache.
+//! - `in_memory` caches small blobs that the proxy has downloaded into memory, without a pull.
+//! - `held_files` serves blobs to peers from the files of held folders.
 //! - `redundant` decides which layers this node need not store.
 //! - `runtime_blobs` shares the blobs of the container runtime with peers.
-//! - `register` registers stored blobs with their homes outside a pull.
+//! - `register` registers stored blobs with their homes when no pull does so.
 //!
-//! HTTP is in `proxy`, disk storage in `store`, and the requests to peers and upstreams in `peer`
-//! and `upstream`.
+//! The crate `proxy` serves clients over HTTP, `store` has the disk storage, and `upstream` sends
+//! the requests to upstreams. This crate's module `peer` sends those to peers.
 
 pub mod repair;
 pub mod task;

@@ -1,14 +1,18 @@
-//! CRI-O, podman, buildah and skopeo: a `registries.conf` drop-in with the agent as a mirror.
+//! Plans the configuration of CRI-O, podman, buildah and skopeo: a `registries.conf` drop-in with
+//! the agent as a mirror.
 //!
 //! These clients do not name the registry in their requests, so each registry needs its own port on
-//! the agent. `registry_mirror.remote` uses the proxy's port, and each of
-//! `registry_mirror.listeners` has its own.
+//! the agent. The registry in the setting `registry_mirror.remote` gets the agent's main port
+//! (`proxy.listen`), and each entry of `registry_mirror.listeners` has a port of its own.
 //!
 //! These clients do not send a registry's credentials to its mirror. So the agent can also become
-//! CRI-O's proxy for `hijack.hosts`, the hosts whose TLS the agent intercepts. It then gets each
-//! pod's pull secret with CRI-O's requests.
+//! CRI-O's HTTPS proxy for `hijack.hosts`, the hosts whose TLS the agent intercepts. It then gets
+//! each pod's pull secret with CRI-O's requests.
 //!
-//! The format is described in containers-registries.conf(5):
+//! `rules` finds the operator's entries that cover several registries. `signatures` tells the
+//! clients where the images' signatures are.
+//!
+//! The drop-in's format is described in containers-registries.conf(5):
 //! <https://github.com/containers/image/blob/05d705ce05d5caefb91dd221ed3671147393406e/docs/containers-registries.conf.5.md>
 
 mod rules;
@@ -33,14 +37,14 @@ use super::setup::{CRIO_SERVICE, RuntimePlan, RuntimeSetup};
 use super::unit::SystemdUnit;
 use super::{docker, proxy};
 
-/// The main configuration. The first file that exists is used.
+/// The paths of the main configuration file. The first file that exists is used.
 const MAIN_FILES: [&str; 2] = [
     "/etc/containers/registries.conf",
     "/usr/share/containers/registries.conf",
 ];
 
 /// The drop-in directories. If two files have the same name, the later directory wins.
-const DROP_IN_FOLDERS: [&str; 4] = [
+const DROP_IN_DIRS: [&str; 4] = [
     "/usr/share/containers/registries.conf.d",
     "/usr/share/containers/registries.rootful.conf.d",
     "/etc/containers/registries.conf.d",
@@ -50,12 +54,13 @@ const DROP_IN_FOLDERS: [&str; 4] = [
 /// The drop-in that `darter node configure` writes.
 const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 /// The directory in which CRI-O and podman look for the certificates of each registry.
-const CERTS: &str = proxy::CRIO_CERTS;
+const CERTS_DIR: &str = proxy::CRIO_CERTS;
 
+/// The socket of CRI-O's API.
 pub(super) const SOCKET: &str = "/run/crio/crio.sock";
 
 /// The first port to suggest for mirrors, just after the proxy's default port.
-const FIRST_PORT: u16 = 65002;
+const FIRST_MIRROR_PORT: u16 = 65002;
 
 /// The first line of the drop-in.
 const HEADER: &str = "# Written by darter node configure; --undo takes it back.\n";
@@ -79,7 +84,7 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
         .iter()
         .filter(|_| config.is_set_explicitly("registry_mirror.remote"));
     let on_proxy_port = remote.map(|remote| (config.proxy.listen, remote));
-    let extra = config
+    let on_other_ports = config
         .registry_mirror
         .listeners
         .iter()
@@ -92,14 +97,14 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
             is_plain_http: remote.scheme_str() == Some("http"),
         })
     };
-    on_proxy_port.chain(extra).filter_map(mirror).collect()
+    on_proxy_port.chain(on_other_ports).filter_map(mirror).collect()
 }
 
-/// Plans the files for CRI-O. A `DesiredFile::wholly_owned` is a file whose whole content comes
-/// from `darter node configure`.
+/// Plans the files that make these clients pull through the agent. A `DesiredFile::wholly_owned` is
+/// a file whose whole content comes from `darter node configure`.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
-    let available = mirrors(&setup.config);
+    let available_mirrors = mirrors(&setup.config);
     let mut plan = RuntimePlan::default();
     if setup.args.as_proxy && !setup.can_be_crio_proxy() {
         bail!(
@@ -108,17 +113,17 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         );
     }
     if setup.registries.is_empty() {
-        let named: Vec<_> = setup.config.registries.keys().cloned().collect();
-        return Err(missing_mirror(&setup.config, &named).into());
+        let trusted_registries: Vec<_> = setup.config.registries.keys().cloned().collect();
+        return Err(missing_mirror(&setup.config, &trusted_registries).into());
     }
-    let files = files(root)?;
+    let config_files = read_config_files(root)?;
     let mut entries = Vec::new();
     let mut used_mirrors = Vec::new();
     for host in &setup.registries {
-        let mirror = available
+        let mirror = available_mirrors
             .iter()
             .find(|mirror| same_registry(&mirror.registry, host));
-        // A registry that reaches the agent through the proxy needs no mirror port.
+        // A registry needs no mirror port if the agent gets its requests as CRI-O's proxy.
         if mirror.is_none()
             && setup.uses_agent_as_proxy()
             && proxy::is_intercepted(&setup.config, host)
@@ -131,10 +136,10 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             let name = registry_name(host);
             let address = mirror.address.to_string();
             let mut has_entry_with_agent = false;
-            for (file, document) in &files {
+            for (file, document) in &config_files {
                 if let Some(first) = first_mirror_in(setup, file, document, mirror)? {
                     has_entry_with_agent = true;
-                    // The runtime asks another mirror before the agent, which is reported.
+                    // The operator is told if the runtime asks another mirror before the agent.
                     if first != address {
                         plan.add_host_before_agent(Some(host), file, &first);
                     }
@@ -142,7 +147,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             }
             // A *rule* is an entry of the operator's that covers several registries, such as one
             // with the prefix `*.example.org`.
-            match rules::find(&files, &name) {
+            match rules::find(&config_files, &name) {
                 _ if has_entry_with_agent => {}
                 None => {
                     let insecure = if mirror.is_plain_http {
@@ -150,7 +155,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     } else {
                         ""
                     };
-                    let mirror = entry(setup, mirror);
+                    let mirror = mirror_entry(setup, mirror);
                     entries.push(format!(
                     "[[registry]]\nprefix = \"{name}\"\nlocation = \"{name}\"\n{insecure}\n{mirror}"
                 ));
@@ -162,27 +167,27 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                 Some(rule) => {
                     let via_advice = via_advice(setup, mirror, rule.hosts_in_order().first());
                     plan.notes
-                        .push(rule.instructions(&entry(setup, mirror), &via_advice));
+                        .push(rule.instructions(&mirror_entry(setup, mirror), &via_advice));
                     plan.skipped.push(host.clone());
                     return Ok(());
                 }
             }
             used_mirrors.push(mirror);
             if let Some(cert) = setup.tls_cert() {
-                let path = Path::new(CERTS).join(address).join(AGENT_CERT_FILE);
+                let path = Path::new(CERTS_DIR).join(address).join(AGENT_CERT_FILE);
                 plan.files
                     .push(DesiredFile::wholly_owned(path, read_certificate(cert)?));
             }
             Ok(())
         });
     }
-    // The plan notes the runtime's certificates for registries, so that the agent can import the
+    // The plan records the runtime's certificates for registries, so that the agent can import the
     // CAs among them.
     plan.tls
-        .add_from_certs_dirs(root, &[CERTS.into(), docker::CERTS_DIR.into()]);
+        .add_from_certs_dirs(root, &[CERTS_DIR.into(), docker::CERTS_DIR.into()]);
     plan.files.extend(signatures::plan(root, &used_mirrors)?);
-    // An existing drop-in is rewritten even without entries, so that those of an earlier run
-    // disappear.
+    // An existing drop-in is rewritten even without entries, so that the entries from an earlier
+    // `darter node configure` disappear.
     let has_drop_in = root
         .read(Path::new(DROP_IN))?
         .is_some_and(|text| text.starts_with(HEADER));
@@ -206,25 +211,28 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     Ok(plan)
 }
 
-/// Adds the files that make the agent CRI-O's proxy.
+/// Adds the files that make the agent CRI-O's proxy: a drop-in for CRI-O's systemd unit, and copies
+/// of the agent's CA.
 fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result<()> {
     let root = &setup.root;
     let Some(identity) = &setup.config.hijack.identity else {
         return Ok(());
     };
+    let extra_unit_lines = "";
     proxy::add_drop_in(
         setup,
         CRIO_SERVICE,
         &SystemdUnit::read(root, CRIO_SERVICE)?,
-        "", // CRI-O's drop-in needs no further lines.
+        extra_unit_lines,
         plan,
     )?;
     let certificate = read_certificate(&identity.cert_file)?;
     for name in proxy::folder_names_needing_ca(&setup.config, &setup.registries) {
-        // CRI-O reads only the first of these directories that exists, so a new one must not hide
-        // the certificates in docker's. See `dockerCertDir` in
+        // Of a host's directories in its own `certs.d` and in docker's, CRI-O reads only the first
+        // that exists. So the CA goes into an existing one, because a new directory could hide the
+        // certificates in docker's. See `dockerCertDir` in
         // <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
-        let folders = [CERTS, docker::CERTS_DIR].map(|certs| Path::new(certs).join(&name));
+        let folders = [CERTS_DIR, docker::CERTS_DIR].map(|certs| Path::new(certs).join(&name));
         let existing = folders.iter().find(|folder| root.locate(folder).exists());
         let path = existing.unwrap_or(&folders[0]).join(AGENT_CERT_FILE);
         plan.files
@@ -240,9 +248,9 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
 
 /// Returns the registry configuration files, except [`DROP_IN`], that these clients read as root,
 /// in the order of containers-registries.conf(5).
-fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
+fn read_config_files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
     let mut drop_ins = BTreeMap::new();
-    for folder in DROP_IN_FOLDERS {
+    for folder in DROP_IN_DIRS {
         let files = root
             .files_with_extension(Path::new(folder), "conf")?
             .into_iter();
@@ -252,17 +260,17 @@ fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
         .map(PathBuf::from)
         .into_iter()
         .find(|file| root.locate(file).exists());
-    let others = drop_ins
+    let other_drop_ins = drop_ins
         .into_values()
         .filter(|file| file != Path::new(DROP_IN));
     let read = |file: PathBuf| {
         let document = parse_toml(&file, root.read(&file)?.as_deref())?;
         Ok((file, document))
     };
-    main.into_iter().chain(others).map(read).collect()
+    main.into_iter().chain(other_drop_ins).map(read).collect()
 }
 
-/// Returns the problem of registries that have no mirror port.
+/// Returns the error, with its remedy, for `hosts`, which are registries without a mirror port.
 fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
     let cause = "CRI-O and podman do not name the registry in their requests, and no port of the \
         agent mirrors";
@@ -272,13 +280,13 @@ fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
             list the registries in config.registries";
         return Problem::new(format!("{cause} one"), remedy.to_owned());
     }
-    let taken: Vec<u16> = config
+    let taken_ports: Vec<u16> = config
         .registry_mirror
         .listeners
         .iter()
         .map(|mirror| mirror.listen.port())
         .collect();
-    let ports = (FIRST_PORT..).filter(|port| !taken.contains(port));
+    let ports = (FIRST_MIRROR_PORT..).filter(|port| !taken_ports.contains(port));
     let lines = hosts.iter().zip(ports).map(|(host, port)| {
         let scheme = if config
             .registries
@@ -305,8 +313,9 @@ fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
     Problem::new(format!("{cause} {}", names.join(", ")), remedy)
 }
 
-/// Returns the mirror entry for the agent. Its key `insecure` lets the runtime use plain HTTP.
-fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
+/// Returns the TOML that lists the agent as a registry's mirror. Its key `insecure` lets the
+/// runtime use plain HTTP.
+fn mirror_entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
     let insecure = if setup.tls_cert().is_none() {
         "insecure = true\n"
     } else {
@@ -321,9 +330,9 @@ fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
 /// Returns the registry's first mirror, if `file` lists the agent among that registry's mirrors.
 ///
 /// # Errors
-/// Fails if the file configures the registry without the agent. With two entries, one would be
-/// ignored entirely. Also fails if the file has version 1 of the format, or lists its registries
-/// inline.
+/// Fails if the file configures the registry without the agent. The drop-in would then have a
+/// second entry for the registry, and the runtime would ignore one of the two entirely. Also fails
+/// if the file has version 1 of the format, or lists its registries in an inline TOML array.
 fn first_mirror_in(
     setup: &RuntimeSetup<'_>,
     file: &Path,
@@ -360,13 +369,14 @@ fn first_mirror_in(
     bail!(
         "{shown} already has settings for {registry}, which a second entry would override. Add \
          this there as the first mirror, and run this again:\n{}{}",
-        entry(setup, mirror),
+        mirror_entry(setup, mirror),
         via_advice(setup, mirror, hosts_in_order.first())
     )
 }
 
-/// Returns the configuration that the agent needs if another host is tried `first` for a registry's
-/// images. The setting `via` makes the agent fetch from that host instead of the registry.
+/// Returns advice for the case that the operator's entry has the runtime try another host, `first`,
+/// before the registry. The agent then needs the setting `via`, with which it fetches from that
+/// host too. The text is empty if there is no such host, or if `via` is set.
 fn via_advice(setup: &RuntimeSetup<'_>, mirror: &CrioMirror, first: Option<&String>) -> String {
     let registry = registry_name(&mirror.registry);
     let has_via =

@@ -4,18 +4,19 @@
 //! partial/<algorithm>/<hex>            bytes, at their offsets, preallocated
 //! partial/<algorithm>/<hex>.journal    its journal
 //! blobs/<algorithm>/<2 hex>/<hex>      bytes that match their digest
-//! blobs/<algorithm>/<2 hex>/<hex>.pieces
-//! borrowed/<algorithm>/<hex>.pieces    journal of a blob that a container runtime keeps
-//! borrowed/<algorithm>/<hex>           "<offset> <path>", if a held file has its bytes instead
+//! blobs/<algorithm>/<2 hex>/<hex>.pieces   its journal
+//! borrowed/<algorithm>/<hex>.pieces    journal of a blob that lies outside the cache
+//! borrowed/<algorithm>/<hex>           "<offset> <path>" of its bytes, if they are in a held file
 //! ```
 //!
-//! A blob's *journal* lists its stored pieces, each with its proof. File names are derived only
-//! from digests (rule S11 in docs/dev/requirements.md). Here a digest is a task's name,
-//! `TaskId::digest`, which is not always the digest of its bytes. Each directory is opened one
-//! component at a time without following links. The top directory, `partial/`, `blobs/` and the
-//! subdirectories of those two must belong to the agent's user and must not be writable by others
-//! (S5). One process at a time holds the lock on the top directory. Only the top directory stays
-//! open, so subdirectories can be recreated if the cache is emptied.
+//! A *held file* is a file in a held folder. A blob outside the cache is in such a file, or in the
+//! container runtime's store. File names are derived only from digests (rule S11 in
+//! docs/dev/requirements.md). In this module, `digest` is a task's ID, `TaskId::digest`, which is
+//! not always the digest of the task's bytes. Each directory is opened one component at a time
+//! without following links. The top directory, `partial/`, `blobs/` and the subdirectories of those
+//! two must belong to the agent's user and must not be writable by others (S5). One process at a
+//! time holds the lock on the top directory. Only the top directory stays open, so subdirectories
+//! can be recreated if the cache is emptied.
 //!
 //! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
 //! contents.
@@ -57,30 +58,29 @@ const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
 pub(super) const ALGORITHMS: [&str; 2] = ["sha256", "sha512"];
 
 /// The message for a link or file where a directory is expected.
-const NOT_A_DIRECTORY: &str =
+const NOT_A_DIRECTORY_MESSAGE: &str =
     "is a symbolic link or not a directory: set cache.dir to the directory itself";
 
 /// The message for a directory that another process has locked.
-const IN_USE: &str =
+const IN_USE_MESSAGE: &str =
     "is in use by another process: stop that process, or use a different cache.dir";
 
 /// A file that is created and removed to test whether the disk is writable.
-const PROBE: &str = "probe";
+const WRITE_TEST_FILE: &str = "probe";
 
-/// The file name under which the last unreadable journal is kept. Keeping more would use space that
-/// nothing accounts for.
+/// The file name under which the last unreadable journal is saved. Saving more than one would use
+/// disk space that the cache does not count.
 pub(super) const QUARANTINED_JOURNAL_FILE: &str = "journal.unreadable";
 
-/// The subdirectory that holds a blob's files.
+/// The subdirectory that contains a blob's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CacheArea {
     /// Incomplete, not yet verified, or verified but not yet synced.
     Partial,
     /// Complete, verified against the digest and synced. Such a blob is called *published*.
     Blobs,
-    /// The bytes are outside the cache, in the runtime's store or in a held file, which the agent
-    /// has written for the `hold` list (see `held_files`). Only the journal is in the cache, under
-    /// `borrowed/`.
+    /// The bytes are outside the cache, in the runtime's store or in a held file (see
+    /// `held_files`). Only the journal is in the cache, under `borrowed/`.
     External,
 }
 
@@ -94,12 +94,12 @@ impl CacheArea {
     }
 }
 
-/// The start of a blob's bytes in a file outside the cache.
+/// Where a blob's bytes begin, in a file outside the cache.
 #[derive(Clone, Debug)]
 pub struct FileLocation {
     /// The file's absolute path.
     pub path: PathBuf,
-    /// The offset in it.
+    /// The offset in that file, in bytes.
     pub offset: u64,
 }
 
@@ -107,12 +107,12 @@ pub struct FileLocation {
 pub(super) struct CacheDirectory {
     path: PathBuf,
     /// The directory in which a container runtime stores blobs, as `<algorithm>/<hex>`.
-    runtime: Option<PathBuf>,
+    runtime_blob_dir: Option<PathBuf>,
     /// `None` until the directory has been opened.
     root: Mutex<Option<Arc<OwnedFd>>>,
 }
 
-/// The directories that a move changed.
+/// The directories that `CacheDirectory::relocate` has changed by moving a blob's files.
 #[must_use = "a move is durable only after its directories were synced"]
 pub(super) struct ChangedDirectories {
     changed: Vec<OwnedFd>,
@@ -129,13 +129,13 @@ impl ChangedDirectories {
 }
 
 impl CacheDirectory {
-    /// Creates an unopened handle for the cache at `path`. `runtime` is the runtime's blob
-    /// directory.
-    pub(super) fn new(path: &Path, runtime: Option<&Path>) -> Self {
-        // A trailing slash would make the kernel follow a link in the last component.
+    /// Creates an unopened handle for the cache at `path`.
+    pub(super) fn new(path: &Path, runtime_blob_dir: Option<&Path>) -> Self {
+        // Collecting the components removes a trailing slash, which would make the kernel follow a
+        // link in the last component.
         Self {
             path: path.components().collect(),
-            runtime: runtime.map(Path::to_owned),
+            runtime_blob_dir: runtime_blob_dir.map(Path::to_owned),
             root: Mutex::default(),
         }
     }
@@ -155,14 +155,14 @@ impl CacheDirectory {
             .map_err(|error| {
                 match error.kind() {
                     // The path is a dangling link or a file.
-                    io::ErrorKind::AlreadyExists => refused(path, NOT_A_DIRECTORY),
+                    io::ErrorKind::AlreadyExists => unusable_directory(path, NOT_A_DIRECTORY_MESSAGE),
                     _ => StoreError::from_write(path, "making the directory", 0, error),
                 }
             })?;
         let root =
             require_private_dir(rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()), path)?;
         match rustix::fs::flock(&root, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => return Err(refused(path, IN_USE)),
+            Err(Errno::WOULDBLOCK) => return Err(unusable_directory(path, IN_USE_MESSAGE)),
             // The cache is still usable on a file system without locks.
             Err(errno) => tracing::debug!(%errno, "the cache directory cannot be locked"),
             Ok(()) => {}
@@ -195,10 +195,10 @@ impl CacheDirectory {
         let root = self.root().map_err(failed)?;
         self.create_subdirs(root.as_fd())?;
         let flags = OFlags::RDWR | OFlags::CREATE | FILE_FLAGS;
-        let file = require_regular_file(rustix::fs::openat(&root, PROBE, flags, FILE_MODE))
+        let file = require_regular_file(rustix::fs::openat(&root, WRITE_TEST_FILE, flags, FILE_MODE))
             .map_err(failed)?;
         let written = file.write_all_at(b"\n", 0);
-        let removed = rustix::fs::unlinkat(&root, PROBE, AtFlags::empty());
+        let removed = rustix::fs::unlinkat(&root, WRITE_TEST_FILE, AtFlags::empty());
         written
             .and(removed.map_err(io::Error::from))
             .map_err(failed)
@@ -221,22 +221,27 @@ impl CacheDirectory {
         lock(&self.root).clone().ok_or_else(closed)
     }
 
-    /// Opens the directory of a blob's files. If `created` is given, this creates missing
-    /// directories, and adds their parents to `created` so that the caller can sync them.
-    fn dir(
+    /// Opens the directory of a blob's files, and fails if it is missing.
+    fn existing_blob_dir(&self, area: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
+        self.open_blob_dir(area, digest, None)
+    }
+
+    /// Opens the directory of a blob's files. If `changed_parents` is given, this creates missing
+    /// directories, and adds their parents to that list so that the caller can sync them.
+    fn open_blob_dir(
         &self,
         area: CacheArea,
         digest: &Digest,
-        mut created: Option<&mut Vec<OwnedFd>>,
+        mut changed_parents: Option<&mut Vec<OwnedFd>>,
     ) -> io::Result<OwnedFd> {
         let hex = digest.hex();
         let components = [area.name(), digest.algorithm(), &hex[..2]];
         let depth = if area == CacheArea::Blobs { 3 } else { 2 };
         let mut dir = self.root()?.try_clone()?;
         for name in &components[..depth] {
-            if let Some(created) = &mut created {
+            if let Some(changed_parents) = &mut changed_parents {
                 match rustix::fs::mkdirat(&dir, *name, DIRECTORY_MODE) {
-                    Ok(()) => created.push(dir.try_clone()?),
+                    Ok(()) => changed_parents.push(dir.try_clone()?),
                     Err(Errno::EXIST) => {}
                     Err(errno) => return Err(errno.into()),
                 }
@@ -246,9 +251,8 @@ impl CacheDirectory {
         Ok(dir)
     }
 
-    /// Returns the runtime's blob directory, if any.
     pub(super) fn runtime_blob_dir(&self) -> Option<&Path> {
-        self.runtime.as_deref()
+        self.runtime_blob_dir.as_deref()
     }
 
     /// Opens the runtime's file of a blob.
@@ -267,10 +271,10 @@ impl CacheDirectory {
     }
 
     /// Returns the path of a task's blob in the runtime's store. The runtime names a file by the
-    /// digest of its content, while a task's id may also include an upstream (`TaskId::claimed`).
-    fn runtime_blob_path(&self, task: &Digest) -> io::Result<PathBuf> {
+    /// digest of its content, while a task's ID may also identify an upstream (`TaskId::claimed`).
+    fn runtime_blob_path(&self, task_id: &Digest) -> io::Result<PathBuf> {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
-        let digest = TaskId::blob(*task).content().ok_or_else(no_runtime)?;
+        let digest = TaskId::blob(*task_id).content().ok_or_else(no_runtime)?;
         Ok(self
             .runtime_blob_dir()
             .ok_or_else(no_runtime)?
@@ -287,13 +291,13 @@ impl CacheDirectory {
     ) -> io::Result<()> {
         let offset = format!("{} ", location.offset);
         let text = [offset.as_bytes(), location.path.as_os_str().as_bytes()].concat();
-        create(&self.dir(CacheArea::External, digest, None)?, &digest.hex())?.write_all_at(&text, 0)
+        create_private_file(&self.existing_blob_dir(CacheArea::External, digest)?, &digest.hex())?.write_all_at(&text, 0)
     }
 
     /// Returns in which held file an external blob's bytes are, or `None` for a runtime blob. A
     /// location that cannot be parsed gives `None` too.
     pub(super) fn held_file_location(&self, digest: &Digest) -> io::Result<Option<FileLocation>> {
-        let dir = self.dir(CacheArea::External, digest, None)?;
+        let dir = self.existing_blob_dir(CacheArea::External, digest)?;
         let flags = OFlags::RDONLY | FILE_FLAGS;
         let mut file = match rustix::fs::openat(dir, digest.hex(), flags, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(None),
@@ -322,12 +326,12 @@ impl CacheDirectory {
     /// Returns whether a blob's files still exist. Any error other than a missing file gives
     /// `true`.
     pub(super) fn has_blob_files(&self, area: CacheArea, digest: &Digest) -> bool {
-        let [bytes, journal] = file_names(area, digest);
-        let result = self.dir(area, digest, None).and_then(|dir| {
+        let [data, journal] = file_names(area, digest);
+        let result = self.existing_blob_dir(area, digest).and_then(|dir| {
             match area {
                 CacheArea::External => rustix::fs::lstat(self.external_path(digest)?)?,
                 CacheArea::Partial | CacheArea::Blobs => {
-                    rustix::fs::statat(&dir, &bytes, AtFlags::SYMLINK_NOFOLLOW)?
+                    rustix::fs::statat(&dir, &data, AtFlags::SYMLINK_NOFOLLOW)?
                 }
             };
             Ok(rustix::fs::statat(
@@ -345,9 +349,9 @@ impl CacheDirectory {
         area: CacheArea,
         digest: &Digest,
     ) -> io::Result<(File, File)> {
-        let dir = self.dir(area, digest, None)?;
-        let [bytes, journal] = file_names(area, digest);
-        let pair = |flags: OFlags| -> io::Result<(File, File)> {
+        let dir = self.existing_blob_dir(area, digest)?;
+        let [data, journal] = file_names(area, digest);
+        let open_both = |flags: OFlags| -> io::Result<(File, File)> {
             let open = |name: &str| {
                 require_regular_file(rustix::fs::openat(
                     &dir,
@@ -356,15 +360,15 @@ impl CacheDirectory {
                     Mode::empty(),
                 ))
             };
-            let bytes = if area == CacheArea::External {
+            let data = if area == CacheArea::External {
                 open_external_file(&self.external_path(digest)?)
             } else {
-                open(&bytes)
+                open(&data)
             };
-            Ok((bytes?, open(&journal)?))
+            Ok((data?, open(&journal)?))
         };
-        match pair(OFlags::RDWR) {
-            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => pair(OFlags::RDONLY),
+        match open_both(OFlags::RDWR) {
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => open_both(OFlags::RDONLY),
             outcome => outcome,
         }
     }
@@ -372,32 +376,32 @@ impl CacheDirectory {
     /// Creates empty files for a partial blob, replacing any existing ones.
     pub(super) fn create_data_and_journal(&self, digest: &Digest) -> io::Result<(File, File)> {
         let dir = self.clear_files(CacheArea::Partial, digest)?;
-        let [bytes, journal] = file_names(CacheArea::Partial, digest);
-        Ok((create(&dir, &bytes)?, create(&dir, &journal)?))
+        let [data, journal] = file_names(CacheArea::Partial, digest);
+        Ok((create_private_file(&dir, &data)?, create_private_file(&dir, &journal)?))
     }
 
     /// Creates an empty journal for an external blob, replacing any existing one.
     pub(super) fn create_external_journal(&self, digest: &Digest) -> io::Result<File> {
         let dir = self.clear_files(CacheArea::External, digest)?;
         let [_, journal] = file_names(CacheArea::External, digest);
-        create(&dir, &journal)
+        create_private_file(&dir, &journal)
     }
 
     /// Removes a blob's files and returns their directory, which is created if it is missing.
     fn clear_files(&self, area: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
         self.remove(area, digest)?;
-        self.dir(area, digest, Some(&mut Vec::new()))
+        self.open_blob_dir(area, digest, Some(&mut Vec::new()))
     }
 
     /// Removes a blob's files. Missing files are not an error.
     pub(super) fn remove(&self, area: CacheArea, digest: &Digest) -> io::Result<()> {
-        let dir = match self.dir(area, digest, None) {
+        let dir = match self.existing_blob_dir(area, digest) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             dir => dir?,
         };
-        let [bytes, journal] = file_names(area, digest);
+        let [data, journal] = file_names(area, digest);
         // Remove the journal first: a data file without one is never trusted.
-        for name in [journal, bytes] {
+        for name in [journal, data] {
             match rustix::fs::unlinkat(&dir, &name, AtFlags::empty()) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(errno) => return Err(errno.into()),
@@ -408,7 +412,7 @@ impl CacheDirectory {
 
     /// Moves a blob's journal to [`QUARANTINED_JOURNAL_FILE`], replacing the previous one.
     pub(super) fn quarantine_journal(&self, area: CacheArea, digest: &Digest) -> io::Result<()> {
-        let dir = self.dir(area, digest, None)?;
+        let dir = self.existing_blob_dir(area, digest)?;
         let [_, journal] = file_names(area, digest);
         Ok(rustix::fs::renameat(
             dir,
@@ -418,9 +422,9 @@ impl CacheDirectory {
         )?)
     }
 
-    /// Moves those of a blob's files that are at `from` to `to`. Calling it again completes a move
-    /// that a crash interrupted. The move is durable once the returned directories are synced. That
-    /// may take seconds, so the caller does it without holding a lock.
+    /// Moves a blob's files from the area `from` to the area `to`. Calling it again completes a
+    /// move that a crash interrupted. The move is durable once the returned directories are synced.
+    /// That may take seconds, so the caller does it without holding a lock.
     pub(super) fn relocate(
         &self,
         from: CacheArea,
@@ -428,11 +432,11 @@ impl CacheDirectory {
         digest: &Digest,
     ) -> io::Result<ChangedDirectories> {
         let mut changed = Vec::new();
-        let source = self.dir(from, digest, None)?;
-        let target = self.dir(to, digest, Some(&mut changed))?;
-        let [bytes, journal] = file_names(from, digest);
-        let [new_bytes, new_journal] = file_names(to, digest);
-        for (old, new) in [(&journal, &new_journal), (&bytes, &new_bytes)] {
+        let source = self.existing_blob_dir(from, digest)?;
+        let target = self.open_blob_dir(to, digest, Some(&mut changed))?;
+        let [data, journal] = file_names(from, digest);
+        let [new_data, new_journal] = file_names(to, digest);
+        for (old, new) in [(&journal, &new_journal), (&data, &new_data)] {
             match rustix::fs::renameat(&source, old, &target, new) {
                 Ok(()) => {}
                 // If the target exists, the file was moved before a crash.
@@ -476,7 +480,7 @@ fn open_external_file(path: &Path) -> io::Result<File> {
 }
 
 /// Creates a file that only the agent's user can access. Fails if the name exists.
-fn create(dir: &OwnedFd, name: &str) -> io::Result<File> {
+fn create_private_file(dir: &OwnedFd, name: &str) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | FILE_FLAGS;
     require_regular_file(rustix::fs::openat(dir, name, flags, FILE_MODE))
 }
@@ -514,12 +518,12 @@ fn require_private_dir(
     opened: rustix::io::Result<OwnedFd>,
     path: &Path,
 ) -> Result<OwnedFd, StoreError> {
-    let unusable = |errno: Errno| StoreError::unreadable(path, errno.into());
+    let unreadable = |errno: Errno| StoreError::unreadable(path, errno.into());
     let dir = match opened {
-        Err(Errno::LOOP | Errno::NOTDIR) => return Err(refused(path, NOT_A_DIRECTORY)),
-        opened => opened.map_err(unusable)?,
+        Err(Errno::LOOP | Errno::NOTDIR) => return Err(unusable_directory(path, NOT_A_DIRECTORY_MESSAGE)),
+        opened => opened.map_err(unreadable)?,
     };
-    let stat = rustix::fs::fstat(&dir).map_err(unusable)?;
+    let stat = rustix::fs::fstat(&dir).map_err(unreadable)?;
     let own_uid = rustix::process::geteuid().as_raw();
     if stat.st_uid != own_uid {
         let reason = format!(
@@ -527,10 +531,10 @@ fn require_private_dir(
              or remove it, since it holds only a cache",
             stat.st_uid
         );
-        return Err(refused(path, reason));
+        return Err(unusable_directory(path, reason));
     }
     match writable_by_others(&stat) {
-        Some(reason) => Err(refused(path, reason)),
+        Some(reason) => Err(unusable_directory(path, reason)),
         None => Ok(dir),
     }
 }
@@ -547,7 +551,7 @@ fn remove_access_for_others(dir: &OwnedFd, path: &Path) {
     }
 }
 
-fn refused(path: &Path, reason: impl Into<String>) -> StoreError {
+fn unusable_directory(path: &Path, reason: impl Into<String>) -> StoreError {
     StoreError::UnusableDirectory {
         path: path.into(),
         reason: reason.into(),
@@ -567,15 +571,15 @@ fn writable_by_others(stat: &Stat) -> Option<String> {
     ))
 }
 
-/// Returns the reason why an agent would reject the directory whichever user it runs as, as the end
-/// of a sentence. Returns `None` for a missing directory.
+/// Returns why an agent would reject the directory, regardless of the agent's user. The text is the
+/// end of a sentence. Returns `None` if there is no such reason, or if the directory is missing.
 pub fn directory_problem(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;
     if FileType::from_raw_mode(stat.st_mode).is_dir() {
         writable_by_others(&stat)
     } else {
-        Some(NOT_A_DIRECTORY.to_owned())
+        Some(NOT_A_DIRECTORY_MESSAGE.to_owned())
     }
 }
 

@@ -1,4 +1,4 @@
-//! Fetches a range of a blob from the registry and validates the response.
+//! Fetches a range of a blob from its upstream and validates the response.
 
 use std::fmt;
 use std::ops::Range;
@@ -21,10 +21,11 @@ use super::redirect::FollowedResponse;
 use super::refusal::buffer_response;
 use super::request::{FilePart, UpstreamRequest, VerbatimHeaders};
 
-/// How long a registry may stall in the middle of a body.
+/// How long an upstream may stall in the middle of a body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long an upstream may stall if it generates the file while sending it.
+/// How long an upstream may stall in a file of unknown length, which it may be generating while it
+/// sends it.
 const GENERATED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Upstream {
@@ -51,9 +52,10 @@ impl Upstream {
         Ok(self.limits.acquire_fetch(&target, credential).await)
     }
 
-    /// Fetches bytes that a response to a client is waiting for. It takes no slot, because the
-    /// fetches that hold the slots may be read slowly on purpose, and so hold them for long. The
-    /// number of such responses bounds these fetches.
+    /// Fetches bytes that a response to a client is waiting for. Unlike `fetch`, it does not wait
+    /// for a slot, because the agent may read the bodies of other fetches slowly on purpose, so
+    /// that their slots stay taken for long. Urgent fetches are bounded by the number of responses
+    /// to clients.
     pub async fn fetch_urgent(
         &self,
         request: &UpstreamRequest,
@@ -65,17 +67,19 @@ impl Upstream {
                 "the requested range is outside the blob",
             ));
         }
-        // The client's signature covers its `Range` header, so only that whole range can be
-        // fetched.
+        // With `WithRange`, the client's signature covers its `Range` header. The blob is then that
+        // range, and can only be fetched whole.
         if request.verbatim == Some(VerbatimHeaders::WithRange) && bytes != (0..length) {
             return Err(UpstreamError::RangeNotServed);
         }
+        // If the blob is a slice of a file, the upstream is asked in terms of the whole file.
         let (bytes, length) = match request.part {
             Some(FilePart { start, file_length }) => {
                 (start + bytes.start..start + bytes.end, file_length)
             }
             None => (bytes, length),
         };
+        // This is `Some` if the request goes straight to the target of a cached redirect.
         let redirected_at = self.redirects.get(request).map(|(_, at)| at);
         let followed = match request.verbatim {
             Some(verbatim) => {
@@ -86,9 +90,8 @@ impl Upstream {
         let response = followed.require_success(request).await?;
         check_range_response(&response, &bytes, length)?;
         // A request to a cached redirect target does not reach the upstream, and so does not show
-        // that the client still has access. The grant, which is the upstream's confirmation of that
-        // access, therefore dates from the redirect. The proxy reads `last_granted_at` as the time
-        // of a file's last grant.
+        // that the client still has access. The grant therefore dates from the redirect. The proxy
+        // reads `last_granted_at` as the time of a file's last grant.
         let granted_at = redirected_at.unwrap_or_else(Instant::now);
         if self
             .last_granted_at
@@ -108,7 +111,8 @@ impl Upstream {
         request: &UpstreamRequest,
     ) -> Result<RangeBody, UpstreamError> {
         let permit = self.acquire_permit(request).await?;
-        let followed = self.request_blob(&Method::GET, request, None).await?;
+        let extra_headers = None;
+        let followed = self.request_blob(&Method::GET, request, extra_headers).await?;
         let response = followed.require_success(request).await?;
         let headers = response.headers();
         if response.status() != StatusCode::OK || has_content_encoding(headers) {
@@ -133,7 +137,7 @@ impl Upstream {
 
     /// Wraps a response whose body must have `remaining` bytes, if that is known.
     fn range_body(&self, response: Response<Incoming>, remaining: Option<u64>) -> RangeBody {
-        let counter = self.metrics.registry_bytes.clone();
+        let received_bytes_metric = self.metrics.registry_bytes.clone();
         RangeBody {
             checksum: Checksum::from_response(response.headers())
                 .filter(|_| response.status() == StatusCode::OK),
@@ -141,14 +145,15 @@ impl Upstream {
             buffered: Bytes::new(),
             remaining,
             idle_timeout: IDLE_TIMEOUT,
-            counter,
+            received_bytes_metric,
             _permit: None,
         }
     }
 }
 
 impl FollowedResponse {
-    /// Returns the response if it is successful and has the required version.
+    /// Returns the response if it is successful and has the version of the file that `request`
+    /// requires, if it requires one.
     async fn require_success(
         self,
         request: &UpstreamRequest,
@@ -162,8 +167,8 @@ impl FollowedResponse {
         }
     }
 
-    /// Converts an unsuccessful response into an error, keeping the response if the client needs
-    /// it.
+    /// Converts an unsuccessful response into an error, which includes the response if the client
+    /// may need to see it.
     pub async fn into_error(self) -> UpstreamError {
         let status = self.response.status();
         match error_class_of(&self.response) {
@@ -195,10 +200,10 @@ fn check_range_response(
 ) -> Result<(), UpstreamError> {
     let headers = response.headers();
     if has_content_encoding(headers) {
-        // The range would refer to the encoded form, not to the blob.
+        // The range would refer to the encoded bytes, not to the blob.
         return Err(UpstreamError::RangeNotServed);
     }
-    let size = content_length(headers)?;
+    let body_length = content_length(headers)?;
     match response.status() {
         StatusCode::PARTIAL_CONTENT => {
             let (range, total) = content_range(headers).ok_or(UpstreamError::InvalidResponse(
@@ -210,7 +215,7 @@ fn check_range_response(
             if range != *bytes {
                 return Err(UpstreamError::RangeNotServed);
             }
-            if size.is_some_and(|size| size != bytes.end - bytes.start) {
+            if body_length.is_some_and(|body_length| body_length != bytes.end - bytes.start) {
                 return Err(UpstreamError::InvalidResponse(
                     "its length does not fit its range",
                 ));
@@ -218,8 +223,8 @@ fn check_range_response(
             Ok(())
         }
         StatusCode::OK if *bytes != (0..length) => Err(UpstreamError::RangeNotServed),
-        // Without a length the body is counted as it is read.
-        StatusCode::OK if size.is_none_or(|size| size == length) => Ok(()),
+        // Without a `Content-Length`, `RangeBody` checks the length while the body is read.
+        StatusCode::OK if body_length.is_none_or(|body_length| body_length == length) => Ok(()),
         StatusCode::OK => Err(UpstreamError::LengthMismatch),
         _ => Err(UpstreamError::InvalidResponse(
             "its status is not valid for a blob",
@@ -261,7 +266,8 @@ pub fn content_length(headers: &HeaderMap) -> Result<Option<u64>, UpstreamError>
         .ok_or(UpstreamError::InvalidResponse("its length is malformed"))
 }
 
-/// Parses `Content-Range` into its range and total (RFC 9110, 14.4). An unknown total is rejected.
+/// Parses `Content-Range` into its range and the total length (RFC 9110, 14.4). An unknown total
+/// (`*`) gives `None`.
 pub fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
     let mut values = headers.get_all(CONTENT_RANGE).iter();
     let text = values.next()?.to_str().ok()?;
@@ -290,12 +296,12 @@ pub struct RangeBody {
     body: Incoming,
     /// Bytes that have arrived, but were not yet returned.
     buffered: Bytes,
+    /// The checksum that the headers of a 200 response state for the whole body.
     checksum: Option<Checksum>,
     /// The number of bytes remaining, if known.
     remaining: Option<u64>,
     idle_timeout: Duration,
-    /// The metric of bytes from registries.
-    counter: Counter<u64, std::sync::atomic::AtomicU64>,
+    received_bytes_metric: Counter<u64, std::sync::atomic::AtomicU64>,
     /// This fetch's slot among the concurrent fetches (module `limit`). It is freed with the body.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -309,14 +315,14 @@ impl fmt::Debug for RangeBody {
 }
 
 impl RangeBody {
-    /// Returns up to `buf_len` bytes, or `None` after exactly the requested length. Cancel safe.
+    /// Returns up to `bytes_max` bytes, or `None` after exactly the requested length. Cancel safe.
     ///
     /// # Errors
     /// [`UpstreamError::InvalidResponse`] if the body is too short or too long,
     /// [`UpstreamError::Stalled`] after the idle timeout, [`UpstreamError::Interrupted`] if the
-    /// connection breaks, and [`UpstreamError::WrongChecksum`] if the body does not have its
-    /// checksum.
-    pub async fn read(&mut self, buf_len: usize) -> Result<Option<Bytes>, UpstreamError> {
+    /// connection breaks, and [`UpstreamError::WrongChecksum`] if the body does not match the
+    /// checksum in the response's headers.
+    pub async fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>, UpstreamError> {
         while self.buffered.is_empty() {
             match timeout(self.idle_timeout, self.body.frame()).await {
                 Err(_) => return Err(UpstreamError::Stalled),
@@ -333,7 +339,7 @@ impl RangeBody {
                 // Trailers are irrelevant for a blob.
                 Ok(Some(Ok(frame))) => self.buffered = frame.into_data().unwrap_or_default(),
             }
-            self.counter.inc_by(self.buffered.len() as u64);
+            self.received_bytes_metric.inc_by(self.buffered.len() as u64);
             if self
                 .remaining
                 .is_some_and(|remaining| self.buffered.len() as u64 > remaining)
@@ -345,7 +351,7 @@ impl RangeBody {
         }
         let chunk = self
             .buffered
-            .split_to(self.buffered.len().min(buf_len.max(1)));
+            .split_to(self.buffered.len().min(bytes_max.max(1)));
         self.remaining = self
             .remaining
             .map(|remaining| remaining - chunk.len() as u64);

@@ -1,5 +1,5 @@
-//! The check `pod` of `darter status`: what Kubernetes knows about agent pods that fail or cannot
-//! start.
+//! The health check `pod` of `darter status`: what Kubernetes knows about agent pods that fail or
+//! cannot start.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -10,11 +10,10 @@ use tokio::time::Instant;
 use crate::rollout::problems::PodProblem;
 use crate::rollout::{self, problems};
 
-/// The name of the check.
 pub(super) const HEALTH_CHECK_NAME: &str = "pod";
 
-/// The shortest time between two requests to the API server with `--watch`. The list of a large
-/// cluster's pods has several megabytes.
+/// The shortest time between two requests to the Kubernetes API server, while
+/// `darter status --watch` runs. The list of a large cluster's pods is several megabytes long.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The problems of the agents' pods.
@@ -22,14 +21,15 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 pub(super) struct PodProblems {
     /// Each problem, by the name of its node.
     pub(super) by_node: BTreeMap<String, PodProblem>,
-    read_at: Option<Instant>,
+    last_read_at: Option<Instant>,
 }
 
 impl PodProblems {
-    /// Reads the problems of one node, or else of all. Does nothing if the last read is recent.
+    /// Reads the problems of the pods on `node`, or without a `node` of all agent pods. Does
+    /// nothing within `REFRESH_INTERVAL` of the last read.
     pub(super) async fn refresh(&mut self, node: Option<&str>) {
         if self
-            .read_at
+            .last_read_at
             .is_some_and(|at| at.elapsed() < REFRESH_INTERVAL)
         {
             return;
@@ -43,6 +43,6 @@ impl PodProblems {
             Vec::new()
         });
         self.by_node = problems::by_node(&pods, SystemTime::now());
-        self.read_at = Some(Instant::now());
+        self.last_read_at = Some(Instant::now());
     }
 }

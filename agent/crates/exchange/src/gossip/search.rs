@@ -1,8 +1,8 @@
-//! Asks all members for the holders of a task, and answers that question for others.
+//! Asks all members for the holders of a task, and answers the searches of other members.
 //!
-//! A node asks at most [`FAN_OUT`] members. In a larger cluster, each of those acts as a *relay*
-//! and asks a group of the others. A thousand members thus respond in two round trips, over
-//! connections that stay open.
+//! A node asks at most [`FAN_OUT`] members. In a larger cluster, the members are divided into that
+//! many groups. The node asks one member of each group, its *relay*, which asks the rest of the
+//! group. A thousand members thus respond in two round trips, over connections that stay open.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -28,8 +28,8 @@ use crate::members::with_member_timeout;
 /// Limit on the members that a node asks at a time.
 const FAN_OUT: usize = 32;
 
-/// The fan-out within a group whose relay has failed. It is low because the relays of all groups
-/// may fail at once.
+/// Limit on the concurrent requests to a group whose relay has failed. It is low because the relays
+/// of all groups may fail at once.
 const FAN_OUT_WITHOUT_RELAY: usize = 4;
 
 /// A search ends once it has found this many holders of all pieces.
@@ -38,8 +38,8 @@ const COMPLETE_HOLDERS_MAX: usize = 16;
 /// Limit on the holders with only some pieces that a search returns. Further ones are left out.
 const PARTIAL_HOLDERS_MAX: usize = 64;
 
-/// Limit on the search's results that wait for its caller. The search pauses when the queue is
-/// full.
+/// Limit on a search's results, its *findings*, that its caller has not read yet. The search pauses
+/// when the queue is full.
 const FINDINGS_QUEUED_MAX: usize = 16;
 
 /// The timeout of a whole search. It leaves time for members that must first verify their container
@@ -52,18 +52,18 @@ const VERIFYING_POLL_INTERVAL: Duration = times::REPEAT_DELAY_MIN;
 /// The interval between reports that a blob is still being verified.
 const VERIFYING_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a relay may take before its group is asked without it.
+/// How long a relay may take before this node asks the relay's group itself.
 const RELAY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Passes the results of a search, its *findings*, to its caller.
+/// Passes the findings of a search to its caller.
 type FindingSender = mpsc::Sender<SearchProgress>;
 
 /// Searches for holders.
 pub(crate) struct HolderSearch {
     view: Arc<AgentView>,
-    /// The members that did not respond to their last request. A search still asks them, but
-    /// reports [`SearchProgress::ResponsiveMembersAnswered`] as soon as all other members have
-    /// answered.
+    /// The members that did not respond in time when a search last asked them. A search still asks
+    /// them, but reports [`SearchProgress::ResponsiveMembersAnswered`] as soon as all other members
+    /// have answered.
     silent: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -76,8 +76,8 @@ impl HolderSearch {
     }
 
     /// Asks all members but `caller`, which is the member that needs the holders. This node's own
-    /// pieces are reported even if it is the caller. The stream ends with [`SearchProgress::Over`],
-    /// and dropping it ends the search.
+    /// pieces are reported even if this node is `caller`. The stream ends with
+    /// [`SearchProgress::Over`], and dropping it ends the search.
     pub(crate) fn find(
         self: &Arc<Self>,
         task: TaskId,
@@ -87,21 +87,22 @@ impl HolderSearch {
         let members = roster.iter().flat_map(|roster| roster.other_members.keys());
         let (silent, responsive): (Vec<_>, Vec<_>) = {
             let mut silent = lock(&self.silent);
+            // This forgets the members that have left.
             silent.retain(|member| self.view.transport_to(*member).is_some());
             let asked = members.copied().filter(|member| *member != caller);
             asked.partition(|member| silent.contains(member))
         };
         let findings = self.spawn(|this, findings| async move {
-            let awaited = async {
+            let ask_responsive = async {
                 this.report_own_and_ask(task, &responsive, &findings).await;
                 let _ = findings
                     .send(SearchProgress::ResponsiveMembersAnswered)
                     .await;
             };
-            let unawaited = stream::iter(silent)
+            let ask_silent = stream::iter(silent)
                 .for_each_concurrent(FAN_OUT, |member| this.ask_one(task, member, &findings))
                 .boxed();
-            tokio::join!(awaited, unawaited);
+            tokio::join!(ask_responsive, ask_silent);
         });
         findings.chain(stream::iter([SearchProgress::Over])).boxed()
     }
@@ -139,18 +140,18 @@ impl HolderSearch {
     ) -> BoxStream<'static, SearchProgress> {
         let (sender, receiver) = mpsc::channel(FINDINGS_QUEUED_MAX);
         let job = tokio::spawn(timeout(SEARCH_TIMEOUT, search(self.clone(), sender)));
-        let found = (BTreeSet::new(), BTreeSet::new());
-        let state = (receiver, AbortOnDropHandle::new(job), found);
+        let seen_holders = (BTreeSet::new(), BTreeSet::new());
+        let state = (receiver, AbortOnDropHandle::new(job), seen_holders);
         let next = async |mut state: (mpsc::Receiver<_>, _, (BTreeSet<_>, BTreeSet<_>))| {
-            let (receiver, _, (complete, partial)) = &mut state;
-            while complete.len() < COMPLETE_HOLDERS_MAX {
+            let (receiver, _, (complete_holders, partial_holders)) = &mut state;
+            while complete_holders.len() < COMPLETE_HOLDERS_MAX {
                 let finding = receiver.recv().await?;
                 let is_new = match &finding {
                     SearchProgress::Holder(holder) if holder.have.is_full() => {
-                        complete.insert(holder.member)
+                        complete_holders.insert(holder.member)
                     }
                     SearchProgress::Holder(holder) => {
-                        partial.len() < PARTIAL_HOLDERS_MAX && partial.insert(holder.member)
+                        partial_holders.len() < PARTIAL_HOLDERS_MAX && partial_holders.insert(holder.member)
                     }
                     _ => true,
                 };
@@ -165,12 +166,13 @@ impl HolderSearch {
 
     /// Sends this node's own pieces to `findings`, and concurrently asks `members` for theirs.
     async fn report_own_and_ask(&self, task: TaskId, members: &[NodeId], findings: &FindingSender) {
-        let others = self.ask_all(task, members, FAN_OUT, findings);
-        tokio::join!(self.report_own(task, findings), others);
+        let ask_members = self.ask_all(task, members, FAN_OUT, findings);
+        tokio::join!(self.report_own(task, findings), ask_members);
     }
 
-    /// Sends this node's pieces to `findings`. If only the container runtime has the blob, this
-    /// first asks the store to import that copy, which verifies it, and waits for the import.
+    /// Sends this node's pieces to `findings`. If the container runtime has the blob, and the cache
+    /// has yet to import that copy, this first requests the import and waits for it. The import
+    /// verifies the copy.
     async fn report_own(&self, task: TaskId, findings: &FindingSender) {
         let started_at = Instant::now();
         let mut reported_at = None;
@@ -192,17 +194,18 @@ impl HolderSearch {
                 geometry,
                 have,
             };
-            // The search may have ended.
+            // Sending fails only if the search has ended.
             let _ = findings.send(SearchProgress::Holder(holder)).await;
         }
     }
 
-    /// Asks `members` in at most [`FAN_OUT`] groups, and at most `at_once` groups at a time.
+    /// Asks `members` in at most [`FAN_OUT`] groups, and at most `concurrent_groups_max` groups at
+    /// a time.
     fn ask_all<'a>(
         &'a self,
         task: TaskId,
         members: &'a [NodeId],
-        at_once: usize,
+        concurrent_groups_max: usize,
         findings: &'a FindingSender,
     ) -> BoxFuture<'a, ()> {
         let ask = move |(relay, group): (NodeId, Vec<NodeId>)| async move {
@@ -223,7 +226,7 @@ impl HolderSearch {
             }
         };
         stream::iter(groups(self.view.me, members))
-            .for_each_concurrent(at_once, ask)
+            .for_each_concurrent(concurrent_groups_max, ask)
             .boxed()
     }
 
@@ -239,22 +242,26 @@ impl HolderSearch {
         }
     }
 
-    /// Asks `member` for its pieces, and has it relay the request to `members`. Returns `false` if
-    /// the member does not support searches, or if it is unknown and `members` is not empty.
+    /// Asks `member` for its pieces, and has it relay the request to `relay_to`. Returns `false` if
+    /// `member` has not done that: its release does not support searches, or it has left the
+    /// cluster and `relay_to` is not empty.
     async fn ask(
         &self,
         task: TaskId,
         member: NodeId,
-        members: Vec<NodeId>,
+        relay_to: Vec<NodeId>,
         findings: &FindingSender,
     ) -> Result<bool, NetError> {
         let Some((transport, peer)) = self.view.transport_to(member) else {
-            return Ok(members.is_empty());
+            return Ok(relay_to.is_empty());
         };
         let mut first_frame = pin!(async {
             let mut stream = transport.open(peer).await?;
             stream
-                .send_last(&OpeningFrame::Search { task, members })
+                .send_last(&OpeningFrame::Search {
+                    task,
+                    members: relay_to,
+                })
                 .await?;
             match stream.receive::<SearchFrame>().await {
                 // A release that does not support searches ends the stream without a frame.
@@ -265,8 +272,8 @@ impl HolderSearch {
         let (mut stream, mut frame) = match timeout(times::SILENCE, &mut first_frame).await {
             Ok(result) => result?,
             Err(_) => {
-                // Later searches do not wait for this member, but this one still accepts a late
-                // response.
+                // Later searches do not wait for this member, but the current search still accepts
+                // a late response.
                 lock(&self.silent).insert(member);
                 with_member_timeout(first_frame).await?
             }
@@ -279,7 +286,7 @@ impl HolderSearch {
                 Some(SearchFrame::Done) => return Ok(true),
                 None => return Ok(false),
             };
-            // The search may have ended.
+            // Sending fails only if the search has ended.
             let _ = findings.send(finding).await;
             frame = with_member_timeout(stream.receive()).await?;
         }
@@ -288,8 +295,8 @@ impl HolderSearch {
 
 /// Divides `members` into at most [`FAN_OUT`] groups, and returns each with its relay.
 ///
-/// The relay's position in its group depends only on `me`. A node therefore reuses its connections,
-/// and different nodes choose different relays.
+/// The relay's position in its group depends only on `me`, this node's ID, and on the group's size.
+/// A node therefore reuses its connections, and different nodes choose different relays.
 fn groups(me: NodeId, members: &[NodeId]) -> Vec<(NodeId, Vec<NodeId>)> {
     let position = usize::from(u16::from_le_bytes([me.as_bytes()[0], me.as_bytes()[1]]));
     let groups = members.chunks(members.len().div_ceil(FAN_OUT).max(1));

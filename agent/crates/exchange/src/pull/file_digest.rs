@@ -1,10 +1,10 @@
-//! Checks a large file against its digest while a client reads it. The file is shared in *parts*,
-//! which are tasks without a digest of their own.
+//! Checks a large file against its digest while a client reads it. The file is shared in parts,
+//! which have no digest of their own that the store could check.
 //!
-//! A blocking thread hashes the very bytes that the client gets, and the cache keeps the
-//! *midstates*: the states of the file's SHA-256 within each piece. With those, the hash can skip
-//! to the piece's end. A piece may have midstates already, from its arrival or from an earlier
-//! client. It is then skipped if both of these hold:
+//! A blocking thread hashes the same bytes that the client gets, and the cache stores the resulting
+//! midstates of the file's SHA-256. With a piece's midstates, the hash can skip to the piece's end.
+//! A piece may have midstates already, from its download or from an earlier client's read. Hashing
+//! it is then skipped if both of these are true:
 //!
 //! - Its part still has the same piece digests as when the client began to read the part. So no
 //!   member has supplied other bytes.
@@ -23,17 +23,18 @@ use tokio::task::JoinHandle;
 
 use super::error::PullError;
 
-/// The bytes of one hashing job. For each client, one job runs while the bytes for the next are
-/// collected.
+/// A hashing job starts once this many bytes wait for it. For each client, one job runs while the
+/// bytes for the next are collected.
 const JOB_BYTES: usize = 512 << 10;
 
-/// Limit on the chunks of one job, since a small chunk may keep a large buffer alive.
+/// A job also starts once this many chunks wait, since a small chunk may keep a large buffer alive.
 const JOB_CHUNKS_MAX: usize = 16;
 
-/// A part in the cache, and its version before the client read any of it. The digests of the part's
-/// pieces do not change while its version stays the same.
+/// A part in the cache, and the client's position in it.
 pub(super) struct CachedPart {
     blob: Arc<Blob>,
+    /// The store's version of `blob` before the client read any of it. The digests of the part's
+    /// pieces do not change while its version stays the same.
     version: BlobVersion,
     /// The piece that the client is reading.
     piece: PieceIndex,
@@ -53,17 +54,17 @@ impl CachedPart {
         }
     }
 
-    /// Takes from `bytes` what the current piece lacks. Returns that piece if it is then full. A
-    /// shorter last piece never becomes full, and is hashed when the part ends.
-    fn fill(&mut self, bytes: &mut Bytes) -> Option<(PieceIndex, Vec<Bytes>)> {
-        let size = self.blob.geometry().piece_size().bytes() as usize;
-        let count = bytes.len().min(size - self.chunks_bytes);
-        if count == 0 {
+    /// Takes from `bytes` what the current piece lacks. Returns that piece's index and chunks if it
+    /// is then full. A shorter last piece never becomes full, and is hashed when the part ends.
+    fn fill_piece(&mut self, bytes: &mut Bytes) -> Option<(PieceIndex, Vec<Bytes>)> {
+        let piece_bytes = self.blob.geometry().piece_size().bytes() as usize;
+        let taken_bytes = bytes.len().min(piece_bytes - self.chunks_bytes);
+        if taken_bytes == 0 {
             return None;
         }
-        self.chunks.push(bytes.split_to(count));
-        self.chunks_bytes += count;
-        if self.chunks_bytes < size {
+        self.chunks.push(bytes.split_to(taken_bytes));
+        self.chunks_bytes += taken_bytes;
+        if self.chunks_bytes < piece_bytes {
             return None;
         }
         let piece @ PieceIndex(index) = self.piece;
@@ -73,29 +74,30 @@ impl CachedPart {
     }
 }
 
-/// The digest of the bytes that one client has read.
+/// Hashes the bytes that one client reads, to compare them with the file's digest.
 pub(super) struct FileDigestVerifier {
     expected: Digest,
     /// The state of the hash before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
-    /// The copy that all bytes of the current part come from, if there is one.
-    copy: Option<CachedPart>,
-    /// The midstates that hashing has yielded for that copy.
-    recorded: BTreeMap<PieceIndex, PieceMidstates>,
+    /// The current part in the cache, if all of the client's bytes of that part come from there.
+    cached_part: Option<CachedPart>,
+    /// The midstates that hashing has yielded for `cached_part`.
+    new_midstates: BTreeMap<PieceIndex, PieceMidstates>,
     /// The hashing job that is running.
     job: Option<JoinHandle<(BlobHasher, BTreeMap<PieceIndex, PieceMidstates>)>>,
-    /// Chunks to hash, with their piece if they make a whole one.
+    /// The chunks that wait to be hashed, in groups. A group that is a whole piece of `cached_part`
+    /// has that piece's index.
     waiting: Vec<(Option<PieceIndex>, Vec<Bytes>)>,
 }
 
 impl FileDigestVerifier {
     /// Begins the first part.
-    pub(super) fn new(expected: Digest, copy: Option<CachedPart>) -> Self {
+    pub(super) fn new(expected: Digest, cached_part: Option<CachedPart>) -> Self {
         Self {
             hasher: BlobHasher::new(&expected),
             expected,
-            copy,
-            recorded: BTreeMap::new(),
+            cached_part,
+            new_midstates: BTreeMap::new(),
             job: None,
             waiting: Vec::new(),
         }
@@ -109,26 +111,26 @@ impl FileDigestVerifier {
         }
     }
 
-    /// Begins a part, all of whose bytes come from `copy` if there is one.
-    pub(super) fn begin_part(&mut self, copy: Option<CachedPart>) {
-        self.copy = copy;
+    /// Begins a part, all of whose bytes come from `cached_part` if there is one.
+    pub(super) fn begin_part(&mut self, cached_part: Option<CachedPart>) {
+        self.cached_part = cached_part;
     }
 
     /// Adds the next bytes of the part. Waits if hashing has fallen behind.
     pub(super) async fn update(&mut self, mut bytes: Bytes) -> Result<(), PullError> {
-        while let Some(copy) = &mut self.copy
-            && let Some((piece, chunks)) = copy.fill(&mut bytes)
+        while let Some(cached_part) = &mut self.cached_part
+            && let Some((piece, chunks)) = cached_part.fill_piece(&mut bytes)
         {
-            if let Some(known) = copy.blob.midstates(piece).await
-                && copy.blob.version() == copy.version
-                && known.matches_bytes(&chunks)
-                && self.finish_hashing().await?.advance_by_midstates(&known)
+            if let Some(stored_midstates) = cached_part.blob.midstates(piece).await
+                && cached_part.blob.version() == cached_part.version
+                && stored_midstates.matches_bytes(&chunks)
+                && self.finish_hashing().await?.advance_by_midstates(&stored_midstates)
             {
                 continue;
             }
             self.waiting.push((Some(piece), chunks));
         }
-        if self.copy.is_none() {
+        if self.cached_part.is_none() {
             self.waiting.push((None, vec![bytes]));
         }
         let chunks = self.waiting.iter().flat_map(|(_, chunks)| chunks);
@@ -139,27 +141,27 @@ impl FileDigestVerifier {
         Ok(())
     }
 
-    /// Records that the part's bytes may come from elsewhere than its copy. They are then all
-    /// hashed, and leave no midstates.
+    /// Records that the part's bytes may come from elsewhere than `cached_part`. All further bytes
+    /// of the part are then hashed, and no midstates are recorded for them.
     pub(super) fn stop_relying_on_cached_part(&mut self) {
-        if let Some(copy) = self.copy.take() {
-            self.waiting.push((None, copy.chunks));
+        if let Some(cached_part) = self.cached_part.take() {
+            self.waiting.push((None, cached_part.chunks));
         }
     }
 
-    /// Ends the part and releases its copy. The client may have got bytes before they were stored
-    /// (see `pull::arriving`). Only now has the store compared all of those with the stored pieces,
-    /// so only now may it keep their midstates.
+    /// Ends the part, and releases `cached_part`. The client may have got bytes before they were
+    /// stored (see `pull::arriving`). Only now has the store compared all of those with the stored
+    /// pieces, so only now may their midstates be stored.
     pub(super) async fn end_part(&mut self) -> Result<(), PullError> {
-        let copy = self
-            .copy
+        let blob_and_version = self
+            .cached_part
             .as_ref()
-            .map(|copy| (copy.blob.clone(), copy.version));
+            .map(|cached_part| (cached_part.blob.clone(), cached_part.version));
         self.stop_relying_on_cached_part();
         self.finish_hashing().await?;
-        let recorded = take(&mut self.recorded);
-        if let Some((blob, version)) = copy {
-            blob.add_midstates(version, recorded);
+        let new_midstates = take(&mut self.new_midstates);
+        if let Some((blob, version)) = blob_and_version {
+            blob.add_midstates(version, new_midstates);
         }
         Ok(())
     }
@@ -181,24 +183,23 @@ impl FileDigestVerifier {
     async fn start_job(&mut self) -> Result<(), PullError> {
         if let Some(job) = self.job.take() {
             // Tokio cancels a blocking job only when it shuts down.
-            let (hasher, recorded) = job.await.map_err(|_| PullError::Stopping)?;
+            let (hasher, new_midstates) = job.await.map_err(|_| PullError::Stopping)?;
             self.hasher = hasher;
-            self.recorded.extend(recorded);
+            self.new_midstates.extend(new_midstates);
         }
         let mut hasher = self.hasher.clone();
         let waiting = take(&mut self.waiting);
         if !waiting.is_empty() {
             self.job = Some(tokio::task::spawn_blocking(move || {
-                let mut recorded = BTreeMap::new();
+                let mut new_midstates = BTreeMap::new();
                 for (piece, chunks) in &waiting {
-                    // `hash_recording_midstates` hashes the chunks, and returns their midstates if
-                    // it can.
+                    // The chunks are hashed even if the result is `None`.
                     let midstates = hasher.hash_recording_midstates(chunks);
                     if let (Some(piece), Some(midstates)) = (piece, midstates) {
-                        recorded.insert(*piece, PieceMidstates::for_part(midstates, chunks));
+                        new_midstates.insert(*piece, PieceMidstates::for_part(midstates, chunks));
                     }
                 }
-                (hasher, recorded)
+                (hasher, new_midstates)
             }));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The messages that several of containerd's services have in common.
+//! The protobuf messages that several of containerd's gRPC services have in common.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,7 @@ pub(super) struct DescriptorMessage {
     pub(super) size: u64,
 }
 
-/// Protobuf's time since the Unix epoch.
+/// A `google.protobuf.Timestamp`: a time since the Unix epoch.
 #[derive(Message)]
 pub(super) struct Timestamp {
     #[prost(uint64, tag = "1")]
@@ -25,6 +25,7 @@ pub(super) struct Timestamp {
 }
 
 impl Timestamp {
+    /// Returns `None` if `SystemTime` cannot represent the time.
     pub(super) fn time(self) -> Option<SystemTime> {
         let nanos = Duration::from_nanos(self.nanos.into());
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(self.seconds).checked_add(nanos)?)

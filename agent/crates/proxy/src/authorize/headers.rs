@@ -37,23 +37,24 @@ pub(crate) fn default_blob_headers(digest: &Digest) -> HeaderMap {
 
 /// Like [`default_blob_headers`], for a manifest. There is no `Cache-Control`, because the response
 /// may be for a tag, which can move.
-pub(crate) fn default_manifest_headers(digest: &Digest, kind: ManifestType) -> HeaderMap {
+pub(crate) fn default_manifest_headers(digest: &Digest, manifest_type: ManifestType) -> HeaderMap {
     let mut headers = default_blob_headers(digest);
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type(kind)));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type(manifest_type)));
     headers.remove(CACHE_CONTROL);
     headers
 }
 
-/// Returns the type of manifest that a response has, if any.
+/// Returns the type of manifest that a response's `Content-Type` names, if the agent knows it.
 pub(crate) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
     let value = headers.get(CONTENT_TYPE)?.to_str().ok()?;
-    let essence = value.split(';').next()?.trim();
-    let is_essence = |(name, _): &(&str, _)| essence.eq_ignore_ascii_case(name);
-    let (_, kind) = MANIFEST_TYPES.into_iter().find(is_essence)?;
-    Some(kind)
+    let without_parameters = value.split(';').next()?.trim();
+    let is_match = |(name, _): &(&str, _)| without_parameters.eq_ignore_ascii_case(name);
+    let (_, manifest_type) = MANIFEST_TYPES.into_iter().find(is_match)?;
+    Some(manifest_type)
 }
 
-/// Returns the manifest that a response describes, if it is of a known type.
+/// Returns the digest, length and type of the manifest in a response, if the type is known.
+/// `ResolvedTag` has those three, even if no tag was requested.
 pub(crate) fn described_manifest(
     digest: Digest,
     length: u64,
@@ -67,20 +68,20 @@ pub(crate) fn described_manifest(
 }
 
 /// Returns whether a client's `Accept` names this type of manifest.
-pub(crate) fn accepts(client: &HeaderMap, kind: ManifestType) -> bool {
-    let mut values = client.get_all(ACCEPT).iter();
+pub(crate) fn accepts(request_headers: &HeaderMap, manifest_type: ManifestType) -> bool {
+    let mut values = request_headers.get_all(ACCEPT).iter();
     values.any(|value| {
-        let name = media_type(kind);
+        let name = media_type(manifest_type);
         value.to_str().is_ok_and(|value| value.contains(name))
     })
 }
 
-/// Returns whether a client accepts the type of index that lists manifests of this type. If not, a
-/// registry may give it one platform's manifest for an index.
-pub(crate) fn accepts_index_for(client: &HeaderMap, kind: ManifestType) -> bool {
-    match kind {
-        ManifestType::OciImage | ManifestType::OciIndex => accepts(client, ManifestType::OciIndex),
-        _ => accepts(client, ManifestType::DockerList),
+/// Returns whether a client accepts the image index of the same family as this type, OCI or Docker.
+/// If not, a registry may give it one platform's manifest in place of an index.
+pub(crate) fn accepts_index_for(request_headers: &HeaderMap, manifest_type: ManifestType) -> bool {
+    match manifest_type {
+        ManifestType::OciImage | ManifestType::OciIndex => accepts(request_headers, ManifestType::OciIndex),
+        _ => accepts(request_headers, ManifestType::DockerList),
     }
 }
 
@@ -96,5 +97,5 @@ pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
 
 /// Returns whether a response is HTML or any kind of XML, such as a package feed.
 pub(crate) fn is_html_or_xml(headers: &HeaderMap) -> bool {
-    list_elements(headers, &CONTENT_TYPE).any(|kind| kind.contains("html") || kind.contains("xml"))
+    list_elements(headers, &CONTENT_TYPE).any(|content_type| content_type.contains("html") || content_type.contains("xml"))
 }

@@ -1,14 +1,15 @@
 //! Parses the requests to `/pypi`. A package has the path
-//! `/pypi/files/[DIGEST/][~PAGE/...]HOST/PATH`.
+//! `/pypi/files/[DIGEST/][~PAGE/...]HOST/PATH`. `DIGEST` is its SHA-256 from the index, `PAGE` is
+//! the index's page that links to it, and `HOST/PATH` is where that link leads.
 //!
-//! The SHA-256 from the index lets a package be shared even if its server sends no usable
-//! validator. A client can put any digest there, so the digest alone does not name the file's task.
-//! That name also covers the URL (`file::name`).
+//! The digest lets a package be shared even if its server sends no usable `ETag` or
+//! `Last-Modified`. A client can put any digest into the path, so the digest alone does not name
+//! the file's task. That name also covers the URL (`file::name`).
 //!
-//! Lock files keep these paths for months, and use them on any node. A client on another machine
-//! may reach a package's server only if the index links to that server, and the node may never have
-//! seen such a link. So a path also names the page that links to the package, unless `default_page`
-//! gives that page for the file's name.
+//! These paths stay in lock files for months, and clients request them from any node. A client on
+//! another machine may reach a package's server only if the index links to that server, and the
+//! node may never have seen such a link. So a path also names the page that links to the package,
+//! unless `default_page` derives that page from the file's name.
 
 use std::sync::Arc;
 
@@ -34,11 +35,11 @@ pub(crate) const ENDPOINT: EndpointKind = EndpointKind {
 /// The path prefix of the index on the agent.
 pub(crate) const PREFIX: &str = "/pypi";
 
-/// The folder of packages, below [`PREFIX`].
+/// What follows [`PREFIX`] in the path of a package.
 pub(super) const PACKAGES_FOLDER: &str = "/files/";
 
-/// In a package's path, this precedes each segment of the path of the page that links to it. No
-/// host name begins with it.
+/// Marks each segment of `PAGE` in a package's path: the page `/whl/a` becomes `~whl/~a`. No host
+/// name begins with this character.
 const PAGE_MARK: char = '~';
 
 /// The public index. It needs no credentials, so any that a client sends are meant for another
@@ -63,25 +64,29 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     if !is_read {
         return Err(Refusal::WriteToLinkedHost);
     }
-    // `links` maps the URLs in the response's headers to paths of the agent. The digest is taken
-    // out before their prefix is built, because such a URL leads to another file of the server,
-    // which does not have this digest.
+    // `links` maps the URLs in the response's headers to paths of the agent. Those paths must not
+    // contain this package's digest, because such a URL leads to another file. So the digest is
+    // taken out of `package` first.
     request.hints.digest = package.digest.take();
     request.links.agent_path_prefix = package.agent_path_prefix();
-    // Every path of the package's server can be mapped to a path below that prefix.
+    // With an empty base path, any URL of the package's server can be mapped.
     request.links.upstream_base_path = String::new();
     let url = package
         .url(index, request.query)
         .ok_or(Refusal::Malformed("the path is invalid"))?;
     let page_url = index.upstream_url(&package.page, "")?;
-    let mut page = UpstreamRequest::new(page_url, request.headers.clone());
-    cookies::select_for_upstream(&mut page.headers, &index.server);
-    // A client that is known to be on this machine may reach any host, and needs no check.
+    let mut page_request = UpstreamRequest::new(page_url, request.headers.clone());
+    cookies::select_for_upstream(&mut page_request.headers, &index.server);
+    // A client that is known to be on this machine may reach any host. For any other client, the
+    // page must link to the package's server.
     let required_link = if request.is_trusted_client {
         None
     } else {
         let server = package.server;
-        Some(Box::new(RequiredLink { server, page }))
+        Some(Box::new(RequiredLink {
+            server,
+            page: page_request,
+        }))
     };
     let item = Item::Index(index.clone(), required_link);
     Ok(Target { item, url })
@@ -90,14 +95,14 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
 /// Returns the scheme for a package's server. Only the index's own server may be reached without
 /// TLS.
 pub(super) fn scheme_of<'a>(index: &'a Endpoint, server: &str) -> &'a str {
-    let is_own = index.url.authority().is_some_and(|own| own == server);
+    let is_index_server = index.url.authority().is_some_and(|authority| authority == server);
     match index.url.scheme_str() {
-        Some(scheme) if is_own => scheme,
+        Some(scheme) if is_index_server => scheme,
         _ => "https",
     }
 }
 
-/// The parts of the agent's path for a package.
+/// The components of the agent's path for a package.
 pub(super) struct PackagePath<'a> {
     pub(super) digest: Option<Digest>,
     /// The path of the page that links to the package, relative to the index's base path.
@@ -140,7 +145,7 @@ impl<'a> PackagePath<'a> {
         })
     }
 
-    /// Returns the agent's path for the package, without its own path on its server.
+    /// Returns the agent's path for the package up to and including `HOST`.
     pub(super) fn agent_path_prefix(&self) -> String {
         let digest = self
             .digest
@@ -168,8 +173,8 @@ impl<'a> PackagePath<'a> {
     }
 }
 
-/// Returns the page that usually links to a file: that of the project with whose name the file's
-/// name begins, normalised as in PEP 503.
+/// Returns the page that usually links to a file: the page of its project. The file's name begins
+/// with the project's name, which is normalised as in PEP 503.
 fn default_page(path: &str) -> String {
     let file = path.rsplit('/').next().unwrap_or_default();
     let precedes_version =
@@ -193,6 +198,7 @@ mod tests {
     #[test]
     fn a_path_names_the_digest_the_page_and_the_server() {
         let hex = "ab".repeat(32);
+        // `folder` is `[DIGEST/][~PAGE/...]HOST`, and `file` is the path on that host.
         for (folder, file, page) in [
             (
                 format!("{hex}/f.example"),

@@ -1,14 +1,14 @@
 //! Recognises the registries that *meter* the GETs of manifests: they count each against a quota,
 //! as Docker Hub does. Only at such a registry does the agent check with a HEAD whether a client
 //! may GET a manifest. Any other registry gets the GET itself, because its vulnerability scanner
-//! may refuse a GET but not a HEAD, and it may record only a GET as a pull.
+//! may refuse a GET but not a HEAD, and the registry may count only a GET as a pull of the image.
 //!
 //! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
 //! <https://docs.docker.com/docker-hub/usage/pulls/>
 //!
 //! Metering is a property of the server that the agent contacts, and not of the registry in the
-//! image's name. A pull-through cache in front of Docker Hub therefore meters only in the
-//! repositories for which it passes the quota's headers on.
+//! image's name. A pull-through cache in front of Docker Hub therefore counts as metered only in
+//! the repositories for which it passes Docker Hub's quota headers on.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -20,16 +20,18 @@ use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 
 use crate::authorize::Repository;
 
-/// How many metered repositories are remembered, and for how long. A forgotten one is recognised by
-/// its next response.
+/// How many metered repositories are remembered, and for how long. A forgotten one is recognised
+/// again by its next response.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const REPOSITORY_TTL: Duration = Duration::from_secs(3600);
 
-/// How long a 429 predicts the next one. This covers a runtime's retries of one pull.
+/// How long after a 429 the next GET of a manifest is expected to get a 429 too. This covers a
+/// runtime's retries of one pull.
 const EXHAUSTED_TTL: Duration = Duration::from_secs(10);
 
-/// The shortest window of a quota of pulls. Gateways use the same headers for limits per second or
-/// minute, which count a HEAD too.
+/// The shortest *window*, the period to which a limit applies, that counts as a quota of pulls.
+/// Gateways use the same headers for limits per second or minute, and those limits count a HEAD
+/// too.
 const WINDOW_SECONDS_MIN: u64 = 3600;
 
 /// The headers whose parameter `w` is the window in seconds, as in `100;w=21600`.
@@ -38,8 +40,8 @@ const QUOTA_HEADERS: [HeaderName; 2] = [
     HeaderName::from_static("ratelimit-remaining"),
 ];
 
-/// The account or address whose quota Docker Hub has charged.
-const QUOTA_OWNER: HeaderName = HeaderName::from_static("docker-ratelimit-source");
+/// The header that names the account or address whose quota Docker Hub has charged.
+const QUOTA_OWNER_HEADER: HeaderName = HeaderName::from_static("docker-ratelimit-source");
 
 /// What repositories have reported about their quotas.
 pub(crate) struct Quotas {
@@ -93,7 +95,7 @@ fn reports_quota(headers: &HeaderMap) -> bool {
     };
     let has_long_window =
         |name| list_elements(headers, name).any(|quota| quota.split(';').any(is_long_window));
-    headers.contains_key(QUOTA_OWNER) || QUOTA_HEADERS.iter().any(has_long_window)
+    headers.contains_key(QUOTA_OWNER_HEADER) || QUOTA_HEADERS.iter().any(has_long_window)
 }
 
 #[cfg(test)]
@@ -124,14 +126,14 @@ mod tests {
             (429, "retry-after", "3600", false),
         ] {
             let quotas = Quotas::new();
-            let [asked, other] = ["hub/app", "app"].map(|name| repository("cache.example", name));
+            let [requested, other] = ["hub/app", "app"].map(|name| repository("cache.example", name));
             let response = Response::builder().status(status).header(name, value);
-            quotas.record(&asked, &Method::GET, &response.body(()).unwrap());
-            quotas.record(&asked, &Method::HEAD, &Response::new(()));
-            assert_eq!(quotas.is_metered(&asked), expected, "{name}: {value}");
+            quotas.record(&requested, &Method::GET, &response.body(()).unwrap());
+            quotas.record(&requested, &Method::HEAD, &Response::new(()));
+            assert_eq!(quotas.is_metered(&requested), expected, "{name}: {value}");
             assert!(!quotas.is_metered(&other));
-            quotas.record(&asked, &Method::GET, &Response::new(()));
-            assert!(!quotas.is_metered(&asked), "the quota has gone");
+            quotas.record(&requested, &Method::GET, &Response::new(()));
+            assert!(!quotas.is_metered(&requested), "the quota has gone");
         }
     }
 

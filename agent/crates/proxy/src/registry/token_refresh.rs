@@ -1,5 +1,6 @@
-//! The proxy's part of a token refresh, which lets a download outlast its client's token: it finds
-//! the credentials behind the token, and revokes their grants if the registry refuses them.
+//! The proxy's share of a token refresh, which lets a download outlast its client's token. This
+//! module finds the credentials with which the client got the token, and revokes their grants if
+//! the registry refuses them.
 
 use std::sync::Arc;
 
@@ -29,64 +30,68 @@ pub(super) fn delegation(request: &RegistryRequest<'_>) -> Option<Delegation> {
     else {
         return None;
     };
-    // The token is anonymous, or its password is no longer known. The repository may be public.
-    let Some((_, delegated)) = delegation_behind_token(request) else {
+    // Without a delegation, the token is anonymous, or the password for which it was issued is no
+    // longer known. An anonymous refresh still works if the repository is public.
+    let Some((_, delegated_request)) = delegation_behind_token(request) else {
         return Some(Delegation::ANONYMOUS);
     };
-    delegated.auth.delegation().cloned()
+    delegated_request.auth.delegation().cloned()
 }
 
 /// Makes a refused token refresh revoke the grants of its credentials, as a refusal of the client's
 /// own request does.
 pub(crate) fn revoke_on_refused_refresh(
     services: &Arc<Services>,
-    policies: PerRegistry<WhenRegistryDown>,
+    outage_policies: PerRegistry<WhenRegistryDown>,
 ) {
     // `services` owns the HTTP client that stores this callback, so a strong reference would form a
     // cycle.
-    let weak = Arc::downgrade(services);
+    let weak_services = Arc::downgrade(services);
     services
         .upstream
         .on_refused_refresh(move |request, refusal| {
-            let known = weak.upgrade().and_then(|services| {
-                let route_info = route_info_for(&services, &request, refusal.headers(), &policies)?;
+            let services_and_route = weak_services.upgrade().and_then(|services| {
+                let route_info = route_info_for(&services, &request, refusal.headers(), &outage_policies)?;
                 Some((services, route_info))
             });
             Box::pin(async move {
-                if let Some((services, route_info)) = known {
+                if let Some((services, route_info)) = services_and_route {
                     revoke(&services, &route_info, &request, refusal).await;
                 }
             })
         });
 }
 
-/// Returns the registry, the repository and the identity of a refused request.
+/// Describes the route of a refused request: its registry, its repository, and the identity under
+/// which the grants of its credentials are recorded.
 fn route_info_for(
     services: &Services,
     request: &UpstreamRequest,
-    refusal: &HeaderMap,
-    policies: &PerRegistry<WhenRegistryDown>,
+    refusal_headers: &HeaderMap,
+    outage_policies: &PerRegistry<WhenRegistryDown>,
 ) -> Option<RouteInfo> {
     let registry = Server::from_url(&request.url).ok()?;
-    // The request shows only the contacted server, so that server also stands for the registry that
-    // the client has named.
+    // The request shows only the contacted server, and not the registry that the client has named.
+    // `for_registry` takes both, so it gets that server twice.
     let (repository, path) =
-        Repository::from_request(request, policies.for_registry(&registry, &registry))?;
+        Repository::from_request(request, outage_policies.for_registry(&registry, &registry))?;
     let principal = services.authorizer.principal(&repository, request);
-    let root = format!("{}/v2/", path.prefix);
-    let probe_target = ProbeTarget::new(&registry, &root, ProbeRole::Content)?;
+    let api_root = format!("{}/v2/", path.prefix);
+    let probe_target = ProbeTarget::new(&registry, &api_root, ProbeRole::Content)?;
     Some(RouteInfo {
-        token_service: token::url_without_scope(refusal)
+        token_service: token::url_without_scope(refusal_headers)
             .map(|url| ProbeTarget::token_service(&registry, url)),
         needs_token_service: true,
         ..RouteInfo::new(probe_target, repository, principal.identity)
     })
 }
 
+/// Revokes the grants of the refused credentials in the repository. After a 401, also tests the
+/// client's password, and revokes that password's grants if it is wrong.
 async fn revoke(
     services: &Services,
     route_info: &RouteInfo,
-    client: &UpstreamRequest,
+    request: &UpstreamRequest,
     refusal: Response<Bytes>,
 ) {
     let failure = Failure::refused_by_upstream(refusal);
@@ -100,6 +105,6 @@ async fn revoke(
         .revoke(&route_info.repository, &[route_info.identity])
         .await;
     if let Some(challenge) = failure.challenge() {
-        password::test_after_challenge(services, route_info, client, challenge.headers()).await;
+        password::test_after_challenge(services, route_info, request, challenge.headers()).await;
     }
 }

@@ -1,10 +1,10 @@
-//! Reports which of a runtime's requests have arrived at the agent's ports. `connection` needs that
-//! for its *test*, in which the runtime is told to pull an image that cannot exist.
+//! Reports which of a runtime's requests have arrived at the agent's ports. The module `connection`
+//! needs that for its *test*, in which the runtime is told to pull an image that cannot exist.
 //!
-//! A running agent knows that itself. The first pod on a node has no agent yet, so its init
-//! container listens on those of the agent's ports that are free, for the duration of the test. It
-//! closes each connection, and the runtime turns to the registry as it does while the agent is
-//! down.
+//! A running agent records those requests, and is asked for them. When the first agent pod on a
+//! node starts, no agent runs yet. So this process, in the pod's init container, listens on those
+//! of the agent's ports that are free, for the duration of the test. It closes each connection, and
+//! the runtime turns to the registry as it does while the agent is down.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -31,12 +31,12 @@ use crate::{crio, probe};
 /// The time allowed for a response of the agent, and for the first line of a request.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The rest of a longer request line is not read.
+/// Limit on the bytes that are read of a request's first line.
 const LINE_BYTES_MAX: u64 = 4096;
 
-type Registries = Arc<Mutex<BTreeSet<String>>>;
+type SharedRegistrySet = Arc<Mutex<BTreeSet<String>>>;
 
-/// Watches the agent's ports from its creation on.
+/// Watches the agent's ports for the runtime's requests, from `start` on.
 pub(super) struct Observer {
     runtime: Runtime,
     started_at: SystemTime,
@@ -44,11 +44,11 @@ pub(super) struct Observer {
     /// ports itself.
     agent: Option<AdminArgs>,
     /// The registries whose requests have arrived at `_listeners`.
-    heard: Registries,
+    heard_registries: SharedRegistrySet,
     _listeners: JoinSet<()>,
     /// A client for each port on which the agent is a mirror for CRI-O or podman. `finish` uses
     /// them.
-    mirrors: Vec<RegistryClient>,
+    mirror_clients: Vec<RegistryClient>,
 }
 
 impl Observer {
@@ -59,7 +59,7 @@ impl Observer {
             Runtime::Crio | Runtime::Podman => crio::mirrors(&setup.config),
             Runtime::Containerd | Runtime::Docker => Vec::new(),
         };
-        // CRI-O's requests name no registry, but the agent has a port for each.
+        // CRI-O's requests name no registry, but the agent has a port for each registry.
         let mut ports: Vec<(SocketAddr, _)> = mirrors
             .iter()
             .map(|mirror| (mirror.address, Some(mirror.registry.clone())))
@@ -68,35 +68,38 @@ impl Observer {
         if ports.is_empty() {
             ports.push((setup.proxy_address(), None));
         }
-        let heard = Registries::default();
+        let heard_registries = SharedRegistrySet::default();
         let mut listeners = JoinSet::new();
-        // This process cannot read a request inside TLS.
+        // This process listens only if the ports use plain HTTP, because it cannot read a request
+        // inside TLS.
         if setup.is_in_pod && setup.tls_cert().is_none() {
             for (address, registry) in &ports {
                 if let Ok(listener) = TcpListener::bind(address).await {
-                    listeners.spawn(listen(listener, registry.clone(), heard.clone()));
+                    listeners.spawn(listen(listener, registry.clone(), heard_registries.clone()));
                 }
             }
         }
         let agent = (listeners.len() < ports.len()).then(|| probe::admin_port_client(setup));
-        let mirrors = mirrors.iter().filter(|_| agent.is_some());
-        let mirrors = mirrors.filter_map(|mirror| probe::mirror_client(setup, mirror.address).ok());
+        let mirror_clients = mirrors
+            .iter()
+            .filter(|_| agent.is_some())
+            .filter_map(|mirror| probe::mirror_client(setup, mirror.address).ok());
         let observer = Self {
             runtime,
             started_at: SystemTime::now(),
-            mirrors: mirrors.collect(),
+            mirror_clients: mirror_clients.collect(),
             agent,
-            heard,
+            heard_registries,
             _listeners: listeners,
         };
-        // This fails if the agent is needed, but cannot report requests.
+        // This fails if a port is left to the agent to watch, but the agent cannot report requests.
         observer.requested_registries().await?;
         Ok(observer)
     }
 
     /// Returns the registries for which the runtime has sent a request, as image names spell them.
     pub(super) async fn requested_registries(&self) -> anyhow::Result<BTreeSet<String>> {
-        let mut registries = lock(&self.heard).clone();
+        let mut registries = lock(&self.heard_registries).clone();
         if let Some(agent) = &self.agent {
             let response = timeout(TIMEOUT, agent.get("/api/v1/runtimes")).await;
             let response = response.context("the agent does not respond")??;
@@ -115,7 +118,7 @@ impl Observer {
     /// the result of [`Self::requested_registries`].
     pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
         let path = format!("/v2/{CONNECTION_TEST_REPOSITORY}/manifests/{CONNECTION_TEST_DIGEST}");
-        let mut clients = self.mirrors;
+        let mut clients = self.mirror_clients;
         for host in &setup.registries {
             if setup.uses_agent_as_proxy() && seen.contains(&host.image_name_host()) {
                 clients.extend(probe::client_like_runtime(setup, host));
@@ -131,23 +134,23 @@ impl Observer {
     }
 }
 
-/// Notes the registry of each connection: `registry` if the port has one, and otherwise the one
-/// that the request names.
-async fn listen(listener: TcpListener, registry: Option<HostPort>, heard: Registries) {
+/// Adds the registry of each connection to `heard_registries`: `registry` if the port has one, and
+/// otherwise the one that the request names.
+async fn listen(listener: TcpListener, registry: Option<HostPort>, heard_registries: SharedRegistrySet) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let registry = match &registry {
             Some(registry) => Some(registry.clone()),
-            None => timeout(TIMEOUT, namespace(&mut stream))
+            None => timeout(TIMEOUT, read_ns_parameter(&mut stream))
                 .await
                 .ok()
                 .flatten(),
         };
-        lock(&heard).extend(registry.as_ref().map(HostPort::image_name_host));
+        lock(&heard_registries).extend(registry.as_ref().map(HostPort::image_name_host));
     }
 }
 
-/// Returns the `ns` parameter in the first line of a request.
-async fn namespace(stream: &mut TcpStream) -> Option<HostPort> {
+/// Returns the registry that the `ns` parameter in the first line of a request names.
+async fn read_ns_parameter(stream: &mut TcpStream) -> Option<HostPort> {
     let mut line = String::new();
     let mut reader = BufReader::new(stream.take(LINE_BYTES_MAX));
     reader.read_line(&mut line).await.ok()?;

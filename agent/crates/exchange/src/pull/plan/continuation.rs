@@ -1,17 +1,13 @@
 //! Decides, without IO, where a read continues after an interruption.
 //!
-//! The reader asks [`continuation`] for one step at a time, and records each step that it has
-//! tried. After a failure, the steps come in this order:
+//! The reader, `range_reader`, asks [`continuation`] for one step at a time, and records each step
+//! that it has tried. After a failure, the steps come in this order:
 //!
 //! 1. The same task from another supplier: the successor after a hot restart, or the upstream.
 //! 2. Another form of the blob, from the cache or from the members.
 //! 3. The rest of the whole response from the upstream (a *takeover*), if the request allows that.
 //!
-//! A *form* is the way in which a range is shared: as the whole blob, as its parts, or as its
-//! excerpt. *Parts* are large slices that are tasks of their own. The *excerpt* is a second task
-//! with the blob's bytes in small pieces, for short ranges.
-//!
-//! Nothing continues a response that may contain wrong bytes.
+//! A response that may already contain wrong bytes is not continued.
 
 #[cfg(test)]
 mod tests;
@@ -28,11 +24,11 @@ use crate::pull::error::PullError;
 /// <https://github.com/huggingface/huggingface_hub/blob/main/src/huggingface_hub/constants.py>
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long a read waits for the upstream's headers. If the upstream hangs, the client's retry may
-/// find a peer.
+/// How long a read waits for the upstream's headers. If the upstream hangs, it is better to fail
+/// the read, because the client's retry may find a peer.
 const UPSTREAM_TIMEOUT: Duration = times::STALE;
 
-/// The state of a read when its bytes stop.
+/// The state of a read at the moment when it is interrupted.
 #[derive(Clone, Debug)]
 pub(in crate::pull) struct Interruption {
     pub(in crate::pull) cause: Cause,
@@ -40,13 +36,14 @@ pub(in crate::pull) struct Interruption {
     pub(in crate::pull) scope: Scope,
     pub(in crate::pull) supplier: Supplier,
     pub(in crate::pull) progress: Progress,
-    /// Whether every byte of the range has been returned.
+    /// Whether every byte of the range has been passed on.
     pub(in crate::pull) is_finished: bool,
     /// Whether the client has received no byte of this response.
     pub(in crate::pull) has_sent_nothing: bool,
-    /// Whether a successor has taken the cache over.
+    /// Whether the cache now belongs to this agent's successor.
     pub(in crate::pull) has_successor: bool,
-    /// Whether the cache streams the blob without storing it, because its disk was too slow.
+    /// Whether the blob passes through the cache without being stored, because the disk is too
+    /// slow.
     pub(in crate::pull) is_stream_only: bool,
     /// Whether the request allows a takeover after a failure. Only a request to an S3 store does,
     /// once its response has begun.
@@ -55,20 +52,21 @@ pub(in crate::pull) struct Interruption {
     pub(in crate::pull) tried: Vec<Continuation>,
 }
 
-/// The reason that the bytes have stopped.
+/// The reason that a read is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Cause {
     /// The cache stores no further pieces of the blob, because its disk is too slow. This is no
     /// failure.
     Truncated,
-    /// The signature on the client's request, as for S3, is about to expire. This is no failure.
+    /// The signature of the client's request, such as a request to an S3 store, is about to expire.
+    /// The rest is requested from the upstream while the signature is valid. This is no failure.
     SignatureExpiring,
     CacheFull,
     CacheFailed,
     /// The agent that supplies the bytes is stopping.
     Stopping,
     WrongBytes,
-    /// The upstream ignores ranges.
+    /// The upstream ignores the header `Range`.
     UpstreamIgnoresRanges,
     /// Neither the upstream nor a peer delivers.
     Unavailable,
@@ -104,12 +102,13 @@ pub(in crate::pull) enum Stage {
 /// What is being read, which limits the places where it can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Scope {
-    /// A client's range, currently in this form. It can continue anywhere.
+    /// A client's range, currently in this form. It can continue at another supplier, or in another
+    /// form.
     Range(Form),
     /// One task that has no other form, such as a part.
     Task,
-    /// One task for the agent that this one has replaced in a hot restart. That agent turns to
-    /// other suppliers itself.
+    /// One task that is read for the retired agent which this agent has replaced. The retired agent
+    /// turns to other suppliers itself.
     Predecessor,
 }
 
@@ -137,11 +136,13 @@ pub(in crate::pull) enum Supplier {
 /// the proxy can still forward the whole request to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Progress {
+    /// Nothing of the response has been sent.
     NotBegun,
     /// This task has delivered nothing, but earlier parts or ranges of the response have.
     Committed,
     /// The first byte took so long that the proxy has sent the headers without it.
     HeadersOnly,
+    /// This task has delivered bytes.
     Delivering,
 }
 
@@ -154,8 +155,8 @@ pub(in crate::pull) enum Continuation {
     /// Read the rest of the task from the upstream, and log that the cache has failed. The upstream
     /// has this long to respond.
     BypassCache(Duration),
-    /// Read the rest of the task from the successor, which has this long to open it. `None` sets no
-    /// limit.
+    /// Read the rest of the task from the successor, which has this long to begin its response.
+    /// `None` sets no limit.
     Successor(Option<Duration>),
     /// Read the rest of the task from the upstream, which has this long to respond. `None` adds no
     /// limit to those of the HTTP client.
@@ -166,8 +167,8 @@ pub(in crate::pull) enum Continuation {
     ReportWrongBytes,
     /// Read the rest of the response from the upstream.
     UpstreamTakeover,
-    /// No other place is left. After a failure the read ends. After a cause that is no failure, it
-    /// goes on with its current stream.
+    /// No other step is left. After a failure the read ends. After a `Cause` that is no failure,
+    /// the read goes on with its current stream.
     GiveUp,
 }
 
@@ -180,7 +181,7 @@ pub(in crate::pull) fn continuation(interruption: &Interruption) -> Continuation
         _ => {
             let mut steps = interruption.other_suppliers();
             steps.extend(interruption.step_for_form());
-            steps.extend(interruption.takeover());
+            steps.extend(interruption.takeover_step());
             steps
         }
     };
@@ -191,16 +192,16 @@ pub(in crate::pull) fn continuation(interruption: &Interruption) -> Continuation
 }
 
 impl Interruption {
-    /// Returns the suppliers to ask for the rest of the same task, in order.
+    /// Returns the steps that ask other suppliers for the rest of the same task, in order.
     fn other_suppliers(&self) -> Vec<Continuation> {
-        let last_resort = Continuation::Successor(None);
+        let wait_for_successor = Continuation::Successor(None);
         // A failed comparison for `no-cache` is the upstream's failure, and not the supplier's.
         if !self.scope.may_change_supplier() || self.stage == Stage::ComparingWithUpstream {
             return Vec::new();
         }
-        // The last resort is to wait for the successor without a timeout. After it, `cause` is the
-        // successor's error, which must not lead to a new list of suppliers.
-        if self.tried.contains(&last_resort) {
+        // Waiting for the successor without a timeout is the last resort. After that step, `cause`
+        // is the successor's error, which must not lead to a new list of suppliers.
+        if self.tried.contains(&wait_for_successor) {
             return Vec::new();
         }
         if let Some(timeout) = self.cache_bypass_timeout() {
@@ -219,7 +220,7 @@ impl Interruption {
                     steps.push(Continuation::Successor(Some(SUCCESSOR_TIMEOUT)));
                 }
                 steps.push(Continuation::Upstream(Some(UPSTREAM_TIMEOUT)));
-                steps.push(last_resort);
+                steps.push(wait_for_successor);
                 steps
             }
             (Supplier::Successor, _) => vec![Continuation::Upstream(None)],
@@ -235,9 +236,10 @@ impl Interruption {
             return None;
         }
         match self.progress {
-            // This upstream is slow to respond, so it gets the same timeout as in a pull.
+            // The pull's first byte was late, so the upstream may be slow to respond. It gets the
+            // same timeout as in a pull.
             Progress::HeadersOnly => Some(times::LONGEST_WAIT),
-            // The cache fails because the successor owns it after a hot restart.
+            // The cache fails only because the successor owns it now, so the successor is asked.
             _ if self.has_successor => None,
             Progress::Delivering => Some(UPSTREAM_TIMEOUT),
             // A later part that finds the cache full waits for space instead.
@@ -246,7 +248,7 @@ impl Interruption {
         }
     }
 
-    /// Returns the step for a client's range whose form has failed at every supplier.
+    /// Returns the step for a client's range whose current form has failed at every supplier.
     fn step_for_form(&self) -> Option<Continuation> {
         let Scope::Range(form) = self.scope else {
             return None;
@@ -267,7 +269,7 @@ impl Interruption {
         Some(Continuation::OtherForm(failure))
     }
 
-    fn takeover(&self) -> Option<Continuation> {
+    fn takeover_step(&self) -> Option<Continuation> {
         let may_have_wrong_bytes = self.cause == Cause::WrongBytes && !self.has_sent_nothing;
         if !self.allows_upstream_takeover || self.is_finished || may_have_wrong_bytes {
             return None;
