@@ -1,4 +1,5 @@
-//! The byte counts and the recent pulls that users see. They continue over restarts and upgrades.
+//! The byte counts and the recent pulls that users see, here called the *figures*. They survive
+//! restarts and upgrades.
 //!
 //! An agent reads the figures of this node's earlier agents, its *predecessors*, from a file in the
 //! cache directory, and adds its own. The metrics are not part of this: Prometheus expects a
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::state::AdminState;
 
 /// The file in the cache directory. Its body is a [`History`] as JSON.
-const FILE: SavedFile = SavedFile {
+const HISTORY_FILE: SavedFile = SavedFile {
     name: "history",
     version: 1,
 };
@@ -62,7 +63,7 @@ pub(super) struct Traffic {
     /// The part of `from_peers` that came from other zones.
     pub(super) from_other_zones: u64,
     pub(super) to_peers: u64,
-    /// The bytes that clients got without the swarm.
+    /// The bytes that clients got straight from upstreams, without the swarm.
     pub(super) bypassed: u64,
     /// The part of `from_peers` that the node has downloaded only to serve other nodes. It does not
     /// count as traffic that darter has spared the registries.
@@ -71,20 +72,20 @@ pub(super) struct Traffic {
 }
 
 impl History {
-    /// Reads what earlier agents have saved in the cache directory. Blocking.
+    /// Reads what earlier agents have saved in the cache directory. This function blocks.
     #[must_use]
     pub fn load(directory: &Path) -> Self {
         let parse = |_version, body: &[u8]| serde_json::from_slice(body).ok();
-        FILE.read(directory, parse).unwrap_or_default()
+        HISTORY_FILE.read(directory, parse).unwrap_or_default()
     }
 
     /// Returns whether nothing has happened between `earlier` and this.
     fn is_same_as(&self, earlier: &Self) -> bool {
-        let newest = |history: &Self| {
+        let newest_pull = |history: &Self| {
             let pull = history.pulls.first()?;
             Some((pull.task.clone(), pull.ended.clone()))
         };
-        self.traffic == earlier.traffic && newest(self) == newest(earlier)
+        self.traffic == earlier.traffic && newest_pull(self) == newest_pull(earlier)
     }
 }
 
@@ -135,12 +136,13 @@ impl AdminState {
 
     /// Returns the recent pulls of this agent and its predecessors, newest first.
     pub(super) fn recent_pulls(&self) -> Vec<EndedPull> {
-        let earlier = self.predecessor_history.pulls.iter().cloned();
-        let pulls = self.pulls.ended().into_iter().chain(earlier);
+        let predecessor_pulls = self.predecessor_history.pulls.iter().cloned();
+        let pulls = self.pulls.ended().into_iter().chain(predecessor_pulls);
         pulls.take(PULLS_MAX).collect()
     }
 
-    /// Saves the figures in `directory` whenever they have changed, and once more after `stop`.
+    /// Saves the figures in `directory` every `SAVE_INTERVAL` if they have changed, and a last time
+    /// when `stop` is cancelled.
     pub async fn save_history_until(self: Arc<Self>, directory: PathBuf, stop: CancellationToken) {
         let mut saved = self.predecessor_history.clone();
         while stop
@@ -153,7 +155,8 @@ impl AdminState {
         let _ = timeout(LAST_SAVE_TIMEOUT, self.save_history(&directory, &mut saved)).await;
     }
 
-    /// Writes the file, unless the figures are still those in `saved`.
+    /// Writes the file, unless the figures are still those in `saved`, which has the figures of the
+    /// last successful save.
     async fn save_history(&self, directory: &Path, saved: &mut Arc<History>) {
         let mut traffic = self.traffic();
         traffic.limit_peers();
@@ -167,12 +170,12 @@ impl AdminState {
         let write = {
             let directory = directory.to_owned();
             let history = history.clone();
-            move || FILE.write(&directory, &serde_json::to_vec(&*history)?)
+            move || HISTORY_FILE.write(&directory, &serde_json::to_vec(&*history)?)
         };
         let written = spawn_blocking(write).await;
         match written.unwrap_or_else(|error| Err(error.into())) {
             Ok(()) => *saved = history,
-            // The health check `cache` reports a disk that fails.
+            // The debug level is enough, because the health check `cache` reports a failing disk.
             Err(error) => tracing::debug!(%error, "cannot save the history"),
         }
     }
@@ -183,15 +186,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sum_of_all_peers_survives_their_limit() {
-        let peer = |port: u16| (SocketAddr::from(([10, 0, 0, 1], port)), u64::from(port));
+    fn limiting_the_number_of_peers_preserves_the_sum_of_their_bytes() {
+        // Each peer has sent as many bytes as its port number says.
+        let peer_and_bytes = |port: u16| (SocketAddr::from(([10, 0, 0, 1], port)), u64::from(port));
         let mut traffic = Traffic {
-            by_peer: (1..=3000).map(peer).collect(),
+            by_peer: (1..=3000).map(peer_and_bytes).collect(),
             ..Traffic::default()
         };
         traffic.limit_peers();
         assert_eq!(traffic.by_peer.len(), SAVED_PEERS_MAX + 1);
         assert_eq!(traffic.by_peer.values().sum::<u64>(), 3000 * 3001 / 2);
-        assert!(traffic.by_peer.contains_key(&peer(3000).0));
+        let (busiest_peer, _) = peer_and_bytes(3000);
+        assert!(traffic.by_peer.contains_key(&busiest_peer));
     }
 }

@@ -1,6 +1,6 @@
-//! `/oapi/v1/jobs`, the API for preheats of Dragonfly 2, another peer-to-peer distributor. A
-//! *preheat* downloads content to chosen nodes before any client asks for it. The Harbor registry
-//! uses this API from 2.12 on. Its older versions use the Dragonfly v1 API (see `preheats`).
+//! `/oapi/v1/jobs`, darter's implementation of the preheat API of Dragonfly 2, another peer-to-peer
+//! distributor. That API calls a preheat a *job*. The Harbor registry uses it from Harbor 2.12 on.
+//! Its older versions use the Dragonfly v1 API (see `preheats`).
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use super::preheats::{error_response, read_json, reply};
 use super::response::AdminResponse;
 use crate::preheat::{self, PreheatPhase, PreheatStartOutcome, PreheatStatus, Preheats};
 
-/// The path of Harbor's health check.
+/// The path at which Harbor checks that the agent is up.
 pub(super) const HARBOR_HEALTH_PATH: &str = "/healthy";
 
-const PATH: &str = "/oapi/v1/jobs";
+const JOBS_PATH: &str = "/oapi/v1/jobs";
 
-/// How many leading hex digits of a preheat's ID form its job number. 13 digits are 52 bits, which
-/// every JSON parser can represent exactly.
+/// How many leading hex digits of a preheat's ID form its job number, which is the job's `id` in
+/// this API. 13 digits are 52 bits, which every JSON parser can represent exactly.
 const DIGITS: usize = 13;
 
 /// A job request. Other Dragonfly fields, such as timeouts and clusters, are ignored.
@@ -38,13 +38,15 @@ struct JobArgs {
     /// Dragonfly's label that tells files with the same URL apart. It is not an image's tag.
     #[serde(default)]
     tag: Option<String>,
+    /// The query parameters to ignore when identifying a file, separated by `&`.
     #[serde(default)]
     filtered_query_params: Option<String>,
+    /// The headers to send to the upstream.
     #[serde(default)]
     headers: Option<std::collections::BTreeMap<String, Value>>,
     #[serde(default)]
     platform: Option<String>,
-    /// The nodes to preheat: all of them for `all_peers`, and otherwise only this one.
+    /// The nodes to preheat: all of them if the value is `all_peers`, and otherwise only this one.
     #[serde(default)]
     scope: Option<String>,
     #[serde(default)]
@@ -73,7 +75,7 @@ struct JobResult<'a> {
 struct JobFailure<'a> {
     state: &'static str,
     error: &'a str,
-    /// Always an empty list.
+    /// A field of Dragonfly's format, for which darter has no content.
     results: [(); 0],
 }
 
@@ -101,28 +103,28 @@ impl From<JobArgs> for preheat::PreheatRequest {
 
 /// Returns whether this module handles a path.
 pub(super) fn handles(path: &str) -> bool {
-    path == HARBOR_HEALTH_PATH || path == PATH || path.starts_with("/oapi/v1/jobs/")
+    path == HARBOR_HEALTH_PATH || path == JOBS_PATH || path.starts_with("/oapi/v1/jobs/")
 }
 
-/// Handles an authorized request.
+/// Handles a request that has passed the admin port's access check.
 pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
     if path == HARBOR_HEALTH_PATH {
         return reply(StatusCode::OK, &"OK");
     }
-    let id = path
+    let job_number = path
         .strip_prefix("/oapi/v1/jobs/")
-        .filter(|id| !id.is_empty());
-    match (request.method().clone(), id) {
+        .filter(|number| !number.is_empty());
+    match (request.method().clone(), job_number) {
         (Method::POST, None) => match read_json::<JobRequest>(request).await {
             Ok(job) => start(job, preheats),
-            Err(refused) => refused,
+            Err(error_reply) => error_reply,
         },
-        (Method::GET, Some(id)) => {
-            let preheat_id = id
-                .parse()
-                .ok()
-                .and_then(|number: u64| preheats.find_full_id(&format!("{number:0DIGITS$x}")));
+        (Method::GET, Some(job_number)) => {
+            let preheat_id = job_number.parse().ok().and_then(|number: u64| {
+                let id_prefix = format!("{number:0DIGITS$x}");
+                preheats.find_full_id(&id_prefix)
+            });
             match preheat_id.and_then(|id| preheats.status_of(&id)) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),
                 None => error_response(StatusCode::NOT_FOUND, "there is no such job"),

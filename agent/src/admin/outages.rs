@@ -1,6 +1,5 @@
 //! `/api/v1/outages`: the upstreams that are down, and the stale responses that this node has
-//! served for them. A *stale response* is one that the agent builds from stored facts and cached
-//! content, in place of the upstream's.
+//! served for them.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use darter_common::metrics::{DownUpstream, OutageLog, StaleReason, StaleResponse
 use darter_common::readable::sanitized;
 use serde::{Deserialize, Serialize};
 
-/// One node's view of its upstreams.
+/// The outages that one node has seen, or after `merged` several nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct OutagesView {
     /// The upstreams that are down.
@@ -30,13 +29,16 @@ pub(crate) struct DownUpstreamView {
     pub(crate) cause: String,
 }
 
-/// The stale responses for one name and reason.
+/// The stale responses with the same `host`, `name` and `reason`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StaleResponseView {
+    /// The upstream in whose place the responses were served.
     pub(crate) host: String,
-    /// The image or file that was requested. It is empty for challenges and tokens.
+    /// The image or file that was requested. It is empty if the stale response was a challenge or a
+    /// token.
     pub(crate) name: String,
     reason: StaleReason,
+    /// The number of requests that got such a response.
     requests: u64,
     /// The time of the latest request (RFC 3339).
     last: String,
@@ -47,7 +49,7 @@ pub(crate) struct StaleResponseView {
 
 impl OutagesView {
     pub(super) fn from_log(log: &OutageLog) -> Self {
-        let view = |record: StaleResponseRecord| StaleResponseView {
+        let to_view = |record: StaleResponseRecord| StaleResponseView {
             host: record.host,
             name: record.name,
             reason: record.reason,
@@ -57,7 +59,11 @@ impl OutagesView {
         };
         Self {
             sources_down: down_upstream_views(log.down_upstreams()),
-            stale_responses: log.stale_response_records().into_iter().map(view).collect(),
+            stale_responses: log
+                .stale_response_records()
+                .into_iter()
+                .map(to_view)
+                .collect(),
         }
     }
 
@@ -69,9 +75,9 @@ impl OutagesView {
             all.sources_down.extend_from_slice(&view.sources_down);
             all.stale_responses.extend_from_slice(&view.stale_responses);
         }
-        let down = &mut all.sources_down;
-        down.sort_by_cached_key(|down| (down.source.clone(), down.since.clone()));
-        down.dedup_by(|one, other| one.source == other.source);
+        let upstreams = &mut all.sources_down;
+        upstreams.sort_by_cached_key(|down| (down.source.clone(), down.since.clone()));
+        upstreams.dedup_by(|one, other| one.source == other.source);
         all.stale_responses
             .sort_by(|one, other| other.last.cmp(&one.last));
         all
@@ -81,17 +87,18 @@ impl OutagesView {
     /// and reason.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut sums: Vec<StaleResponseView> = Vec::new();
-        for next in &self.stale_responses {
+        for entry in &self.stale_responses {
             let is_alike =
-                |sum: &&mut StaleResponseView| sum.host == next.host && sum.reason == next.reason;
+                |sum: &&mut StaleResponseView| sum.host == entry.host && sum.reason == entry.reason;
             let Some(sum) = sums.iter_mut().find(is_alike) else {
-                sums.push(next.clone());
+                sums.push(entry.clone());
                 continue;
             };
-            sum.requests = sum.requests.saturating_add(next.requests);
-            if next.oldest_seconds > sum.oldest_seconds {
-                sum.oldest_seconds = next.oldest_seconds;
-                sum.name.clone_from(&next.name);
+            sum.requests = sum.requests.saturating_add(entry.requests);
+            if entry.oldest_seconds > sum.oldest_seconds {
+                // The line names the item of the oldest response.
+                sum.oldest_seconds = entry.oldest_seconds;
+                sum.name.clone_from(&entry.name);
             }
         }
         // A response without an age is a challenge or a token, and so only a step of a sign-in. It
@@ -133,16 +140,16 @@ impl fmt::Display for StaleResponseView {
 }
 
 pub(super) fn down_upstream_views(upstreams: Vec<DownUpstream>) -> Vec<DownUpstreamView> {
-    let view = |down: DownUpstream| DownUpstreamView {
+    let to_view = |down: DownUpstream| DownUpstreamView {
         source: down.source,
         since: timestamp(down.since),
         cause: down.cause,
     };
-    upstreams.into_iter().map(view).collect()
+    upstreams.into_iter().map(to_view).collect()
 }
 
-/// Formats a time. One in the future is capped at now, because a member may send a time that
-/// is too far in the future to be formatted.
+/// Formats a time as in RFC 3339. A time in the future is replaced by the current time, because a
+/// member may send a time that is too far in the future to be formatted.
 fn timestamp(time: WallTime) -> String {
     humantime::format_rfc3339_seconds(time.min(WallTime::now()).into()).to_string()
 }
@@ -158,7 +165,8 @@ mod tests {
         let metrics = Metrics::default();
         let log = &metrics.outages;
         for (age, line_count) in [(None, 0), (Some(Duration::ZERO), 1)] {
-            log.record_stale_response(&RequestedItem::default(), true, age);
+            let is_upstream_down = true;
+            log.record_stale_response(&RequestedItem::default(), is_upstream_down, age);
             assert_eq!(OutagesView::from_log(log).lines().len(), line_count);
         }
     }

@@ -37,19 +37,21 @@ pub enum LogError {
 /// The layer that filters, formats and writes the log.
 type LogOutput = Box<dyn Layer<Registry> + Send + Sync>;
 
-/// A handle for changing the log.
+/// A handle for changing the log's filter and destination while the agent runs.
 pub(super) struct LogHandle(reload::Handle<LogOutput, Registry>);
 
 impl LogHandle {
     /// Sets up logging to stderr. Call this once, at startup.
     pub(super) fn start() -> Self {
+        let file = None;
         let (output, handle) =
-            reload::Layer::new(line_layer(None).and_then(LevelFilter::INFO).boxed());
+            reload::Layer::new(line_layer(file).and_then(LevelFilter::INFO).boxed());
         tracing_subscriber::registry().with(output).init();
         Self(handle)
     }
 
-    /// Opens the log of a configuration. Nothing is written to it before it is passed to `set`.
+    /// Opens the log output that `config` asks for. Nothing is written to it before it is passed to
+    /// `set`.
     pub(super) fn open(config: &Config) -> Result<LogOutput, LogError> {
         let open =
             |path: PathBuf| LogFile::open(&path).map_err(|error| LogError::File { path, error });
@@ -75,7 +77,10 @@ impl LogHandle {
 /// Returns the layer that writes lines to `file`, or else to stderr.
 fn line_layer(file: Option<LogFile>) -> LogOutput {
     match file {
-        Some(file) => text_lines(BoxMakeWriter::new(Mutex::new(file)), false),
+        Some(file) => {
+            let has_colours = false;
+            text_lines(BoxMakeWriter::new(Mutex::new(file)), has_colours)
+        }
         None if journal::receives_stderr() => journal_lines(BoxMakeWriter::new(io::stderr)),
         None => text_lines(BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
     }
@@ -91,9 +96,10 @@ fn text_lines(writer: BoxMakeWriter, has_colours: bool) -> LogOutput {
         .boxed()
 }
 
-/// Like [`text_lines`], but with a priority instead of the time, which the journal adds itself.
+/// Like [`text_lines`], but with a priority for the journal, and without the time, which the
+/// journal adds itself.
 fn journal_lines(writer: BoxMakeWriter) -> LogOutput {
-    let line = Format::default()
+    let line_format = Format::default()
         .without_time()
         .with_target(false)
         .with_ansi(false);
@@ -101,7 +107,7 @@ fn journal_lines(writer: BoxMakeWriter) -> LogOutput {
         .fmt_fields(plain::EscapingFieldFormatter::default())
         .with_writer(writer)
         .with_ansi(false)
-        .event_format(journal::JournalFormat(line))
+        .event_format(journal::JournalFormat(line_format))
         .boxed()
 }
 

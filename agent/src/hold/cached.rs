@@ -1,7 +1,8 @@
-//! Holds an entry of `hold` in the cache. The entry is preheated on this node, which downloads it
-//! into the cache. Its blobs are then *pinned*, which exempts them from eviction.
+//! Holds an entry of the configuration's `hold` in the cache, and not in a held folder. The entry
+//! is preheated on this node, and its blobs are then pinned.
 //!
-//! A *download* is one blob or file of the entry, given by its task and its length.
+//! A *download* is one blob or file of the entry, given as a pair of its task and its length in
+//! bytes.
 
 use std::collections::BTreeSet;
 
@@ -16,13 +17,13 @@ use crate::preheat::client::{PreheatClient, PreheatProgress};
 use crate::preheat::error::FetchError;
 use crate::preheat::job::{PreheatJob, PreheatQueues};
 
-/// Prepares a client for an entry's downloads. `name` is the entry's name. `previous` has the
-/// downloads of the entry's previous revision, which are not read again if they are still cached.
+/// Prepares the preheat's HTTP client for an entry's downloads. `previous_downloads` are those of
+/// the entry's previous revision. The client skips the bodies of those that are still cached.
 pub(super) fn configure_client(
     context: &HoldContext,
-    name: &str,
+    entry_name: &str,
     client: &mut PreheatClient,
-    previous: &[(TaskId, u64)],
+    previous_downloads: &[(TaskId, u64)],
 ) {
     let preheats = &context.preheats;
     let is_cached = |(task, length): &&(TaskId, u64)| {
@@ -31,18 +32,18 @@ pub(super) fn configure_client(
             .tasks_if_fully_cached(*task, *length)
             .is_some()
     };
-    client.cached = previous
+    client.cached = previous_downloads
         .iter()
         .filter(is_cached)
         .map(|(task, _)| *task)
         .collect();
-    client.download_bytes_max = preheats.store.pin_quota_bytes(name);
+    client.download_bytes_max = preheats.store.pin_quota_bytes(entry_name);
     // The purpose is to store the downloads, so they wait for a slow disk and do not become
     // stream-only.
     client.waits_for_slow_disk = true;
 }
 
-/// Returns the error for an entry of which the cache has got nothing, because its files are too
+/// Returns the error for an entry of which the cache has stored nothing, because its files are too
 /// short for the swarm or their upstream reports no length.
 pub(super) fn uncacheable_error() -> HoldError {
     "the cache cannot share it, so it needs folder: true"
@@ -53,7 +54,7 @@ pub(super) fn uncacheable_error() -> HoldError {
 /// Runs the preheat of an image or a file, pins its downloads, and returns them with their lengths.
 pub(super) async fn preheat_and_pin(
     context: &HoldContext,
-    name: &str,
+    entry_name: &str,
     job: PreheatJob,
     source: &HoldSource,
     progress: &PreheatProgress,
@@ -62,14 +63,18 @@ pub(super) async fn preheat_and_pin(
     let mut downloads = job
         .run(preheats, &PreheatQueues::default(), progress)
         .await?;
-    // An image is exempt, because its manifests are added below.
+    // For an image, an empty list is no error, because its manifests are added below.
     if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
         return Err(uncacheable_error());
     }
-    let unpacked = lock(&progress.unpack).clone();
-    if unpacked.iter().any(|node| node.state != UnpackState::Done) {
-        // This node is the only one that unpacks, so its name is cut from the summary.
-        let summary = NodeUnpack::summary(&unpacked).join("; ");
+    let unpack_states = lock(&progress.unpack).clone();
+    if unpack_states
+        .iter()
+        .any(|node| node.state != UnpackState::Done)
+    {
+        // The summary begins with the names of the nodes. Only this node unpacks, so that prefix is
+        // cut off.
+        let summary = NodeUnpack::summary(&unpack_states).join("; ");
         let reason = summary
             .split_once(": ")
             .map_or(&*summary, |(_node, reason)| reason);
@@ -84,26 +89,31 @@ pub(super) async fn preheat_and_pin(
                 .await,
         );
     }
-    pin_and_write(context, name, downloads).await
+    pin_and_write(context, entry_name, downloads).await
 }
 
 /// Pins an entry's downloads and writes them to the disk. Returns them without duplicates.
 pub(super) async fn pin_and_write(
     context: &HoldContext,
-    name: &str,
+    entry_name: &str,
     downloads: Vec<(TaskId, u64)>,
 ) -> Result<Vec<(TaskId, u64)>, HoldError> {
     let store = &context.preheats.store;
     let downloads = BTreeSet::from_iter(downloads);
-    // Other entries may have pinned more of the cache meanwhile.
+    // The quota is checked again, because other entries may have pinned more of the cache during
+    // the download.
     let bytes = downloads.iter().map(|(_, length)| length).sum();
-    let room = store.pin_quota_bytes(name);
-    if bytes > room {
-        return Err(FetchError::TooLargeForCache { bytes, room }.into());
+    let quota_bytes = store.pin_quota_bytes(entry_name);
+    if bytes > quota_bytes {
+        return Err(FetchError::TooLargeForCache {
+            bytes,
+            room: quota_bytes,
+        }
+        .into());
     }
     let downloads = Vec::from_iter(downloads);
-    replace_pins(context, name, &downloads);
-    for task in tasks(context, &downloads) {
+    replace_pins(context, entry_name, &downloads);
+    for task in cached_tasks(context, &downloads) {
         store.persist(&task).await?;
     }
     Ok(downloads)
@@ -111,24 +121,29 @@ pub(super) async fn pin_and_write(
 
 /// Pins those of `downloads` that are cached, and replaces the entry's earlier pins. Returns
 /// whether all of them are cached.
-pub(super) fn replace_pins(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) -> bool {
+pub(super) fn replace_pins(
+    context: &HoldContext,
+    entry_name: &str,
+    downloads: &[(TaskId, u64)],
+) -> bool {
     let store = &context.preheats.store;
     let pulls = &context.preheats.pulls;
-    store.replace_pins_of(name, tasks(context, downloads));
+    store.replace_pins_of(entry_name, cached_tasks(context, downloads));
     downloads
         .iter()
         .all(|(task, length)| pulls.tasks_if_fully_cached(*task, *length).is_some())
 }
 
-/// Unpins an entry, and evicts its downloads unless something else has pinned them too.
+/// Unpins an entry, and evicts its downloads unless they are in use, or something else has pinned
+/// them too.
 pub(super) async fn unpin_and_evict(
     context: &HoldContext,
-    name: &str,
+    entry_name: &str,
     downloads: &[(TaskId, u64)],
 ) {
     let store = context.preheats.store.clone();
-    let tasks = tasks(context, downloads);
-    store.replace_pins_of(name, BTreeSet::new());
+    let tasks = cached_tasks(context, downloads);
+    store.replace_pins_of(entry_name, BTreeSet::new());
     let evict = context.run_disk_work(move |_| {
         for task in &tasks {
             if !store.is_pinned(task) {
@@ -141,9 +156,9 @@ pub(super) async fn unpin_and_evict(
     let _ = evict.await;
 }
 
-/// Returns the tasks under which the cache has `downloads`. A large file is cached as its *parts*,
-/// which are slices with a task each.
-fn tasks(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
+/// Returns the tasks under which the cache has `downloads`. A large file may be cached as its
+/// parts, which have a task each. A download that is not fully cached is left out.
+fn cached_tasks(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
     let cached = |(task, length): &(TaskId, u64)| {
         context.preheats.pulls.tasks_if_fully_cached(*task, *length)
     };

@@ -1,8 +1,10 @@
-//! Limits the number of members, since any holder of the secret can fabricate them. At the limit,
-//! known members stay and newcomers wait.
+//! Limits the number of members, because anyone who has the cluster's secret can fabricate them. At
+//! the limit, known members stay, and unknown ones, the *newcomers*, are ignored until there is
+//! room.
 //!
 //! Dead members are remembered for `DOWN_RETENTION` (in `membership::config`). At the limit, they
-//! are evicted sooner, to make room for newcomers.
+//! are evicted sooner, to make room for newcomers. `foca` is the library that implements SWIM, the
+//! membership protocol.
 
 use std::time::{Duration, Instant};
 
@@ -17,18 +19,18 @@ use super::{Membership, paths};
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
-    /// Whether newcomers must wait. This first evicts dead members to make room, unless
+    /// Whether newcomers must be ignored. This first evicts dead members to make room, unless
     /// `MEMBERS_MAX` changes of membership are still waiting to be gossiped. Eviction does not
     /// shorten that backlog, and each newcomer would add to it.
     pub(super) fn is_full_after_evicting(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;
-            let dead =
+            let is_evictable =
                 |member: &&foca::Member<SwimIdentity>| can_evict && member.state() == State::Down;
             let Some(dead) = self
                 .foca
                 .iter_membership_state()
-                .find(dead)
+                .find(is_evictable)
                 .map(|member| *member.id())
             else {
                 if self
@@ -44,6 +46,7 @@ impl Membership {
                 }
                 return true;
             };
+            // This fires the timer early with which `foca` would forget the dead member.
             let result = self
                 .foca
                 .handle_timer(Timer::RemoveDown(dead), &mut self.foca_output);
@@ -52,7 +55,7 @@ impl Membership {
         false
     }
 
-    /// Whether the address of `member` is already known, so that it is no newcomer.
+    /// Whether the gossip address of `member` is already known, in which case it is no newcomer.
     pub(super) fn knows(&self, member: &SwimIdentity) -> bool {
         let address = foca::Identity::addr(member);
         address == self.me.gossip_address
@@ -62,7 +65,7 @@ impl Membership {
                 .any(|known| foca::Identity::addr(known.id()) == address)
     }
 
-    /// Removes all newcomers from a SWIM message.
+    /// Removes all updates about newcomers from a SWIM message.
     ///
     /// # Errors
     /// Fails if the message is malformed or its sender is a newcomer.

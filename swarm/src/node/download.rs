@@ -1,9 +1,10 @@
 //! The receiving side of a node: sessions with neighbours, their turns and their pieces.
 //!
 //! A *session* is the stream on which two neighbours tell each other which pieces they have. Each
-//! side begins it with an *offer*, which lists its pieces. A *turn* is a neighbour's permission to
-//! request one *batch* of consecutive pieces now. A batch occupies a *download slot* while it is
-//! transferred. The slots limit the bytes in flight from peers, for all pulls together.
+//! side begins it with an `Offer` that lists its pieces. To *offer a session* is to send the first
+//! of the two. A *turn* is a neighbour's permission to request one *batch* of consecutive pieces
+//! now. A batch occupies a *download slot* while it is transferred. The slots limit the bytes in
+//! flight from peers, for all pulls together.
 
 use std::time::Instant;
 
@@ -21,12 +22,12 @@ impl Node {
     pub fn handle_session_offer(
         &mut self,
         from: NodeId,
-        theirs: Offer,
+        peer_offer: Offer,
         view: &dyn NodeView,
         now: Instant,
     ) -> SessionAnswer {
-        let task = theirs.task;
-        let Some(at) = self.pull_index(&task) else {
+        let task = peer_offer.task;
+        let Some(pull_index) = self.pull_index(&task) else {
             let stored = view.stored(&task);
             // Without a pull, no further pieces will be announced, so this offer is final.
             return SessionAnswer::StoredPiecesOnly(Offer {
@@ -38,13 +39,13 @@ impl Node {
             });
         };
         self.record_member_responded(from);
-        let pull = &mut self.pulls[at].pull;
-        let answer = if pull.handle_session_offer(from, theirs, now) {
+        let pull = &mut self.pulls[pull_index].pull;
+        let answer = if pull.handle_session_offer(from, peer_offer, now) {
             SessionAnswer::Open(pull.session_offer())
         } else {
             SessionAnswer::Declined
         };
-        self.execute_pull_actions([at], now);
+        self.execute_pull_actions([pull_index], now);
         answer
     }
 
@@ -53,19 +54,20 @@ impl Node {
     pub fn handle_session_accepted(
         &mut self,
         number: RequestNumber,
-        theirs: Offer,
+        peer_offer: Offer,
         now: Instant,
     ) -> bool {
         let Some((peer, task)) = self.take_pending_session_offer(number) else {
             return false;
         };
         self.record_member_responded(peer);
-        let Some(at) = self.pull_index(&task) else {
+        let Some(pull_index) = self.pull_index(&task) else {
             return false;
         };
-        let pull = &mut self.pulls[at].pull;
-        let is_open = pull.handle_session_accepted(peer, theirs, now);
-        // Pieces that arrived after the offer was sent were announced only to older sessions.
+        let pull = &mut self.pulls[pull_index].pull;
+        let is_open = pull.handle_session_accepted(peer, peer_offer, now);
+        // Pieces that arrived after this node sent its offer were announced only on the sessions
+        // that were open by then, so all stored pieces are announced now.
         if is_open && !pull.downloader.have().is_empty() {
             self.outputs.push_back(NodeOutput::Have {
                 peers: vec![peer],
@@ -73,11 +75,11 @@ impl Node {
                 pieces: PieceRange::gather(pull.downloader.have().iter()),
             });
         }
-        self.execute_pull_actions([at], now);
+        self.execute_pull_actions([pull_index], now);
         is_open
     }
 
-    /// Handles a peer's refusal of this node's offer.
+    /// Handles a peer's refusal of this node's offer of a session.
     pub fn handle_session_declined(&mut self, number: RequestNumber, now: Instant) {
         if let Some((peer, task)) = self.take_pending_session_offer(number) {
             self.with_pull_of(&task, now, |pull| pull.handle_session_declined(peer, now));
@@ -85,23 +87,29 @@ impl Node {
     }
 
     /// Handles a neighbour's announcement of new pieces.
-    pub fn handle_have(&mut self, from: NodeId, task: &TaskId, new: &[PieceRange], now: Instant) {
+    pub fn handle_have(
+        &mut self,
+        from: NodeId,
+        task: &TaskId,
+        new_pieces: &[PieceRange],
+        now: Instant,
+    ) {
         self.with_downloader(task, now, |downloader| {
-            downloader.handle_have(from, new, now)
+            downloader.handle_have(from, new_pieces, now)
         });
     }
 
-    /// Handles the end of a session. `serving` means that the peer still serves the pieces that it
+    /// Handles the end of a session. `still_serves_pieces` refers to the pieces that the peer has
     /// offered.
     pub fn handle_session_ended(
         &mut self,
         peer: NodeId,
         task: &TaskId,
-        serving: bool,
+        still_serves_pieces: bool,
         now: Instant,
     ) {
         self.with_pull_of(task, now, |pull| {
-            pull.handle_session_ended(peer, serving, now);
+            pull.handle_session_ended(peer, still_serves_pieces, now);
         });
     }
 
@@ -116,22 +124,29 @@ impl Node {
         now: Instant,
     ) {
         self.record_member_responded(from);
-        let Some(at) = self.pull_index(task) else {
+        let Some(pull_index) = self.pull_index(task) else {
             return self.send(from, *task, NodeMessage::PassUpTurn(ticket));
         };
-        let active = &mut self.pulls[at];
-        let piece_bytes = active.piece_bytes();
+        let running = &mut self.pulls[pull_index];
+        let piece_bytes = running.piece_bytes();
         let has_slot = self.download_slots.try_take(piece_bytes);
-        let downloader = &mut active.pull.downloader;
-        let response = if let Some(first) = downloader.handle_turn(from, suggested, has_slot, now) {
+        let downloader = &mut running.pull.downloader;
+        let chosen_piece = downloader.handle_turn(from, suggested, has_slot, now);
+        let response = if let Some(first) = chosen_piece {
             // The batch may grow by as many pieces as fit within the limit on bytes in flight.
-            let further = (self.download_slots.free_bytes() / u64::from(piece_bytes)) as u32;
-            let count_max = 1 + if ticket.allows_batch() { further } else { 0 };
-            let pieces = downloader.extend_to_batch(from, first, count_max, now);
-            let bytes = pieces.count * piece_bytes;
-            self.download_slots.grow(bytes - piece_bytes);
-            if let Some(replaced) = active.bytes_in_flight.insert((from, first), bytes) {
-                self.download_slots.release(replaced);
+            let extra_pieces = (self.download_slots.free_bytes() / u64::from(piece_bytes)) as u32;
+            // A peer of an earlier release may send no batches, which its ticket shows.
+            let piece_count_max = if ticket.allows_batch() {
+                1 + extra_pieces
+            } else {
+                1
+            };
+            let pieces = downloader.extend_to_batch(from, first, piece_count_max, now);
+            let batch_bytes = pieces.count * piece_bytes;
+            self.download_slots.grow(batch_bytes - piece_bytes);
+            let replaced = running.bytes_in_flight.insert((from, first), batch_bytes);
+            if let Some(replaced_bytes) = replaced {
+                self.download_slots.release(replaced_bytes);
             }
             NodeMessage::TakeTurn(ticket, pieces)
         } else {
@@ -141,7 +156,7 @@ impl Node {
             NodeMessage::PassUpTurn(ticket)
         };
         self.send(from, *task, response);
-        self.execute_pull_actions([at], now);
+        self.execute_pull_actions([pull_index], now);
     }
 
     /// Handles a request for a turn that the neighbour has refused, or that has failed.
@@ -164,8 +179,11 @@ impl Node {
     /// Whether a batch that starts at `piece` has been requested from `peer` and not cancelled.
     #[must_use]
     pub fn awaits_batch_starting_at(&self, peer: NodeId, task: &TaskId, piece: PieceIndex) -> bool {
-        self.pull_index(task)
-            .is_some_and(|at| self.pulls[at].bytes_in_flight.contains_key(&(peer, piece)))
+        self.pull_index(task).is_some_and(|pull_index| {
+            self.pulls[pull_index]
+                .bytes_in_flight
+                .contains_key(&(peer, piece))
+        })
     }
 
     /// Handles a batch from a peer, after it has been stored.
@@ -184,16 +202,17 @@ impl Node {
         now: Instant,
     ) {
         self.record_member_responded(from);
-        let Some(at) = self.pull_index(task) else {
+        let Some(pull_index) = self.pull_index(task) else {
             return;
         };
-        let length = batch::length_in_bytes(&self.pulls[at].pull.downloader.geometry(), pieces);
+        let geometry = self.pulls[pull_index].pull.downloader.geometry();
+        let length = batch::length_in_bytes(&geometry, pieces);
         self.download_slots.record_arrival(length, now);
         self.download_rate.window_bytes_from_peers += u64::from(length);
-        // At the next periodic tick, this tells the node's other pulls that they may only be
-        // queued behind this one.
+        // At the next *pulse*, the node's periodic tick, its other pulls learn that this peer
+        // delivers. If they wait for the same peer, they may merely be queued behind this pull.
         self.senders_since_pulse.insert((from, *task));
-        self.with_pull(at, now, |pull| {
+        self.with_pull(pull_index, now, |pull| {
             pull.downloader.handle_pieces(from, pieces, now)
         });
     }
@@ -206,10 +225,11 @@ impl Node {
         piece: PieceIndex,
         now: Instant,
     ) {
-        if let Some(at) = self.pull_index(task) {
-            self.release_slot(at, from, piece);
+        if let Some(pull_index) = self.pull_index(task) {
+            self.release_slot(pull_index, from, piece);
             // No pull has changed, but a waiting one may take the free slot.
-            self.execute_pull_actions([], now);
+            let changed_pulls = [];
+            self.execute_pull_actions(changed_pulls, now);
         }
     }
 
@@ -226,11 +246,11 @@ impl Node {
         if refusal == Some(ErrorKind::Unreachable) {
             self.record_member_unreachable(from, view, now);
         }
-        let Some(at) = self.pull_index(task) else {
+        let Some(pull_index) = self.pull_index(task) else {
             return;
         };
-        self.release_slot(at, from, piece);
-        self.with_pull(at, now, |pull| {
+        self.release_slot(pull_index, from, piece);
+        self.with_pull(pull_index, now, |pull| {
             pull.downloader
                 .handle_batch_failed(from, piece, refusal, now);
         });
@@ -239,16 +259,16 @@ impl Node {
     /// Handles the loss of the connection to `peer`, which ends the sessions with it and the turns
     /// that it has requested from this node.
     pub fn handle_disconnected(&mut self, peer: NodeId, view: &dyn NodeView, now: Instant) {
-        for at in 0..self.pulls.len() {
-            self.with_pull(at, now, |pull| pull.handle_disconnected(peer, now));
+        for pull_index in 0..self.pulls.len() {
+            self.with_pull(pull_index, now, |pull| pull.handle_disconnected(peer, now));
         }
         self.end_turns(|turn| turn.to == peer, view, now);
     }
 
-    /// Releases the download slot of a batch, where `at` is the index of its pull.
-    pub(super) fn release_slot(&mut self, at: usize, peer: NodeId, piece: PieceIndex) {
-        let active = &mut self.pulls[at];
-        if let Some(bytes) = active.bytes_in_flight.remove(&(peer, piece)) {
+    /// Releases the download slot of the batch from `peer` that starts at `piece`.
+    pub(super) fn release_slot(&mut self, pull_index: usize, peer: NodeId, piece: PieceIndex) {
+        let running = &mut self.pulls[pull_index];
+        if let Some(bytes) = running.bytes_in_flight.remove(&(peer, piece)) {
             self.download_slots.release(bytes);
         }
     }

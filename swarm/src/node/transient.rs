@@ -1,9 +1,11 @@
-//! Pulls that keep no pieces, because the cache's disk is slower than their client.
+//! Pulls that free each piece once it has been read, because the cache's disk is slower than their
+//! client.
 //!
 //! A *transient* pull has nothing to share, so it leaves the task's home. It gets a private
-//! [`Home`] instead, which names the holders that the pull knew and leases the other pieces. The
-//! caller must end the pull's sessions, because nothing else withdraws the pieces that it has
-//! offered.
+//! [`Home`] instead, which runs on this node for this pull alone. That home directs the pull to the
+//! neighbours that had finished downloading, and gives it leases for the pieces that they lack. The
+//! caller of `make_transient` must end the pull's sessions, because nothing else withdraws the
+//! pieces that the pull has offered.
 
 use std::time::Instant;
 
@@ -16,23 +18,24 @@ use crate::wire::{Call, Holder};
 
 impl Node {
     /// Makes a pull transient, and returns whether that has happened. The pull stays as it is if
-    /// its neighbours need it, which is when more of them download the blob than hold it. It also
-    /// stays if it needs pieces from another zone, or already uses no peers.
+    /// its neighbours need it, which is when those that still download outnumber those that have
+    /// finished and offer all pieces that it lacks. It also stays as it is if it needs pieces from
+    /// another zone, or already uses no peers.
     ///
-    /// `choose_window` is called only if none of these applies, so it may have effects of its own.
-    /// It returns how many pieces to fetch ahead of the reader, or `None` to keep the pull as it
-    /// is.
+    /// `choose_window` is called only if none of these reasons applies, so it may have side
+    /// effects, such as making the blob transient. It returns how many pieces to fetch ahead of the
+    /// reader, or `None` to keep the pull as it is.
     pub fn make_transient(
         &mut self,
         task: TaskId,
         choose_window: impl FnOnce() -> Option<u32>,
         now: Instant,
     ) -> bool {
-        let Some(at) = self.pull_index(&task) else {
+        let Some(index) = self.pull_index(&task) else {
             return false;
         };
-        let pull = &self.pulls[at].pull;
-        // A private home cannot send the pull to holders in other zones, and would have those
+        let pull = &self.pulls[index].pull;
+        // A private home cannot send the pull to holders in other zones, so it would have their
         // pieces fetched from the upstream.
         let needs_imports = pull.downloader.has_exporters() && pull.holder_count() == 0;
         if pull.avoids_peers()
@@ -41,33 +44,33 @@ impl Node {
         {
             return false;
         }
-        let Some(window) = choose_window() else {
+        let Some(window_piece_count) = choose_window() else {
             return false;
         };
-        // The pull must not get the responses to its pending calls and offers of sessions.
+        // The pull must not get the responses to its pending calls and its pending requests to open
+        // sessions.
         self.detach_requests(&task);
-        if let Some(home) = self.pulls[at].pull.downloader.home() {
-            // A ServiceDown withdraws this node from the task. A *notice* is a call for whose reply
-            // no pull waits.
+        if let Some(home) = self.pulls[index].pull.downloader.home() {
+            // `ServiceDown` tells the home that this node has left the task.
             let call = Call::ServiceDown(ServiceDownRequest { task });
             self.call(home, task, RequestKind::UnawaitedCall, call, now);
         }
-        let active = &mut self.pulls[at];
+        let running = &mut self.pulls[index];
         let random_seed = 0;
-        let mut home = Home::new(self.id, random_seed);
-        home.set_tuning(self.tuning);
-        for (member, have) in active.pull.finished_neighbours() {
+        let mut private_home = Home::new(self.id, random_seed);
+        private_home.set_tuning(self.tuning);
+        for (member, offered_pieces) in running.pull.finished_neighbours() {
             let holder = Holder {
                 member,
-                geometry: active.pull.downloader.geometry(),
-                have: have.clone(),
+                geometry: running.pull.downloader.geometry(),
+                have: offered_pieces.clone(),
             };
-            home.learn_holder(task, &holder, now);
+            private_home.learn_holder(task, &holder, now);
         }
-        active.private_home = Some(Box::new(home));
+        running.private_home = Some(Box::new(private_home));
         // The pull now addresses its calls to this node, and the private home answers them.
-        active.pull.make_transient(self.id, window, now);
-        self.execute_pull_actions([at], now);
+        running.pull.make_transient(self.id, window_piece_count, now);
+        self.execute_pull_actions([index], now);
         true
     }
 }

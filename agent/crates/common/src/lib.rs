@@ -2,15 +2,17 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! - General tools: [`metrics`], [`rate`] limits, the [`clock`], an [`expiring`] cache, a
-//!   [`single_flight`], a bounded [`table`], and a [`lock`] that ignores poisoning.
-//! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`], a [`url`] without its
-//!   secrets and the program's [`version`].
-//! - Networking: [`host`] names, a [`server`] in canonical form, darter's own [`headers`] and its
-//!   [`proxy_status`], one-off [`http`] requests, a way to [`resolve`] names, and this host's
-//!   source address on the kernel's [`route`] to another host.
-//! - Nodes: their [`labels`].
-//! - Clients: the [`quirks`] of programs, the kinds of container [`runtime`], and [`cache_control`].
+//! - General tools: [`metrics`], [`rate`] limits, the [`clock`], an [`expiring`] cache, request
+//!   coalescing ([`single_flight`]), a bounded map ([`table`]), and a [`lock`] function that
+//!   ignores a mutex's poisoning.
+//! - Output: [`readable`] text, the output and exit codes of commands ([`terminal`]), a rotating
+//!   [`log_file`], a [`url`] without its secrets and the program's [`version`].
+//! - Networking: [`host`] names, a [`server`] in canonical form, darter's own HTTP [`headers`], the
+//!   header `Proxy-Status` ([`proxy_status`]), one-off [`http`] requests, a way to [`resolve`] host
+//!   names, and this host's source address on the kernel's [`route`] to another host.
+//! - Nodes: their [`labels`], and selectors for them.
+//! - Clients: the [`quirks`] of client programs, the kinds of container [`runtime`], and the header
+//!   `Cache-Control` ([`cache_control`]).
 //! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, a way to [`hash`]
 //!   bytes, and the [`sizes`] that decide how content is shared.
 //!

@@ -1,6 +1,5 @@
-//! The requesting side of three exchanges with another member. A *call* is a request to a home. A
-//! *session* is a stream on which two nodes tell each other their pieces. A request for pieces
-//! needs a *turn*, which is the other member's offer to upload now.
+//! The requesting side of the streams to another member: calls to a home, sessions, requests for
+//! turns, and the requests for pieces that use those turns.
 
 use std::sync::Arc;
 
@@ -19,18 +18,19 @@ use futures_util::FutureExt as _;
 
 use crate::vouchers::Vouchers;
 
-/// A blob up to this size, such as a manifest or a config, travels on the connection for messages
-/// instead of the one for bulk data. It then waits for no TCP handshake, and is too small to delay
-/// other messages.
+/// A blob up to this size, such as an image's manifest or config, travels on the connection for
+/// messages instead of the one for bulk data. It then waits for no TCP handshake, and is too small
+/// to delay other messages.
 const SMALL_BLOB_BYTES_MAX: u64 = 16 * 1024;
 
-/// The reason a peer did not deliver a piece.
+/// The reason that a peer gave no session, turn or piece.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// The peer is serving too many other members. That is not reported to the home as a failure.
     #[error("the peer is busy")]
     Busy,
-    /// The peer declined the session: it has enough sessions, or is opening one itself.
+    /// The peer declined the session: it has enough sessions, or is itself opening one with this
+    /// node.
     #[error("the peer declined the session")]
     Declined,
     /// The peer does not have the piece that it offered.
@@ -46,7 +46,7 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Returns the kind to report to the home, or `None` if the peer is not to blame.
+    /// Returns the kind of error to report to the home, or `None` if the peer is not to blame.
     pub fn kind_to_report(&self) -> Option<ErrorKind> {
         match self {
             // The peer is not to blame if this node has run out of connections.
@@ -58,7 +58,7 @@ impl PeerError {
     }
 }
 
-/// A stream for requesting turns for one task from one peer. Dropping it releases its turns.
+/// A stream for requesting turns for one task from one peer. Dropping it gives up its turns.
 #[derive(Debug)]
 pub struct TurnStream(PeerStream);
 
@@ -70,7 +70,7 @@ impl TurnStream {
     }
 }
 
-/// A turn that a peer has offered. Dropping `turn_stream` releases the turn, so the stream is kept
+/// A turn that a peer has offered. Dropping `turn_stream` gives up the turn, so the stream is kept
 /// until the piece has been requested.
 #[derive(Debug)]
 pub struct OfferedTurn {
@@ -82,8 +82,8 @@ pub struct OfferedTurn {
     pub turn_stream: TurnStream,
 }
 
-/// Waits for a turn at `peer`. `holds` is the number of pieces of `task` that this node has, and
-/// the peer serves members with few pieces first. Reuses `turn_stream` from an earlier turn if it
+/// Waits for a turn at `peer`. `stored_piece_count` counts the pieces of `task` that this node has.
+/// The peer serves members with few pieces first. Reuses `turn_stream` from an earlier turn if it
 /// still works.
 ///
 /// # Errors
@@ -125,6 +125,7 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
         match stream.receive::<TurnReply>().await? {
             Some(TurnReply::Turn {
                 ticket,
+                // `Added` wraps a field that earlier releases lack.
                 preferred: Added(suggested),
             }) => {
                 return Ok(OfferedTurn {
@@ -146,19 +147,19 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
 /// What to fetch on a turn.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchRequest {
-    /// The turn.
+    /// Identifies the turn that the peer has offered.
     pub ticket: TurnTicket,
-    /// The pieces.
+    /// The consecutive pieces to request.
     pub pieces: PieceRange,
-    /// Whether the digest of the whole blob will need the pieces' SHA-256. That is then computed on
-    /// arrival, if possible.
+    /// Whether this node will have to run the pieces through SHA-256, to check the digest of the
+    /// whole blob. If so, it does that as they arrive, where possible.
     pub needs_sha256: bool,
 }
 
 /// Fetches pieces from `peer` into `buffer`, which has their total length. The result may be a
 /// prefix of the requested pieces, but has at least the first. Verifies each piece's length and
-/// hash, and that a member has signed for it. Also returns the kind of transport that carried the
-/// pieces.
+/// hash, and that a member has signed a proof or a voucher for it. Also returns the kind of
+/// transport that carried the pieces.
 ///
 /// # Errors
 /// See [`PeerError`]. If one piece fails a check, none is returned.
@@ -177,22 +178,21 @@ pub(crate) async fn fetch_pieces(
     } else {
         transport.open_bulk(peer).await?
     };
-    let kind = stream.transport_kind();
+    let transport_kind = stream.transport_kind();
     let pieces = request.pieces;
     let TurnTicket(ticket) = request.ticket;
     // On a processor on which `darter_sha256` is slow, midstates cost more than they save.
     let hashes_on_arrival = request.needs_sha256 && darter_sha256::is_fast_on_this_cpu();
-    // The ticket shows whether the peer's release can send midstates and vouchers. Midstates are
-    // states of SHA-256 within a piece, with which its eighths can be hashed in parallel. A voucher
-    // is one signature for a batch of pieces. `None` asks for neither, `Some(false)` for vouchers,
-    // and `Some(true)` for both.
+    // The ticket shows whether the peer's release can send *verification shortcuts*, which are
+    // midstates and vouchers. In `wants_midstates`, `None` asks for neither, `Some(false)` for
+    // vouchers, and `Some(true)` for both.
     let wants_midstates = request
         .ticket
         .allows_verification_shortcuts()
         .then_some(hashes_on_arrival);
-    // `Added` wraps a field that earlier releases lack. With `None`, they understand the message.
+    // Earlier releases lack this field, and understand the message if it is `None`.
     let midstates = Added(wants_midstates);
-    let open = match pieces.count {
+    let opening_frame = match pieces.count {
         1 if wants_midstates.is_none() => OpeningFrame::Piece {
             task,
             piece: pieces.first,
@@ -205,22 +205,23 @@ pub(crate) async fn fetch_pieces(
             midstates,
         },
     };
-    match kind {
-        // This node closes its side of the stream only after the pieces have arrived, so that one
-        // packet both closes it and acknowledges them.
-        TransportKind::Quic => stream.send(&open).await?,
-        TransportKind::Tcp => stream.send_last(&open).await?,
+    match transport_kind {
+        // With QUIC, this node closes its side of the stream only after the pieces have arrived, so
+        // that one packet both closes it and acknowledges them.
+        TransportKind::Quic => stream.send(&opening_frame).await?,
+        // `send_last` also closes this node's side of the stream.
+        TransportKind::Tcp => stream.send_last(&opening_frame).await?,
     }
-    let mut headers = Vec::new();
-    let mut length = 0;
+    let mut piece_headers = Vec::new();
+    let mut received_bytes = 0;
     for piece in pieces.iter() {
-        let end = length + geometry.piece_length(piece) as usize;
-        match receive_piece(&mut stream, &mut buffer[length..end]).await {
+        let end = received_bytes + geometry.piece_length(piece) as usize;
+        match receive_piece(&mut stream, &mut buffer[received_bytes..end]).await {
             Ok(Some((proof, mut shortcuts))) => {
                 // Midstates that this node did not ask for are ignored.
                 shortcuts.midstates.take_if(|_| !hashes_on_arrival);
-                headers.push((piece, proof, shortcuts));
-                length = end;
+                piece_headers.push((piece, proof, shortcuts));
+                received_bytes = end;
             }
             // The batch ends early. The pull requests the missing pieces again.
             Ok(None) | Err(PeerError::Busy | PeerError::PieceMissing) if piece > pieces.first => {
@@ -230,22 +231,22 @@ pub(crate) async fn fetch_pieces(
             Err(error) => return Err(error),
         }
     }
-    // Closing the stream tells the peer that everything has arrived, before the checks begin.
+    // Closing the stream tells the peer that everything has arrived. That happens before the
+    // checks, so that the peer does not wait for them.
     drop(stream);
-    let bytes = buffer.freeze(length);
-    let check = move || vouchers.check_batch(&task, &geometry, headers, bytes);
-    let checked = run_hashing(length, check).await;
+    let bytes = buffer.freeze(received_bytes);
+    let check = move || vouchers.check_batch(&task, &geometry, piece_headers, bytes);
+    let checked = run_hashing(received_bytes, check).await;
     // `run_hashing` fails if the agent is stopping.
     let checked = checked.map_err(|_| NetError::TransportClosed)?;
-    Ok((checked.map_err(PeerError::InvalidResponse)?, kind))
+    Ok((checked.map_err(PeerError::InvalidResponse)?, transport_kind))
 }
 
-/// Receives a piece that fills `into`. Returns its proof (the signed hash from the member that
-/// fetched it from the upstream) and its [`VerificationShortcuts`] (midstates and vouchers), or
-/// `None` at the end of the stream.
+/// Receives a piece into `buffer`, which must have exactly its length. Returns its proof and its
+/// [`VerificationShortcuts`], or `None` at the end of the stream.
 async fn receive_piece(
     stream: &mut PeerStream,
-    into: &mut [u8],
+    buffer: &mut [u8],
 ) -> Result<Option<(PieceProof, VerificationShortcuts)>, PeerError> {
     loop {
         match stream.receive::<PieceReply>().await? {
@@ -253,8 +254,8 @@ async fn receive_piece(
                 proof,
                 length,
                 shortcuts: Added(shortcuts),
-            }) if length as usize == into.len() => {
-                stream.receive_raw_bytes(into).await?;
+            }) if length as usize == buffer.len() => {
+                stream.receive_raw_bytes(buffer).await?;
                 return Ok(Some((proof, shortcuts.unwrap_or_default())));
             }
             Some(PieceReply::Piece { .. }) => {
@@ -269,8 +270,8 @@ async fn receive_piece(
     }
 }
 
-/// Sends a call to `peer` in its role as a home. An error that the home reports is a
-/// [`Reply::Failed`].
+/// Sends a call to `peer` in its role as a home. An error that the home reports is returned as `Ok`
+/// with a [`Reply::Failed`].
 ///
 /// # Errors
 /// Fails if no reply arrives.
@@ -281,7 +282,7 @@ pub async fn call(transport: &Transport, peer: Peer, call: Call) -> Result<Reply
 }
 
 /// Opens a session for a task and exchanges offers with the peer. An [`Offer`] lists the pieces
-/// that one side has.
+/// that one side has. Returns the stream's two halves and the peer's offer.
 ///
 /// # Errors
 /// [`PeerError::Declined`], [`PeerError::Unreachable`], or [`PeerError::InvalidResponse`] if the
@@ -295,8 +296,8 @@ pub async fn open_session(
     let (mut sender, mut receiver) = transport.open(peer).await?.split();
     sender.send(&OpeningFrame::Session(offer)).await?;
     match receiver.receive::<SessionFrame>().await {
-        Ok(Some(SessionFrame::Offer(theirs))) if theirs.task == task => {
-            Ok((sender, receiver, theirs))
+        Ok(Some(SessionFrame::Offer(peer_offer))) if peer_offer.task == task => {
+            Ok((sender, receiver, peer_offer))
         }
         Ok(Some(_)) => Err(PeerError::InvalidResponse("not an offer for this task")),
         // A peer declines by ending the stream without an offer.

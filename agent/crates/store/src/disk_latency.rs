@@ -17,46 +17,46 @@ use tokio::time::timeout;
 /// <https://github.com/huggingface/huggingface_hub/blob/v0.34.4/src/huggingface_hub/constants.py>
 const HANG_TIME: Duration = Duration::from_secs(7);
 
-/// The extra time that an operation gets when it is first found overdue. The cause may be that the
-/// whole process was stopped, and not the disk.
+/// The extra time that an operation gets when it is first found overdue. The cause may not be the
+/// disk, but that the whole process was suspended.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The period over which the waits of writes are added up.
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// How long a disk counts as behind after a slow period. It writes its backlog meanwhile.
+/// How long a disk counts as behind after a `WINDOW` in which writes have mostly waited. The disk
+/// can work off its backlog meanwhile.
 const BEHIND_TIME: Duration = Duration::from_secs(10);
 
 /// The value of [`ReaderWaits::excess`] from which a reader's waits count as excessive. Two seconds
 /// without progress reach it. A disk that nearly keeps up never does.
-const EXCESS_MAX: Duration = Duration::from_millis(500);
+const EXCESS_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The time that the readers of one blob have recently spent waiting for its pieces to be written.
-/// A reader is a response that is being streamed to a client.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderWaits {
     /// The time by which the waits exceed three quarters of the elapsed time. It works like a leaky
     /// bucket: it grows by a quarter of each wait, and shrinks by three quarters of each gap
     /// between waits.
     excess: Duration,
-    /// When the last wait ended.
-    until: Option<Instant>,
+    last_wait_end: Option<Instant>,
 }
 
 impl ReaderWaits {
     /// Records a wait from `began` until `now`.
     pub(crate) fn record(&mut self, began: Instant, now: Instant) {
-        let previous_end = self.until.replace(now).unwrap_or(began);
+        let previous_end = self.last_wait_end.replace(now).unwrap_or(began);
         let gap = began.saturating_duration_since(previous_end);
-        // The cap is twice the limit, so that a few quick writes between two stalls do not bring
-        // the excess below the limit.
-        let before = self.excess.min(2 * EXCESS_MAX).saturating_sub(gap * 3 / 4);
-        self.excess = before + now.saturating_duration_since(began) / 4;
+        // The excess so far is capped at twice the threshold, and not at the threshold itself, so
+        // that a few quick writes between two stalls do not bring it below the threshold.
+        let capped_excess = self.excess.min(2 * EXCESS_THRESHOLD);
+        let excess_after_gap = capped_excess.saturating_sub(gap * 3 / 4);
+        self.excess = excess_after_gap + now.saturating_duration_since(began) / 4;
     }
 
     /// Returns whether the readers spend most of their time waiting for the disk.
     pub(crate) fn are_excessive(&self) -> bool {
-        self.excess >= EXCESS_MAX
+        self.excess >= EXCESS_THRESHOLD
     }
 }
 
@@ -66,21 +66,20 @@ pub(crate) struct DiskLatency {
     /// The time until which the disk counts as behind.
     behind_until: Mutex<Option<Instant>>,
     /// The waits in the current [`WINDOW`].
-    waits: Mutex<Option<Waits>>,
+    waits: Mutex<Option<WriteWaits>>,
     operations: Operations,
 }
 
-/// The operations in progress by number, oldest first. Each has its deadline, and whether [`GRACE`]
-/// has been added to that deadline.
+/// The disk operations in progress by their sequence number, and so oldest first. Each has its
+/// deadline, and whether it has already been given its [`GRACE`].
 type Operations = Arc<Mutex<BTreeMap<u64, (Instant, bool)>>>;
 
 /// The time within one window during which at least one write was waiting.
 #[derive(Debug)]
-struct Waits {
-    /// When the window began.
-    since: Instant,
+struct WriteWaits {
+    window_start: Instant,
     /// The end of the last counted wait, so that overlapping waits count once.
-    until: Instant,
+    counted_until: Instant,
     total: Duration,
 }
 
@@ -101,28 +100,28 @@ impl DiskLatency {
         // does not count as waiting.
         let copied_at = began + Duration::from_nanos(bytes as u64);
         let mut waits = lock(&self.waits);
-        waits.take_if(|window| began >= window.since + WINDOW);
-        let Waits {
-            since,
-            until,
+        waits.take_if(|waits| began >= waits.window_start + WINDOW);
+        let WriteWaits {
+            window_start,
+            counted_until,
             total,
-        } = waits.get_or_insert(Waits {
-            since: began,
-            until: began,
+        } = waits.get_or_insert(WriteWaits {
+            window_start: began,
+            counted_until: began,
             total: Duration::ZERO,
         });
-        if now > copied_at.max(*until) {
-            *total += now - copied_at.max(*until);
-            *until = now;
+        if now > copied_at.max(*counted_until) {
+            *total += now - copied_at.max(*counted_until);
+            *counted_until = now;
         }
         // The disk is behind if writes have waited for half a window, and for two thirds of the
         // time since the window began.
-        if *total >= WINDOW / 2 && *total >= now.saturating_duration_since(*since) * 2 / 3 {
+        let elapsed = now.saturating_duration_since(*window_start);
+        if *total >= WINDOW / 2 && *total >= elapsed * 2 / 3 {
             *lock(&self.behind_until) = Some(now + BEHIND_TIME);
         }
     }
 
-    /// Returns whether the disk hangs.
     pub(crate) fn hangs(&self) -> bool {
         self.time_until_overdue().is_zero()
     }
@@ -142,12 +141,12 @@ impl DiskLatency {
         })
     }
 
-    /// Waits for `result`. Returns `None` as soon as the disk hangs.
-    pub(crate) async fn unless_hanging<T>(&self, result: impl Future<Output = T>) -> Option<T> {
-        let mut result = std::pin::pin!(result);
+    /// WriteWaits for `work` and returns its output. Returns `None` as soon as the disk hangs.
+    pub(crate) async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = std::pin::pin!(work);
         loop {
-            match timeout(self.time_until_overdue(), &mut result).await {
-                Ok(result) => return Some(result),
+            match timeout(self.time_until_overdue(), &mut work).await {
+                Ok(output) => return Some(output),
                 Err(_) if self.hangs() => return None,
                 Err(_) => {}
             }
@@ -181,8 +180,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_and_dense_waits_are_excessive() {
-        for (count, gap_millis, expected) in [
+    fn waits_are_excessive_only_if_they_go_on_for_long_with_short_gaps() {
+        for (count, gap_millis, is_excessive) in [
             (20, 0, true),
             (15, 0, false),
             (60, 20, true),
@@ -195,13 +194,13 @@ mod tests {
                 now = began + Duration::from_millis(100);
                 waits.record(began, now);
             }
-            assert_eq!(waits.are_excessive(), expected, "{count}");
+            assert_eq!(waits.are_excessive(), is_excessive, "{count}");
         }
     }
 
     #[test]
     fn a_disk_is_behind_while_writes_wait_most_of_the_time() {
-        for (mib, write_millis, gap_millis, is_behind) in [
+        for (write_mib, write_millis, gap_millis, is_behind) in [
             (0, 1, 4, false),
             (0, 100, 100, false),
             (4, 4, 0, false),
@@ -214,7 +213,7 @@ mod tests {
                 let began = now + Duration::from_millis(gap_millis);
                 now = began + Duration::from_millis(write_millis);
                 // Several blobs that wait together count once.
-                (0..8).for_each(|_| disk.record_write(mib << 20, began, now));
+                (0..8).for_each(|_| disk.record_write(write_mib << 20, began, now));
             }
             assert_eq!(disk.is_behind(now), is_behind, "{write_millis}");
             assert!(!disk.is_behind(now + BEHIND_TIME));
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stopped_process_does_not_take_its_disk_for_hanging() {
+    async fn a_suspended_process_does_not_conclude_that_its_disk_hangs() {
         let disk = DiskLatency::default();
         let _interrupted = disk.begin_operation();
         tokio::time::advance(10 * HANG_TIME).await;

@@ -39,7 +39,8 @@ pub enum UpstreamError {
         #[source]
         source: hyper_util::client::legacy::Error,
     },
-    /// The credentials in `credentials_file` are unusable. The operator must fix them.
+    /// The credentials for a pull-through cache, which come from the configuration's
+    /// `credentials_file`, are unusable. The operator must fix them.
     #[error("the agent cannot log in at {host} with the credentials in credentials_file: {reason}")]
     CredentialsFile {
         /// The registry's host.
@@ -59,7 +60,8 @@ pub enum UpstreamError {
     Refused {
         /// The response, without hop-by-hop headers and with its body truncated to 64 KiB.
         response: Box<Response<Bytes>>,
-        /// Whether the response came from the registry rather than a redirect target.
+        /// Whether the response came from the server that the request named, and not from the
+        /// target of a redirect.
         by_requested_server: bool,
     },
     /// The registry, its token service or a redirect's target is rate-limiting or overloaded.
@@ -70,19 +72,20 @@ pub enum UpstreamError {
         /// The pause that the response asks for, up to five minutes, or one second if it names
         /// none.
         retry_after: Duration,
-        /// The response, for a client that prefers it to waiting. `None` for a token service's 503.
-        /// If a redirect has led to another registry, this is a redirect to that registry.
+        /// The response to pass on to a client that should not wait for the pause. It is `None` for
+        /// a token service's 503. If the registry has redirected to another registry that is busy,
+        /// this is instead a redirect to that other registry.
         response: Option<Box<Response<Bytes>>>,
     },
     /// The response is invalid or unusable, for the reason given. A retry may help.
     #[error("the registry's reply is wrong: {0}")]
     InvalidResponse(&'static str),
-    /// The blob's length differs from an earlier response or a manifest. The client needs the
-    /// registry's own response.
+    /// The blob's length differs from the length in an earlier response or a manifest. The client's
+    /// request must be forwarded to the registry.
     #[error("the blob's length differs from the one reported earlier")]
     LengthMismatch,
-    /// The file has changed since it was first checked. The client needs the upstream's own
-    /// response.
+    /// The file has changed since the agent checked the client's access to it. The client's request
+    /// must be forwarded to the upstream.
     #[error("the file has changed at its source")]
     FileChanged,
     /// The upstream redirected from https to http, which is unsafe for a file without a digest. The
@@ -90,11 +93,12 @@ pub enum UpstreamError {
     #[error("it redirected from https to http")]
     InsecureRedirect,
     /// The bytes of a response differ from the checksum in its `x-amz-checksum-*` header, which S3
-    /// stores send. The last chunk is withheld.
+    /// servers send. The last chunk is withheld, so that nobody takes the response for complete.
     #[error("the bytes do not match the source's checksum")]
     WrongChecksum,
-    /// The registry ignored the range, sent a different or encoded one, or responded with 416. It
-    /// is also the error for a range other than the one that the client's signature covers.
+    /// The registry ignored the range, sent a different or encoded one, or responded with 416. This
+    /// is also the error if the client has signed its request, as for S3, and the agent needs a
+    /// range other than the signed one.
     #[error("the registry does not serve ranges")]
     RangeNotServed,
     /// The registry stopped sending. May be retried.
@@ -160,7 +164,7 @@ impl UpstreamError {
     /// trust a CA that the agent lacks.
     #[must_use]
     pub fn is_outage(&self) -> bool {
-        let is_invalid = |error: &std::io::Error| {
+        let is_certificate_invalid = |error: &std::io::Error| {
             matches!(
                 tls_cause(error),
                 Some(rustls::Error::InvalidCertificate(
@@ -173,10 +177,14 @@ impl UpstreamError {
             )
         };
         self.error_class().is_outage()
-            || matches!(self, Self::Dial(DialError::Tls { source, .. }) if is_invalid(source))
+            || matches!(
+                self,
+                Self::Dial(DialError::Tls { source, .. }) if is_certificate_invalid(source)
+            )
     }
 
-    /// Returns the upstream's status, or else the one that a proxy gives for this error.
+    /// Returns the upstream's status, or else the status with which an HTTP proxy reports such an
+    /// error.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         match (self, self.error_class()) {
@@ -213,8 +221,8 @@ fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
     requested_pause(headers, now).unwrap_or(DEFAULT_PAUSE)
 }
 
-/// Returns the pause that a response asks for, up to a limit. `Retry-After` has seconds or a date
-/// (RFC 9110, 10.2.3).
+/// Returns the pause that a response asks for, up to `PAUSE_MAX`. `Retry-After` has seconds or a
+/// date (RFC 9110, 10.2.3).
 fn requested_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers
         .get(RETRY_AFTER)
@@ -224,17 +232,18 @@ fn requested_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
         (Ok(seconds), _) => Duration::from_secs(seconds),
         // A date in the past means now.
         (_, Ok(date)) => date.duration_since(now).unwrap_or_default(),
-        _ => quota_reset(headers)?,
+        _ => time_until_quota_reset(headers)?,
     };
     Some(pause.min(PAUSE_MAX))
 }
 
-/// Returns the time until an exhausted quota is reset. In `RateLimit`, `r` is what remains of a
-/// quota, and `t` is the number of seconds until its reset (draft-ietf-httpapi-ratelimit-headers).
-fn quota_reset(headers: &HeaderMap) -> Option<Duration> {
+/// Returns the time until an exhausted quota is reset. In the header `RateLimit`, `r` is what
+/// remains of a quota, and `t` is the number of seconds until its reset
+/// (draft-ietf-httpapi-ratelimit-headers).
+fn time_until_quota_reset(headers: &HeaderMap) -> Option<Duration> {
     let values = headers.get_all("ratelimit").iter();
     let quotas = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    let reset = |quota: &str| {
+    let seconds_until_reset = |quota: &str| {
         let parameters = || quota.split(';').map(str::trim);
         if !parameters().any(|parameter| parameter == "r=0") {
             return None;
@@ -242,7 +251,8 @@ fn quota_reset(headers: &HeaderMap) -> Option<Duration> {
         let seconds = parameters().find_map(|parameter| parameter.strip_prefix("t="))?;
         seconds.parse().ok()
     };
-    quotas.filter_map(reset).max().map(Duration::from_secs)
+    let longest = quotas.filter_map(seconds_until_reset).max();
+    longest.map(Duration::from_secs)
 }
 
 #[cfg(test)]
@@ -253,7 +263,7 @@ mod tests {
     #[test]
     fn retry_after_is_seconds_or_a_date() {
         let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
-        for (text, expected) in [
+        for (text, expected_seconds) in [
             (Some("7"), 7),
             (Some(" 0 "), 0),
             (Some("86400"), 300),
@@ -270,22 +280,22 @@ mod tests {
                 .collect();
             assert_eq!(
                 retry_after(&headers, now),
-                Duration::from_secs(expected),
+                Duration::from_secs(expected_seconds),
                 "{text:?}"
             );
         }
     }
 
     #[test]
-    fn an_exhausted_quota_is_a_pause() {
-        for (text, expected) in [
+    fn an_exhausted_quota_causes_a_pause_until_its_reset() {
+        for (text, expected_seconds) in [
             (r#""resolvers";r=0;t=280"#, 280),
             (r#""day";r=5;t=200, "burst"; r=0; t=7"#, 7),
             (r#""api";r=5;t=200"#, 1),
             ("r=0;t=soon", 1),
         ] {
             let response = Response::builder().status(429).header("ratelimit", text);
-            let pause = Duration::from_secs(expected);
+            let pause = Duration::from_secs(expected_seconds);
             let error_class = error_class_of(&response.body(()).unwrap());
             assert_eq!(error_class, Some(ErrorClass::Limited(pause)), "{text}");
         }

@@ -1,10 +1,12 @@
-//! What the chart and the kustomizations tell the programs in an agent's pod.
+//! The environment variables that the Helm chart and the Kustomize manifests set in an agent's pod.
 //!
-//! The variables do not begin with `DARTER_`. The chart also runs earlier releases, which refuse
-//! such a variable unless they know it.
+//! The variables do not begin with `DARTER_`. The chart can also run earlier releases of darter,
+//! which refuse any unknown variable with that prefix.
 //!
 //! The *checksum* covers the environment variables and the extra files that the chart gives a pod.
-//! During a rollout, it tells this pod's configuration file from one for the next pod.
+//! The chart writes it into the configuration file too. During a rollout, the mounted file may
+//! already be meant for the pod that will replace this one, and then has another checksum if the
+//! variables or the extra files have changed.
 
 /// The pod's settings. Outside Kubernetes, none is set.
 #[derive(Clone, Debug, Default, clap::Args)]

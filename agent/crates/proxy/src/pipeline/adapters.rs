@@ -14,13 +14,13 @@ use crate::registry::request::{RegistryRequest, RegistryState};
 use crate::registry::token::TokenRequest;
 use crate::s3::{S3Request, S3State};
 
-/// The state of all adapters.
+/// The state that the adapters keep between requests.
 pub(crate) struct Adapters {
     pub(crate) services: Arc<Services>,
     pub(crate) registries: RegistryState,
-    hub: HubGrants,
+    hub_grants: HubGrants,
     /// The servers to which the package index is known to link.
-    index: Arc<LinkedHosts>,
+    linked_hosts: Arc<LinkedHosts>,
     s3: S3State,
 }
 
@@ -29,8 +29,8 @@ impl Adapters {
         Self {
             services,
             registries,
-            hub: HubGrants::new(sizes),
-            index: Arc::new(LinkedHosts::default()),
+            hub_grants: HubGrants::new(sizes),
+            linked_hosts: Arc::new(LinkedHosts::default()),
             s3: S3State::new(),
         }
     }
@@ -45,7 +45,7 @@ impl Adapters {
         };
         Some(HubRequest::new(
             &self.services,
-            &self.hub,
+            &self.hub_grants,
             hub,
             client_request,
         ))
@@ -57,25 +57,33 @@ impl Adapters {
         client_request: &'a ClientRequest,
     ) -> Box<dyn Adapter + 'a> {
         let services = &self.services;
-        let state = &self.registries;
+        let registry_state = &self.registries;
         match &client_request.item {
-            Item::Registry(path) => {
-                Box::new(RegistryRequest::new(services, state, client_request, path))
-            }
-            // A request for a token at the agent's own realm.
+            Item::Registry(path) => Box::new(RegistryRequest::new(
+                services,
+                registry_state,
+                client_request,
+                path,
+            )),
+            // `target` says for which registry the client wants the token.
             Item::TokenAtAgentRealm(target) => Box::new(TokenRequest {
                 services,
-                state,
+                state: registry_state,
                 client_request,
                 target,
             }),
             Item::File => Box::new(FileAdapter { services }),
-            Item::Hub(hub) => Box::new(HubRequest::new(services, &self.hub, hub, client_request)),
+            Item::Hub(hub) => Box::new(HubRequest::new(
+                services,
+                &self.hub_grants,
+                hub,
+                client_request,
+            )),
             // A client on another machine may only download from a server that the index links to.
             // `required_link` names the page of the index that must have that link.
             Item::Index(index, required_link) => Box::new(IndexRequest {
                 services,
-                hosts: &self.index,
+                hosts: &self.linked_hosts,
                 index,
                 required_link: required_link.as_deref(),
             }),
@@ -84,8 +92,7 @@ impl Adapters {
                 state: &self.s3,
                 client_request,
             }),
-            // `Item::TokenAtRegistryRealm` is a request to the registry's own realm, which is only
-            // forwarded.
+            // A request for a token at the registry's own token service is only forwarded.
             Item::TokenAtRegistryRealm | Item::Other => Box::new(OtherAdapter { services }),
         }
     }

@@ -22,7 +22,7 @@ use crate::authorize::{IdentityProof, OutageIdentity, Repository};
 use crate::outage::RouteInfo;
 
 /// How long a refused client waits for the test of its password, which is repeated while the
-/// registry fails.
+/// registry is down.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay before a test is repeated.
@@ -39,8 +39,8 @@ pub(super) struct PasswordTest {
 }
 
 impl PasswordTest {
-    /// Returns the test, at the token service `url`, of the password with which the agent signs in
-    /// for `delegated`.
+    /// Returns a test at the token service `url`. It tests the password in the delegation of the
+    /// request `delegated`. Returns `None` if that request has no delegation.
     pub(super) fn at_realm(url: Uri, delegated: &UpstreamRequest) -> Option<Self> {
         Some(Self {
             url,
@@ -60,11 +60,12 @@ pub(super) enum PasswordTestReason {
     Restricted,
 }
 
-/// Revokes an identity's grants for the whole registry, if its password is wrong.
+/// Revokes the grants of `identity`, which stands for a client's credentials, for the whole
+/// registry if its password is wrong.
 ///
 /// Only a password that the registry has accepted before is tested. One that was never valid thus
-/// causes no further failed sign-in. `test` is `None` if the password cannot be tested. Without the
-/// result of a test, `reason` alone decides.
+/// causes no further failed sign-in. `test` is `None` if the password cannot be tested. If no test
+/// runs, or it has no result, `reason` alone decides.
 pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
@@ -79,13 +80,16 @@ pub(super) async fn revoke_if_wrong(
     let authorizer = &services.authorizer;
     // The password may have been accepted under another scheme or host of the same registry.
     let aliases = registry.aliases(&services.upstream);
-    let accepts = |alias| authorizer.outage_grants.was_last_granted(alias, identity);
-    let was_valid = test.is_some() && join_all(aliases.iter().map(accepts)).await.contains(&true);
-    let result = match test {
-        Some(test) if was_valid => passes_in_time(services, &registry, test).await,
+    let was_accepted_at = |alias| authorizer.outage_grants.was_last_granted(alias, identity);
+    let was_valid = test.is_some()
+        && join_all(aliases.iter().map(was_accepted_at))
+            .await
+            .contains(&true);
+    let test_result = match test {
+        Some(test) if was_valid => run_test_with_timeout(services, &registry, test).await,
         _ => None,
     };
-    let is_wrong = match result {
+    let is_wrong = match test_result {
         Some(has_passed) => !has_passed,
         None => reason == PasswordTestReason::Rejected,
     };
@@ -99,22 +103,23 @@ pub(super) async fn revoke_if_wrong(
 pub(super) async fn test_after_challenge(
     services: &Services,
     route_info: &RouteInfo,
-    client: &UpstreamRequest,
+    upstream_request: &UpstreamRequest,
     challenge: &HeaderMap,
 ) {
-    // This error says that the password is right.
+    // This error says that the password is right, and only lacks a permission.
     if token::challenge_has_error(challenge, "insufficient_scope") {
         return;
     }
     // If the agent signs in for the client, the password is in the request's delegation.
     // `as_sent_by_delegation_owner` moves it back into `Authorization`.
-    let mut headers = match client.as_sent_by_delegation_owner() {
+    let mut headers = match upstream_request.as_sent_by_delegation_owner() {
         Some(undelegated) => undelegated.headers,
-        None => client.headers.clone(),
+        None => upstream_request.headers.clone(),
     };
     let realm = token::url_without_scope(challenge);
     if realm.is_some() {
-        // The client's other credentials are meant for the registry alone.
+        // The client's other credentials are meant for the registry alone, and not for its token
+        // service.
         retain_headers(&mut headers, |name| name == AUTHORIZATION);
     }
     // Without a token service, the password is tested at the registry's root (`/v2/`).
@@ -135,8 +140,9 @@ pub(super) async fn test_after_challenge(
     .await;
 }
 
-/// Returns the token service from which the client has recently got its token, and a copy of the
-/// client's request for which the agent signs in with the password that the client has sent there.
+/// Finds the password with which the client has recently got its token. Returns the URL of the
+/// token service that it was sent to, and a copy of the client's request that has this password as
+/// its delegation.
 pub(super) fn delegation_behind_token(
     request: &RegistryRequest<'_>,
 ) -> Option<(Uri, UpstreamRequest)> {
@@ -144,7 +150,7 @@ pub(super) fn delegation_behind_token(
     let key = (registry.clone(), request.principal().identity);
     let (url, sealed) = request.state.sealed_passwords.get(&key)?;
     let mut delegated = request.client_request.upstream_request.clone();
-    // The password is stored in the sealed form of a substitute token.
+    // The stored password is sealed in the same format as a substitute token.
     delegated.delegate(
         request
             .services
@@ -174,10 +180,10 @@ pub(super) async fn with_only_accepted_password(request: &RegistryRequest<'_>) -
 /// Returns the client's request with its password, if the registry has accepted that password
 /// before, or accepts it in a test now.
 async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<UpstreamRequest> {
-    let contacted = &request.client_request.contacted_server;
+    let contacted_server = &request.client_request.contacted_server;
     let principal = request.principal();
     let registry = request.repository.registry_root();
-    let client = match principal.proof {
+    let with_password = match principal.proof {
         IdentityProof::Password | IdentityProof::Delegated { .. } => {
             request.client_request.upstream_request.clone()
         }
@@ -192,57 +198,57 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
         .was_last_granted(&registry, principal.identity)
         .await
     {
-        return Some(client);
+        return Some(with_password);
     }
     let test = if matches!(principal.proof, IdentityProof::Password) {
         PasswordTest {
-            url: contacted.url(&format!("{}/v2/", request.path.prefix))?,
-            headers: client.headers.clone(),
+            url: contacted_server.url(&format!("{}/v2/", request.path.prefix))?,
+            headers: with_password.headers.clone(),
             may_ignore_password: true,
         }
     } else {
-        let realm = request.state.challenges.token_service(contacted)?;
-        PasswordTest::at_realm(realm.url, &client)?
+        let realm = request.state.challenges.token_service(contacted_server)?;
+        PasswordTest::at_realm(realm.url, &with_password)?
     };
-    let has_passed = passes_in_time(request.services, &registry, test).await?;
-    has_passed.then_some(client)
+    let has_passed = run_test_with_timeout(request.services, &registry, test).await?;
+    has_passed.then_some(with_password)
 }
 
-/// Like [`passes`], but `None` after [`TEST_TIMEOUT`].
-async fn passes_in_time(
+/// Like [`run_test`], but returns `None` after [`TEST_TIMEOUT`].
+async fn run_test_with_timeout(
     services: &Services,
     registry: &Repository,
     test: PasswordTest,
 ) -> Option<bool> {
-    timeout(TEST_TIMEOUT, passes(services, registry, test))
+    timeout(TEST_TIMEOUT, run_test(services, registry, test))
         .await
         .ok()?
 }
 
 /// Returns whether the password passes the test, or `None` if the response does not tell. The test
-/// is repeated for as long as the registry fails.
-async fn passes(
+/// is repeated for as long as it gets no response, or one that indicates an outage.
+async fn run_test(
     services: &Services,
     registry: &Repository,
     mut test: PasswordTest,
 ) -> Option<bool> {
     let upstream = &services.upstream;
-    let server = registry.registry.url("/")?;
+    let registry_url = registry.registry.url("/")?;
     // A password for a registry with TLS is never sent in the clear.
-    if upstream.server_of(&server).ok()?.is_https()
+    if upstream.server_of(&registry_url).ok()?.is_https()
         && !upstream.server_of(&test.url).ok()?.is_https()
     {
         return None;
     }
-    let status = async |headers: HeaderMap| loop {
+    let status_with = async |headers: HeaderMap| loop {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = test.url.clone();
         *request.headers_mut() = headers.clone();
         request.extensions_mut().insert(Auth {
-            certificate: upstream.client_certificate_for(&server),
+            certificate: upstream.client_certificate_for(&registry_url),
             ..Auth::default()
         });
-        match upstream.send_to_realm(&server, request).await {
+        match upstream.send_to_realm(&registry_url, request).await {
             Ok(response) if !error_class_of(&response).is_some_and(ErrorClass::is_outage) => {
                 return response.status();
             }
@@ -250,10 +256,11 @@ async fn passes(
         }
     };
     retain_only_credentials(&mut test.headers);
-    if test.may_ignore_password && status(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
+    if test.may_ignore_password && status_with(HeaderMap::new()).await != StatusCode::UNAUTHORIZED
+    {
         return None;
     }
-    match status(test.headers).await {
+    match status_with(test.headers).await {
         StatusCode::OK => Some(true),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Some(false),
         _ => None,

@@ -1,6 +1,5 @@
 //! Throwaway CAs for the demo and tests: one for the registry, and one per agent for TLS
-//! interception, in which the agent ends a client's TLS connection with a certificate of its own.
-//! The configuration calls that `hijack`.
+//! interception, which the configuration calls `hijack`.
 //!
 //! A real node's CA comes from `darter gen-ca`.
 
@@ -13,14 +12,14 @@ use rcgen::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// The prefix length of a name constraint for a single address.
+/// The CIDR prefix lengths with which a name constraint permits a single address.
 const IPV4_BITS: u8 = 32;
 const IPV6_BITS: u8 = 128;
 
 /// A certificate could not be created, because of a bug or an invalid host name.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// The name or key was rejected.
+    /// rcgen has rejected a host name or a key.
     #[error("cannot make a certificate")]
     Certificate(#[from] rcgen::Error),
     /// The TLS library rejected the certificate.
@@ -37,20 +36,22 @@ pub struct CertificateAuthority {
 }
 
 impl CertificateAuthority {
-    /// Creates an authority with a critical name constraint for `hosts`: names or addresses without
-    /// ports.
+    /// Creates an authority with the common name `name`. A critical name constraint restricts it to
+    /// `hosts`, which are host names or IP addresses without ports.
     ///
     /// # Errors
     /// Fails if a host is not ASCII.
     pub fn new(name: &str, hosts: &[&str]) -> Result<Self, AuthorityError> {
-        // rcgen checks the names of a certificate, but would panic on those of a constraint.
+        // This call only validates `hosts`. rcgen returns an error for an invalid name in a
+        // certificate, but would panic on one in a constraint.
         CertificateParams::new(Vec::from_iter(hosts.iter().copied().map(str::to_owned)))?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        let intermediate_cas_max = 0;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(intermediate_cas_max));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.name_constraints = Some(NameConstraints {
-            permitted_subtrees: hosts.iter().map(|host| subtree(host)).collect(),
+            permitted_subtrees: hosts.iter().map(|host| permitted_subtree(host)).collect(),
             excluded_subtrees: Vec::new(),
         });
         let key = KeyPair::generate()?;
@@ -65,8 +66,8 @@ impl CertificateAuthority {
         })
     }
 
-    /// Returns the certificate as PEM, for `registries.ca_file`, `hijack.cert` or a client's trust
-    /// store.
+    /// Returns the certificate as PEM, for a registry's `ca_file` in the configuration, for
+    /// `hijack.cert`, or for a client's trust store.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
@@ -90,7 +91,7 @@ impl CertificateAuthority {
         let key = KeyPair::generate()?;
         let leaf = params.signed_by(&key, &self.issuer)?;
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-        let mut config = rustls::ServerConfig::builder_with_provider(provider())
+        let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(vec![leaf.der().clone()], key)?;
@@ -105,7 +106,7 @@ impl CertificateAuthority {
     pub fn client_config(&self) -> Result<Arc<rustls::ClientConfig>, AuthorityError> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(self.certificate.clone())?;
-        let mut config = rustls::ClientConfig::builder_with_provider(provider())
+        let mut config = rustls::ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
@@ -121,7 +122,7 @@ impl fmt::Debug for CertificateAuthority {
 }
 
 /// Returns the name constraint that permits `host`.
-fn subtree(host: &str) -> GeneralSubtree {
+fn permitted_subtree(host: &str) -> GeneralSubtree {
     match host.parse() {
         Ok(std::net::IpAddr::V4(address)) => {
             GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(address.into(), IPV4_BITS))
@@ -133,6 +134,6 @@ fn subtree(host: &str) -> GeneralSubtree {
     }
 }
 
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }

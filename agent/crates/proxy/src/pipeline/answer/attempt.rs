@@ -13,17 +13,19 @@ use crate::outage::gateway;
 use crate::outcome::{Failure, ServedFrom};
 use crate::pipeline::adapters::Adapters;
 
-/// An attempt that is under way. It borrows nothing, so it can outlive its client.
+/// An attempt that is under way. It borrows nothing, so it can go on after its client has got a
+/// response.
 pub(super) type PendingAttempt = BoxFuture<'static, Attempt>;
 
-/// An attempt that has ended. Any result but a failure that [may be an outage](Failure::is_outage)
-/// is an authoritative response.
+/// An attempt that has ended. Its result is an authoritative response, unless it is a failure that
+/// [may be an outage](Failure::may_be_outage).
 pub(super) struct Attempt {
     pub(super) request: Arc<ClientRequest>,
     pub(super) result: Result<Description, Failure>,
 }
 
-/// Has the request's adapter describe the requested item.
+/// Returns an attempt in which the request's adapter describes the requested item. That is the step
+/// in which the upstream is asked.
 pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> PendingAttempt {
     let attempt = async move {
         let mut result = adapters.for_request(&request).describe(&request).await;
@@ -39,8 +41,9 @@ pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> Pend
 }
 
 /// Awaits an attempt whose client has got a stale response, and records what the upstream says.
-/// Some upstreams delay only their refusals, and those must still end the client's grant. Any
-/// authoritative response also shows that the upstream no longer rate-limits this client.
+/// Some upstreams delay only their refusals, and a late refusal must still revoke the client's
+/// grant. Any authoritative response also shows that the upstream no longer rate-limits this
+/// client.
 pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: PendingAttempt) {
     let Attempt { request, result } = attempt.await;
     let is_authoritative = !result.as_ref().is_err_and(Failure::may_be_outage);
@@ -49,9 +52,9 @@ pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: Pendi
     }
     match result {
         Err(mut failure) => adapters.for_request(&request).learn(&mut failure).await,
-        // A small response, such as a listing, is saved for outages only while its body is read
-        // (see `crate::documents`). `NotSwarmContent` says that the body is no blob that the swarm
-        // could serve.
+        // A small response, such as a hub's listing of files, is saved for outages only while its
+        // body is read (see `crate::documents`), so the body is read and dropped here. The guard
+        // excludes blobs, which may be large.
         Ok(Description::Reply(mut reply)) if reply.served_from == ServedFrom::NotSwarmContent => {
             while let Some(Ok(_)) = reply.response.frame().await {}
         }

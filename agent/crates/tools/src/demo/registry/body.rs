@@ -1,4 +1,5 @@
-//! Response bodies: a small buffer, or a blob that is generated chunk by chunk.
+//! The response bodies of the demo's registry: a small buffer, or a blob that is generated chunk by
+//! chunk.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -16,17 +17,19 @@ use tokio::time::{Instant, Sleep};
 use super::super::image::DemoBlob;
 use super::stats::OpenResponseGuard;
 
-/// The chunk size: a few TLS records, which keeps the memory per connection low.
+/// The largest chunk: a few TLS records, which keeps the memory per connection low.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// The chunk frequency under a rate limit, so that a slow blob arrives smoothly.
+/// Under a bandwidth limit, chunks are made small enough for this many per second, so that a slow
+/// blob arrives smoothly.
 const CHUNKS_PER_SECOND: u64 = 50;
 
 /// A buffer that counts its bytes as the connection consumes them.
 #[derive(Debug)]
 pub(super) struct Chunk {
     bytes: Bytes,
-    /// The response's counter, or `None` for a body whose bytes are not counted.
+    /// The counter of the bytes that the response has sent, or `None` for a body whose bytes are
+    /// not counted.
     sent_bytes: Option<Arc<AtomicU64>>,
 }
 
@@ -47,30 +50,30 @@ impl Buf for Chunk {
     }
 }
 
-/// A blob's rate limit, shared by its readers. Each chunk reserves the time that it takes at this
-/// rate.
+/// A blob's bandwidth limit, which all responses with that blob share. Each chunk reserves the time
+/// that it takes at this rate.
 #[derive(Debug)]
 pub(super) struct Pacer {
     bytes_per_second: NonZeroU64,
-    /// The end of the latest reservation.
-    next_free: Mutex<Instant>,
+    reserved_until: Mutex<Instant>,
 }
 
 impl Pacer {
     pub(super) fn new(bytes_per_second: NonZeroU64) -> Self {
         Self {
             bytes_per_second,
-            next_free: Mutex::new(Instant::now()),
+            reserved_until: Mutex::new(Instant::now()),
         }
     }
 
-    /// Reserves the time for `bytes` and returns when they may be sent.
+    /// Reserves the time that `bytes` take, and returns the end of that time, at which they may be
+    /// sent.
     fn reserve(&self, bytes: u64) -> Instant {
-        let mut next_free = lock(&self.next_free);
-        let start = (*next_free).max(Instant::now());
-        *next_free =
+        let mut reserved_until = lock(&self.reserved_until);
+        let start = (*reserved_until).max(Instant::now());
+        *reserved_until =
             start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second.get() as f64);
-        *next_free
+        *reserved_until
     }
 
     fn chunk_bytes(&self) -> u64 {
@@ -92,12 +95,14 @@ pub(super) struct RangeStream {
     pub(super) blob: DemoBlob,
     /// The range that is still to be generated.
     pub(super) remaining: Range<u64>,
-    /// The offset of the byte to corrupt.
+    /// The offset in the blob of a byte to corrupt, if the registry has been told to serve wrong
+    /// bytes.
     pub(super) corrupt_offset: Option<u64>,
     pub(super) pacer: Option<Arc<Pacer>>,
-    /// The timer for the next chunk under a rate limit.
+    /// The timer for the next chunk under a bandwidth limit.
     pub(super) next_chunk_timer: Option<Pin<Box<Sleep>>>,
-    /// The flag to set after the last byte, if this response is the whole blob.
+    /// The registry's record that it has sent this blob whole. It is set with the last chunk, and
+    /// is `None` unless this response is the whole blob.
     pub(super) sent_whole_flag: Option<Arc<AtomicBool>>,
     pub(super) sent_bytes: Arc<AtomicU64>,
     /// Counts this response as open until the body is dropped.
@@ -137,13 +142,13 @@ impl RangeStream {
             flag.store(true, Ordering::Release);
         }
         Poll::Ready(Some(Chunk {
-            bytes: self.bytes(&range),
+            bytes: self.generate(&range),
             sent_bytes: Some(Arc::clone(&self.sent_bytes)),
         }))
     }
 
-    /// Generates the bytes of `range`, with one bit flipped if it has the byte to corrupt.
-    fn bytes(&self, range: &Range<u64>) -> Bytes {
+    /// Generates the bytes of `range`, with one bit flipped if the range includes `corrupt_offset`.
+    fn generate(&self, range: &Range<u64>) -> Bytes {
         let bytes = self.blob.read(range.clone());
         let Some(corrupt_offset) = self
             .corrupt_offset
@@ -152,7 +157,8 @@ impl RangeStream {
             return bytes;
         };
         let mut bytes = Vec::from(bytes);
-        // The byte is inside this chunk, which is at most CHUNK_BYTES long.
+        // The cast is safe, because the byte is inside this chunk, which is at most `CHUNK_BYTES`
+        // long.
         bytes[(corrupt_offset - range.start) as usize] ^= 1;
         bytes.into()
     }
