@@ -1,8 +1,9 @@
-//! Gossip's handle to discovery. It provides the bootstrap addresses, lists the sources that yield
-//! none, and notifies the sources when the agent has joined.
+//! The handle through which the agent's gossip uses discovery. It provides the bootstrap addresses,
+//! names the sources that yield none, and notifies the sources when the agent has joined.
 //!
 //! A *bootstrap address* is one that an agent contacts to join the cluster, and a *source* is one
-//! way to find such addresses, such as a DNS name.
+//! way to find such addresses, such as a DNS name. This crate's names call a bootstrap address a
+//! *seed*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,26 +20,26 @@ use crate::{Discovery, SeedSource};
 /// this, which limits the load on the Kubernetes API server.
 const LIST_AGE_MAX: Duration = Duration::from_secs(3);
 
-/// How long [`Seeds::refresh`] waits for a new list. A list that arrives later serves the next
-/// caller.
+/// How long [`Seeds::refresh`] waits for a new list. A list that arrives later is there for the
+/// next call.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The results of the configured sources so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SourceResults {
-    /// The addresses, excluding those remembered from a previous run.
+    /// The addresses that the sources have returned. Those that the agent has saved before its last
+    /// restart do not count.
     pub(crate) found: BTreeSet<SocketAddr>,
     /// The sources that have returned no address, not even this node's.
     pub(crate) empty_sources: BTreeSet<SourceId>,
-    /// The returned addresses that point at this agent because it listens on all of the host's
-    /// addresses.
+    /// The addresses from the sources that belong to this host, if the agent listens on all of the
+    /// host's addresses. They point at this agent itself.
     pub(crate) own_addresses: BTreeSet<SocketAddr>,
     /// The time of each source's last result.
     pub(crate) answered_at: BTreeMap<SourceId, Instant>,
 }
 
-/// The bootstrap addresses of a running [`Discovery`], or of a list that the caller maintains. The
-/// [crate's documentation](crate) explains the name.
+/// The bootstrap addresses of a running [`Discovery`], or of a list that the caller maintains.
 #[derive(Clone, Debug)]
 pub struct Seeds {
     pub(crate) addresses: watch::Receiver<BTreeSet<SocketAddr>>,
@@ -46,17 +47,18 @@ pub struct Seeds {
     pub(crate) results: Option<watch::Receiver<SourceResults>>,
     pub(crate) sources: Arc<[SeedSource]>,
     /// Whether the agent has joined a cluster. Any notification, even with an unchanged value,
-    /// makes an idle Kubernetes source list again.
+    /// makes a Kubernetes source that is not watching its objects list them again.
     pub(crate) joined: watch::Sender<bool>,
 }
 
 impl Seeds {
-    /// Waits for a change. Returns false if no more changes can occur. Cancel safe.
+    /// Waits for the addresses to change. Returns false if no more changes can occur. Cancel safe.
     pub async fn changed(&mut self) -> bool {
         self.addresses.changed().await.is_ok()
     }
 
-    /// Returns the current addresses and marks them as seen for [`Self::changed`].
+    /// Returns the current addresses and marks them as seen for [`Self::changed`]. Despite the
+    /// name, it removes none of them.
     pub fn take(&mut self) -> BTreeSet<SocketAddr> {
         self.addresses.borrow_and_update().clone()
     }
@@ -67,19 +69,23 @@ impl Seeds {
         self.addresses.borrow().clone()
     }
 
-    /// The current addresses. If this agent listens on all of the host's addresses, they are
-    /// preceded by those of its own addresses that a source has returned.
+    /// Like [`Self::addresses`], but with this agent's own addresses first. Those are the host's
+    /// addresses that a source has returned, if the agent listens on all of the host's addresses.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
-        let own = self
+        let own_addresses = self
             .results
             .as_ref()
             .map(|results| results.borrow().own_addresses.clone());
-        own.into_iter().flatten().chain(self.addresses()).collect()
+        own_addresses
+            .into_iter()
+            .flatten()
+            .chain(self.addresses())
+            .collect()
     }
 
-    /// The number of addresses from configured sources, excluding those remembered from a previous
-    /// run.
+    /// The number of addresses from configured sources. Those that the agent has saved before its
+    /// last restart do not count.
     #[must_use]
     pub fn found(&self) -> usize {
         match &self.results {
@@ -111,19 +117,20 @@ impl Seeds {
             .collect()
     }
 
-    /// Makes the Kubernetes sources list their objects again, and waits briefly for the result. A
-    /// joined agent does not watch them, so a caller that displays the addresses should call this
-    /// first.
+    /// Makes the Kubernetes sources list their objects again, and waits briefly for the result. An
+    /// agent that has joined does not watch those objects, so a caller that displays the addresses
+    /// should call this first.
     pub async fn refresh(&self) {
         let Some(mut results) = self.results.clone() else {
             return;
         };
-        let called = Instant::now();
+        let called_at = Instant::now();
         let is_fresh = |results: &SourceResults| {
-            results.answered_at.iter().all(|(&SourceId(position), at)| {
+            let mut answers = results.answered_at.iter();
+            answers.all(|(&SourceId(position), answered_at)| {
                 let is_kubernetes =
                     matches!(self.sources.get(position), Some(SeedSource::Kubernetes(_)));
-                !is_kubernetes || called < *at + LIST_AGE_MAX
+                !is_kubernetes || called_at < *answered_at + LIST_AGE_MAX
             })
         };
         let is_stale = !is_fresh(&results.borrow());
@@ -135,10 +142,10 @@ impl Seeds {
     }
 
     /// Notifies the sources of whether the agent has joined. A Kubernetes source stops watching its
-    /// objects while the agent is joined.
+    /// objects while the agent is a member of a cluster.
     pub fn set_joined(&self, joined: bool) {
         self.joined
-            .send_if_modified(|before| std::mem::replace(before, joined) != joined);
+            .send_if_modified(|was_joined| std::mem::replace(was_joined, joined) != joined);
     }
 }
 

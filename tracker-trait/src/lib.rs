@@ -1,19 +1,21 @@
-//! The vocabulary of the swarm and the five-method [`Tracker`].
+//! The types that all members of a swarm share, and [`Tracker`], the trait with the five calls to a
+//! task's coordinator.
 //!
 //! The calls follow those of Dragonfly v1, a peer-to-peer system for images, in which each call
 //! names the *supernode* to ask: a dedicated server that coordinates downloads. Here the `node`
 //! argument names the task's *home*, an ordinary agent that every member computes locally. The
 //! interface is the same, but it needs no supernode.
 //!
-//! `docs/glossary.md` defines the terms. The *registry* in these types is any upstream.
+//! `docs/glossary.md` defines the terms. In this crate, *registry* stands for any upstream.
 //!
 //! Suggested reading order: [`digest`] and [`task`] (the content), [`piece`] (the units of
 //! transfer), [`peer`] (the members), [`request`] (calls to a home), [`event`] (broadcasts),
-//! [`error`]. [`memory`] is the in-memory implementation. [`conformance`] is the suite that every
-//! implementation passes.
+//! [`error`]. `pause` has the backoffs that upstreams ask for, and `added` lets a message gain a
+//! field that older members lack. [`memory`] is the in-memory implementation. [`conformance`] is
+//! the suite that every implementation passes.
 //!
-//! This crate has no sockets, encodings, keys or clocks. Wire formats are derived with serde, and
-//! the agent writes them.
+//! This crate has no sockets, encodings, keys or clocks. Its types derive serde's traits, and the
+//! agent encodes and sends them.
 //!
 //! Code that uses the public items of any earlier release keeps compiling. docs/upgrading.md has
 //! the exceptions.
@@ -57,15 +59,15 @@ use std::future::Future;
 /// Every call may fail with [`TrackerError`]. A download can finish without any of them, because a
 /// downloader without a home fetches directly from the registry.
 pub trait Tracker: Send + Sync {
-    /// Registers the caller as a downloader of a task and returns the home's view of it.
+    /// Registers the caller as a downloader of a task and returns the home's view of the task.
     fn register(
         &self,
         node: NodeId,
         request: RegisterRequest,
     ) -> impl Future<Output = Result<RegisterResponse, TrackerError>> + Send;
 
-    /// Asks for the next step: fetch a leased run from the registry, contact a holder, wait, or
-    /// finish.
+    /// Despite its name, this call transfers no piece. It asks the home for the caller's next step:
+    /// fetch a leased run from the registry, contact a holder, wait, or finish.
     fn pull_piece(
         &self,
         node: NodeId,
@@ -79,8 +81,9 @@ pub trait Tracker: Send + Sync {
         request: ReportPieceRequest,
     ) -> impl Future<Output = Result<ReportPieceResponse, TrackerError>> + Send;
 
-    /// Withdraws the caller from a task. The home stops naming it as a neighbour or holder, and
-    /// releases its leases.
+    /// Withdraws the caller from one task, and not from all as the name suggests. The home stops
+    /// naming the caller as a neighbour or holder of that task, and releases the caller's leases
+    /// for it.
     fn service_down(
         &self,
         node: NodeId,

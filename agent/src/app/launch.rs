@@ -1,6 +1,6 @@
-//! Starts the first agent of a process. It starts on its own, or takes over from an agent in
-//! another process. If its configuration is unusable, it may start in pass-through mode instead, in
-//! which it only forwards requests.
+//! Starts the agent when the process starts. The agent either has no predecessor, or takes over
+//! from an agent in another process. If its configuration is unusable, it may start in pass-through
+//! mode instead, in which it only forwards requests.
 //!
 //! An agent that takes over is the *successor*, and the one that it replaces is its *predecessor*.
 
@@ -27,15 +27,17 @@ use super::{descriptors, pass_through};
 use crate::admin::Degradation;
 use crate::cli::AgentArgs;
 
-/// The interval between checks whether a predecessor has appeared or its ports are free.
+/// How often a starting agent checks whether a predecessor has appeared, or the ports that it needs
+/// have become free.
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs the agent until it has stopped or handed over. `activated` has the listeners that systemd
-/// has passed to the process ([`super::activation::take_inherited_listeners`]).
+/// Runs the agent until it has stopped or a successor has replaced it. `socket_activated` has the
+/// listeners that systemd has passed to the process
+/// ([`super::activation::take_inherited_listeners`]).
 ///
 /// # Errors
 /// Fails if no agent can start.
-pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Result<()> {
+pub async fn run(args: &AgentArgs, socket_activated: InheritedListeners) -> anyhow::Result<()> {
     let mut signals = Signals::install()?;
     let log = LogHandle::start();
     descriptors::raise_limit();
@@ -44,11 +46,11 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     let hold_watch =
         config_map.map(|_| HoldWatch::new(&args.config, args.pod.pod_checksum.clone()));
     let config = load_config(&args.config);
-    let files = config.iter().flat_map(Config::credential_files).collect();
-    let credential_watch = CredentialWatch::new(files).await;
+    let credential_files = config.iter().flat_map(Config::credential_files).collect();
+    let credential_watch = CredentialWatch::new(credential_files).await;
     // A successor with an invalid configuration still needs the directory of the socket for hot
     // restarts, to tell the running agent why it fails.
-    let directory = args.handover_dir.clone().or_else(|| match &config {
+    let socket_directory = args.handover_dir.clone().or_else(|| match &config {
         _ if !args.take_over => None,
         Ok(config) => Some(config.cache.dir.clone()),
         Err(_) => {
@@ -57,25 +59,29 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     });
     let setup = apply_log_settings(config, &log).map(|setup| AgentSetup {
         pod: args.pod.clone(),
-        // A container that restarts during a rollout may read the file of the next pod. The
-        // credentials of its `hold` entries may be meant for another hub than this agent's.
+        // A container that restarts during a rollout may read a configuration file that is meant
+        // for the pod that will replace this one. The credentials of that file's `hold` entries may
+        // be for a different model hub than this agent's.
         omits_hold_credentials: hold_watch
             .as_ref()
             .is_some_and(HoldWatch::has_started_with_file_for_next_pod),
         ..setup
     });
-    // An *inheritance* is what an agent starts with, above all its listeners. `with_listeners_for`
-    // binds those that a configuration needs and the inheritance lacks. A fresh inheritance has
-    // only the listeners from systemd, and is used if there is no predecessor.
-    let fresh = Inheritance::new(activated)?;
-    let (agent, has_taken_over) = match directory.as_ref().filter(|_| args.take_over) {
-        Some(directory) => tokio::select! {
-            agent = start_as_successor(directory, setup, fresh) => agent?,
+    // An *inheritance* is what an agent starts with, mainly its listeners. `with_listeners_for`
+    // binds the listeners that a configuration needs and the inheritance lacks. A fresh inheritance
+    // has only the listeners from systemd, and is used if there is no predecessor.
+    let fresh_inheritance = Inheritance::new(socket_activated)?;
+    let (agent, has_taken_over) = match socket_directory.as_ref().filter(|_| args.take_over) {
+        Some(socket_directory) => tokio::select! {
+            agent = start_as_successor(socket_directory, setup, fresh_inheritance) => agent?,
             () = signals.wait_for_stop() => return Ok(()),
         },
-        None => (start_without_predecessor(args, setup, fresh).await?, false),
+        None => {
+            let agent = start_without_predecessor(args, setup, fresh_inheritance).await?;
+            (agent, false)
+        }
     };
-    let hot_restart_socket = HotRestartSocket::bind(directory);
+    let hot_restart_socket = HotRestartSocket::bind(socket_directory);
     agent.serve();
     notify::report(ServiceState::Ready);
     if has_taken_over {
@@ -104,48 +110,59 @@ fn apply_log_settings(
     Ok(AgentSetup::new(config))
 }
 
-/// Starts an agent. If that fails while systemd holds listeners, it starts one that only passes
-/// traffic through, because the clients of those listeners have no other route.
+/// Starts an agent. If that fails and systemd has passed listeners to the process, starts an agent
+/// in pass-through mode instead, because the clients of those listeners have no other way to their
+/// upstreams.
 async fn start_without_predecessor(
     args: &AgentArgs,
     setup: anyhow::Result<AgentSetup>,
-    fresh: Inheritance,
+    fresh_inheritance: Inheritance,
 ) -> anyhow::Result<RunningAgent> {
-    let activated = fresh.socket_activated_addresses();
-    for address in &activated {
+    let activated_addresses = fresh_inheritance.socket_activated_addresses();
+    for address in &activated_addresses {
         tracing::info!(proxy = %address,
             "the proxy takes over the socket that the service manager holds");
     }
-    let start =
-        async |setup: AgentSetup| start(&setup, &fresh.with_listeners_for(&setup.config)?).await;
-    let error = match async { start(setup?).await }.await {
-        Err(error) if !activated.is_empty() => error,
+    let bind_and_start = async |setup: AgentSetup| {
+        start(
+            &setup,
+            &fresh_inheritance.with_listeners_for(&setup.config)?,
+        )
+        .await
+    };
+    let error = match async { bind_and_start(setup?).await }.await {
+        Err(error) if !activated_addresses.is_empty() => error,
         started => return started,
     };
-    let mut setup = AgentSetup::new(pass_through::config(&args.config, &activated)?);
+    let mut setup = AgentSetup::new(pass_through::config(&args.config, &activated_addresses)?);
     setup.is_pass_through_mode = true;
+    let ttl = None;
     setup
         .degradations
-        .record(Degradation::Configuration, &error, None);
-    start(setup).await
+        .record(Degradation::Configuration, &error, ttl);
+    bind_and_start(setup).await
 }
 
-/// Takes over from the agent that listens in `directory`. If there is none, the new agent starts
-/// once its ports are free. The flag in the result says whether it has taken over.
+/// Takes over from the agent whose socket for hot restarts is in `socket_directory`. If there is no
+/// such agent, the new agent starts once its ports are free. The flag in the result says whether it
+/// has taken over.
 async fn start_as_successor(
-    directory: &Path,
+    socket_directory: &Path,
     mut setup: anyhow::Result<AgentSetup>,
-    fresh: Inheritance,
+    fresh_inheritance: Inheritance,
 ) -> anyhow::Result<(RunningAgent, bool)> {
     let mut has_waited = false;
     let mut predecessor = loop {
-        if let Some(predecessor) = HotRestart::connect(directory).await? {
+        if let Some(predecessor) = HotRestart::connect(socket_directory).await? {
             break predecessor;
         }
-        let valid = setup?;
-        match fresh.with_listeners_for(&valid.config) {
-            Ok(adapted) => return Ok((start_with_retries(&valid, &adapted).await?, false)),
-            Err(problems) if !has_waited && is_port_taken_by_other_user(&valid.config) => {
+        let valid_setup = setup?;
+        match fresh_inheritance.with_listeners_for(&valid_setup.config) {
+            Ok(inheritance) => {
+                let agent = start_with_retries(&valid_setup, &inheritance).await?;
+                return Ok((agent, false));
+            }
+            Err(problems) if !has_waited && is_port_taken_by_other_user(&valid_setup.config) => {
                 return Err(problems.into());
             }
             Err(_) if has_waited => {}
@@ -156,7 +173,7 @@ async fn start_as_successor(
             }
         }
         has_waited = true;
-        setup = Ok(valid);
+        setup = Ok(valid_setup);
         sleep(PORT_RETRY_INTERVAL).await;
     };
     let agent = take_over(&mut predecessor, setup).await;
@@ -170,14 +187,17 @@ async fn start_as_successor(
 /// Returns whether another user's program listens on a port of `config`. That program cannot be an
 /// agent that is about to end, so waiting for it is pointless.
 fn is_port_taken_by_other_user(config: &Config) -> bool {
-    let others = [
+    let non_client_addresses = [
         config.admin.listen,
         config.peer.listen,
         config.gossip.listen,
     ];
-    let addresses = config.client_listeners().into_iter().chain(others);
-    let mut users = addresses.flat_map(listening::listener_user_ids);
-    users.any(|user| user != geteuid().as_raw())
+    let addresses = config
+        .client_listeners()
+        .into_iter()
+        .chain(non_client_addresses);
+    let mut user_ids = addresses.flat_map(listening::listener_user_ids);
+    user_ids.any(|user_id| user_id != geteuid().as_raw())
 }
 
 /// Runs the successor's side of the protocol in [`super::hot_restart`].

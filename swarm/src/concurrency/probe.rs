@@ -1,8 +1,8 @@
 //! Finds out how many runs at an upstream are useful to a node.
 //!
 //! A *run* is one range request for consecutive pieces. Like BBR's bandwidth probe, a *probe* is a
-//! short period with a few more runs. The *speedup* is how many times as fast the runs then are
-//! together as before.
+//! short period with a few more runs. The *speedup* is the total rate of the runs during the probe,
+//! divided by their total rate before it.
 
 use std::time::{Duration, Instant};
 
@@ -10,28 +10,32 @@ use super::RUNS_MAX;
 use crate::speedup::Speedup;
 use crate::times;
 
-/// A probe multiplies the runs by this. With a smaller factor, it could never show a significant
-/// speedup.
+/// A probe multiplies the number of open runs by this. With a smaller factor, it could never show a
+/// significant speedup.
 const PROBE_FACTOR: usize = 3;
 
-/// Limit on the runs of a probe. On a slow link they delay the pieces that a client needs first.
+/// Limit on the runs of a probe. On a slow link, more runs would delay the pieces that a client
+/// needs first.
 const PROBE_RUNS_MAX: usize = 6;
 
-/// A probe lasts for as long as the fastest run needed for this many pieces before the probe. Even
-/// if the probe's runs share one link, each of them has then delivered a piece.
+/// A probe lasts for the time that this many pieces take at the rate of the fastest run before the
+/// probe. Even if the probe's runs share one link, each of them has then delivered a piece.
 const PROBE_PIECES: f64 = 4.0;
 
-/// The limit on runs is the speedup times this. The smallest speedup that counts, which is 2, thus
-/// allows 16 runs. That is as many as a home grants a task's only member.
+/// After a significant speedup, the limit on runs is the speedup times this. The smallest
+/// significant speedup, which is 2, thus allows 16 runs. That is as many as a home leases to a
+/// member that downloads a task alone.
 const RUNS_PER_SPEEDUP: f64 = 8.0;
 
 /// The measurement of whether more runs gain anything.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SpeedupProbe {
-    /// The node has as few runs as possible. The first delivery from this time on starts a probe.
+    /// No probe is running, and one run counts as enough. The first bytes that arrive at or after
+    /// this time start a probe.
     Due(Instant),
-    /// The node may have `runs`, and many more if they have shown a speedup. Otherwise the probe
-    /// ends at `ends_at`, and the node returns to one run.
+    /// The node may open `runs` runs. If they show a significant speedup, the node stays in this
+    /// state and may open many more. Otherwise the probe ends at `ends_at`, and the node returns to
+    /// one run.
     Running {
         speedup: Speedup,
         runs: usize,
@@ -51,13 +55,14 @@ impl SpeedupProbe {
         }
     }
 
-    /// Records that `bytes` have arrived, and the `rates` of all open runs in bytes per second.
+    /// Records that `bytes` have arrived, and the `rates` of the open runs, each in bytes per
+    /// second.
     pub(super) fn record(&mut self, bytes: u64, rates: &[f64], now: Instant) {
         match self {
-            Self::Due(at) => {
-                let fastest = rates.iter().copied().fold(0.0, f64::max);
-                if now >= *at && fastest > 0.0 {
-                    *self = Self::start(bytes, fastest, rates.len(), now);
+            Self::Due(due_at) => {
+                let fastest_rate = rates.iter().copied().fold(0.0, f64::max);
+                if now >= *due_at && fastest_rate > 0.0 {
+                    *self = Self::start(bytes, fastest_rate, rates.len(), now);
                 }
             }
             Self::Running {
@@ -73,17 +78,17 @@ impl SpeedupProbe {
         }
     }
 
-    /// Starts a probe while `open` runs exist, whose fastest has `rate`. The `bytes` of the latest
-    /// delivery serve as the size of a piece.
-    fn start(bytes: u64, rate: f64, open: usize, now: Instant) -> Self {
-        let seconds = PROBE_PIECES * bytes as f64 / rate;
+    /// Starts a probe. `fastest_rate` is that of the fastest open run, in bytes per second. The
+    /// caller passes the bytes that have just arrived as `piece_bytes`.
+    fn start(piece_bytes: u64, fastest_rate: f64, open_runs: usize, now: Instant) -> Self {
+        let seconds = PROBE_PIECES * piece_bytes as f64 / fastest_rate;
         let duration = Duration::try_from_secs_f64(seconds).unwrap_or(times::FORGET_AFTER);
         Self::Running {
             // The speedup is relative to all open runs together, because several layers often start
             // together, and may fill the link already.
-            speedup: Speedup::with_base_rate(rate * open as f64),
-            runs: PROBE_RUNS_MAX.min(open * PROBE_FACTOR),
-            // The two constants serve only as the shortest and the longest duration of a probe.
+            speedup: Speedup::with_base_rate(fastest_rate * open_runs as f64),
+            runs: PROBE_RUNS_MAX.min(open_runs * PROBE_FACTOR),
+            // Only the lengths of these two constants matter here, and not their usual roles.
             ends_at: now + duration.clamp(times::BACKOFF, times::FORGET_AFTER),
         }
     }
@@ -95,17 +100,19 @@ mod tests {
 
     use super::*;
 
-    /// Opens as many runs as are allowed, but at least `readers`, at each time in `millis`. Returns
-    /// the limit on runs after each. The link is as fast as `connections` connections together.
-    fn limits<const N: usize>(readers: usize, connections: f64, millis: [u64; N]) -> [usize; N] {
+    /// At each time in `millis`, opens as many runs as are allowed, but at least one for each of
+    /// the `layers` that are being read. Returns the limit on runs after each time. The upstream
+    /// limits each connection to one rate, and the link is `link_factor` times as fast as that.
+    fn limits<const N: usize>(layers: usize, link_factor: f64, millis: [u64; N]) -> [usize; N] {
         const CONNECTION_RATE: f64 = 1e7;
+        const PIECE_BYTES: u64 = 1 << 18;
         let begin = Instant::now();
         let mut probe = SpeedupProbe::Due(begin);
         millis.map(|millis| {
-            let open = probe.useful_runs().max(readers);
-            let rate = CONNECTION_RATE * (connections / open as f64).min(1.0);
+            let open_runs = probe.useful_runs().max(layers);
+            let rate = CONNECTION_RATE * (link_factor / open_runs as f64).min(1.0);
             let now = begin + Duration::from_millis(millis);
-            probe.record(1 << 18, &vec![rate; open], now);
+            probe.record(PIECE_BYTES, &vec![rate; open_runs], now);
             probe.useful_runs()
         })
     }

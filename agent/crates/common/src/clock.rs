@@ -16,7 +16,7 @@ const CLOCK_JUMP_MIN: Duration = Duration::from_millis(200);
 /// to wall times by their distance from this moment.
 static ANCHOR: Mutex<Option<(Instant, WallTime)>> = Mutex::new(None);
 
-/// Returns tokio's time, or the system's outside a tokio runtime.
+/// Returns the monotonic time by tokio's clock, or by the system's outside a tokio runtime.
 #[must_use]
 pub fn now() -> Instant {
     tokio::time::Instant::now().into_std()
@@ -37,7 +37,7 @@ pub async fn wait_until(deadline: Option<Instant>) {
 }
 
 /// A wall-clock time in microseconds since the Unix epoch. Unlike an [`Instant`], it can be stored
-/// and sent to other members. The default is the epoch.
+/// and sent to other members. The default is the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WallTime(u64);
 
@@ -52,51 +52,53 @@ impl WallTime {
     /// jumps.
     #[must_use]
     pub fn from_instant(instant: tokio::time::Instant) -> Self {
-        let convert = |(start, time): (Instant, Self), instant: Instant| {
+        let convert = |(anchor_instant, anchor_time): (Instant, Self), instant: Instant| {
             // The instant may lie on either side of the anchor, so one of the two terms is zero.
-            time.plus(instant.saturating_duration_since(start))
-                .minus(start.saturating_duration_since(instant))
+            anchor_time
+                .plus(instant.saturating_duration_since(anchor_instant))
+                .minus(anchor_instant.saturating_duration_since(instant))
         };
         let mut anchor = lock(&ANCHOR);
-        let monotonic = Instant::now();
-        let system = Self::from(SystemTime::now());
-        // If the thread was descheduled between the two readings, they differ without any jump.
-        let are_simultaneous = monotonic.elapsed() < CLOCK_JUMP_MIN / 2;
-        if let Some(current) = *anchor
+        let monotonic_now = Instant::now();
+        let wall_now = Self::from(SystemTime::now());
+        // If the thread was descheduled between the two readings, they differ although neither
+        // clock has jumped.
+        let are_simultaneous = monotonic_now.elapsed() < CLOCK_JUMP_MIN / 2;
+        if let Some(current_anchor) = *anchor
             && are_simultaneous
-            && convert(current, monotonic).distance(system) > CLOCK_JUMP_MIN
+            && convert(current_anchor, monotonic_now).distance(wall_now) > CLOCK_JUMP_MIN
         {
             *anchor = None;
         }
-        let current = *anchor.get_or_insert((monotonic, system));
-        convert(current, instant.into_std())
+        let current_anchor = *anchor.get_or_insert((monotonic_now, wall_now));
+        convert(current_anchor, instant.into_std())
     }
 
-    /// Returns a later time.
+    /// Returns the time `duration` later.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         Self(self.0.saturating_add(micros(duration)))
     }
 
-    /// Returns an earlier time.
+    /// Returns the time `duration` earlier, but not before the Unix epoch.
     #[must_use]
     pub fn minus(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(micros(duration)))
     }
 
-    /// Returns the time since `earlier`, or zero.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is in fact later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// Returns the time between the two, whichever is first.
+    /// Returns the time between `self` and `other`, whichever is first.
     #[must_use]
     pub fn distance(self, other: Self) -> Duration {
         Duration::from_micros(self.0.abs_diff(other.0))
     }
 
-    /// Returns the time that has passed.
+    /// Returns the time that has passed since `self`.
     #[must_use]
     pub fn age(self) -> Duration {
         Self::now().since(self)

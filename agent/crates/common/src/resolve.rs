@@ -1,8 +1,8 @@
 //! Resolves host names with the system's resolver.
 //!
 //! Some DNS servers refuse or drop queries for IPv6 addresses. glibc and Go then use the IPv4
-//! addresses, but musl, which the static binary has, fails the whole lookup. So a lookup that fails
-//! or stalls is repeated for IPv4 alone.
+//! addresses, but musl, the C library of darter's static binary, fails the whole lookup. So a
+//! lookup that fails or stalls is repeated for IPv4 alone.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,12 +20,12 @@ const IPV4_DELAY: Duration = Duration::from_secs(1);
 /// Returns the addresses of `host`, in the resolver's order.
 ///
 /// # Errors
-/// Fails with the resolver's error. The caller sets the timeout.
+/// Fails with the resolver's error. This function has no timeout of its own.
 pub async fn lookup_host(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let all = async { Ok(tokio::net::lookup_host((host, port)).await?.collect()) };
+    let both_families = async { Ok(tokio::net::lookup_host((host, port)).await?.collect()) };
     let has_route = |address: &SocketAddr| route::source_address(address.ip()).is_some();
     let ipv4 = lookup_ipv4(host.to_owned(), port);
-    with_ipv4_fallback(all, ipv4, |found| found.iter().any(has_route)).await
+    with_ipv4_fallback(both_families, ipv4, |found| found.iter().any(has_route)).await
 }
 
 async fn lookup_ipv4(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -35,33 +35,36 @@ async fn lookup_ipv4(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
         ..AddrInfoHints::default()
     };
     let lookup = move || {
-        let found = dns_lookup::getaddrinfo(Some(&host), None, Some(hints))?;
+        let service = None;
+        let found = dns_lookup::getaddrinfo(Some(&host), service, Some(hints))?;
         let addresses = found.map(|info| Ok(SocketAddr::new(info?.sockaddr.ip(), port)));
         addresses.collect()
     };
     tokio::task::spawn_blocking(lookup).await?
 }
 
-/// Returns the result of `all`, the lookup for both address families, unless that fails or is late.
-/// Then `ipv4` starts, and the first success wins. If both fail, the error is that of `all`.
+/// Returns the result of `both_families`, the lookup for IPv4 and IPv6, unless that fails or is
+/// late. Then `ipv4` starts, and the first success wins. If both fail, the error is that of
+/// `both_families`.
 ///
-/// If this host has no route to the addresses from `ipv4`, the function still waits for `all`,
-/// since this host may only have IPv6.
+/// `is_reachable` says whether this host has a network route to any of the addresses from `ipv4`.
+/// If it has none, the function still waits for `both_families`, since this host may only have
+/// IPv6.
 async fn with_ipv4_fallback<T>(
-    all: impl Future<Output = io::Result<T>>,
+    both_families: impl Future<Output = io::Result<T>>,
     ipv4: impl Future<Output = io::Result<T>>,
     is_reachable: impl FnOnce(&T) -> bool,
 ) -> io::Result<T> {
-    let mut all = pin!(all);
+    let mut both_families = pin!(both_families);
     let mut ipv4 = pin!(ipv4);
-    let result = match timeout(IPV4_DELAY, &mut all).await {
+    let result = match timeout(IPV4_DELAY, &mut both_families).await {
         Ok(result) => result,
         Err(_) => tokio::select! {
-            result = &mut all => result,
+            result = &mut both_families => result,
             ipv4_result = &mut ipv4 => return match ipv4_result {
                 Ok(found) if is_reachable(&found) => Ok(found),
-                Ok(found) => Ok(all.await.unwrap_or(found)),
-                Err(_) => all.await,
+                Ok(found) => Ok(both_families.await.unwrap_or(found)),
+                Err(_) => both_families.await,
             },
         },
     };
@@ -79,12 +82,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lookup_that_fails_or_stalls_falls_back_to_ipv4() {
-        let after = async |(seconds, result): (u64, Result<&'static str, &str>)| {
+        let fake_lookup = async |(seconds, result): (u64, Result<&'static str, &str>)| {
             sleep(Duration::from_secs(seconds)).await;
             result.map_err(io::Error::other)
         };
         // Each pair has the seconds until a result, and that result.
-        for (all, ipv4, expected) in [
+        for (both_families, ipv4, expected) in [
             ((0, Ok("all")), (0, Ok("ipv4")), (0, Ok("all"))),
             ((0, Err("refused")), (0, Ok("ipv4")), (0, Ok("ipv4"))),
             ((5, Err("dropped")), (0, Ok("ipv4")), (1, Ok("ipv4"))),
@@ -95,8 +98,9 @@ mod tests {
             ((0, Err("first")), (0, Err("second")), (0, Err("first"))),
         ] {
             let began = Instant::now();
+            let (both_families, ipv4) = (fake_lookup(both_families), fake_lookup(ipv4));
             let result =
-                with_ipv4_fallback(after(all), after(ipv4), |found| *found != "no route").await;
+                with_ipv4_fallback(both_families, ipv4, |found| *found != "no route").await;
             assert_eq!(
                 (
                     began.elapsed().as_secs(),
@@ -108,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_ipv4_lookup_has_each_address_once_with_the_port() {
+    async fn an_ipv4_lookup_returns_each_address_once_with_the_port() {
         let found = lookup_ipv4("127.0.0.1".to_owned(), 443).await.unwrap();
         assert_eq!(found, [SocketAddr::from(([127, 0, 0, 1], 443))]);
     }

@@ -1,4 +1,5 @@
-//! The paths and the restart command of each kind of containerd installation.
+//! The paths and the restart command of each *flavour* of containerd, which is a kind of
+//! installation: the system's own, or the one that a Kubernetes distribution bundles.
 
 use std::path::Path;
 
@@ -8,23 +9,24 @@ use clap::ValueEnum as _;
 use super::args::{ContainerdFlavour, command_line_name};
 use super::root::FsRoot;
 
-/// The paths and commands of one kind of installation.
+/// The paths and commands of one flavour.
 pub(crate) struct Layout {
-    /// Paths whose existence shows that this kind is installed.
+    /// The flavour counts as installed if any of these paths exists.
     markers: &'static [&'static str],
     /// The default directory of containerd's data.
     pub(crate) data_dir: &'static str,
+    /// The path of containerd's API socket.
     pub(super) socket: &'static str,
     /// The command that restarts containerd.
     pub(super) restart_command: &'static str,
-    /// k3s and RKE2 have one service for server nodes and another for worker nodes, which they call
-    /// agents. `restart_command` suits one of these roles. This field has a path that exists only
-    /// in the other role, and that role's restart command.
+    /// k3s and RKE2 have one systemd service for server nodes and another for worker nodes, which
+    /// they call agents. `restart_command` suits one of these roles. This field has a path that
+    /// exists only in the other role, and that role's restart command.
     other_role: Option<(&'static str, &'static str)>,
 }
 
 impl ContainerdFlavour {
-    /// Returns the paths and commands of this kind.
+    /// Returns the paths and commands of this flavour.
     pub(crate) const fn layout(self) -> Layout {
         match self {
             Self::System => Layout {
@@ -71,7 +73,8 @@ impl ContainerdFlavour {
         }
     }
 
-    /// Returns the command that restarts this node's service.
+    /// Returns the command that restarts containerd on this node, which may depend on the node's
+    /// role.
     pub(super) fn restart_command(self, root: &FsRoot) -> &'static str {
         match self.layout().other_role {
             Some((marker, restart)) if root.locate(Path::new(marker)).exists() => restart,
@@ -79,12 +82,12 @@ impl ContainerdFlavour {
         }
     }
 
-    /// Detects the kind of containerd on a host. Assumes `System` if it finds none, and fails if it
-    /// finds several.
+    /// Detects the flavour of containerd on a host. Assumes `System` if it finds none, and fails if
+    /// it finds several.
     pub(super) fn detect(root: &FsRoot) -> anyhow::Result<Self> {
         let exists = |marker: &&str| root.locate(Path::new(marker)).exists();
         let mut found = Self::value_variants().to_vec();
-        found.retain(|kind| kind.layout().markers.iter().any(exists));
+        found.retain(|flavour| flavour.layout().markers.iter().any(exists));
         if found.len() > 1 {
             let names: Vec<_> = found.iter().map(command_line_name).collect();
             bail!(

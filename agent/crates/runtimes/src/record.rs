@@ -1,9 +1,9 @@
-//! Writes a runtime's files so that the change can be undone exactly. "This command" is `darter
-//! node configure`, and a *run* is one invocation of it.
+//! Writes a container runtime's configuration files so that the change can be undone exactly. "This
+//! command" is `darter node configure`, and a *run* is one invocation of it.
 //!
 //! A record in `/etc/darter/node/` holds the old and new contents of each file. It is saved before
-//! the first file is touched, so an interrupted run can be undone too. Undo never touches a file
-//! that was edited since.
+//! the first file is touched, so an interrupted run can be undone too. An undo never touches a file
+//! that somebody has edited since this command wrote it.
 
 use std::fs;
 use std::io;
@@ -20,7 +20,7 @@ use super::root::FsRoot;
 /// The directory for records. It is outside the cache, which is disposable.
 const RECORDS_DIRECTORY: &str = "/etc/darter/node";
 
-/// Incremented with every change of the format.
+/// The version of the records' format. It is incremented with every change of the format.
 const VERSION: u64 = 1;
 
 /// The mode of files with credentials. A record has this mode too, because it contains copies of
@@ -35,18 +35,22 @@ struct FileRecord {
     before: Option<String>,
     /// The contents that this command wrote.
     after: String,
-    /// Whether this is a link whose target is `after`.
+    /// Whether the file is a symbolic link, whose target is `after`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     link: bool,
-    /// The old permissions, if they were narrowed for a secret.
+    /// The old permissions, if this command has narrowed them to put credentials into the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     mode: Option<u32>,
 }
 
 impl FileRecord {
-    /// Returns the current contents or link target.
-    fn current(root: &FsRoot, path: &Path, link: bool) -> anyhow::Result<Option<String>> {
-        if link {
+    /// Returns the current contents or link target, or `None` if the file does not exist.
+    fn read_current(
+        root: &FsRoot,
+        path: &Path,
+        is_symlink: bool,
+    ) -> anyhow::Result<Option<String>> {
+        if is_symlink {
             root.read_link(path)
         } else {
             root.read(path)
@@ -57,16 +61,16 @@ impl FileRecord {
 /// The changes made for a runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChangeRecord {
-    /// The format's version. Records without one have the fields of version 1.
+    /// The format's version. A record without this field has the format of version 1.
     #[serde(default)]
     version: u64,
     files: Vec<FileRecord>,
-    /// The directories that were created, parents first.
+    /// The directories that this command has created, parents first.
     folders: Vec<PathBuf>,
 }
 
 impl ChangeRecord {
-    /// Loads a runtime's record, or returns an empty one.
+    /// Loads a runtime's record. The result is empty if no record has been saved.
     pub(super) fn load(root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<Self> {
         let path = record_path(runtime);
         let Some(text) = root.read(&path)? else {
@@ -102,13 +106,14 @@ impl ChangeRecord {
     pub(super) fn view_after_undo(&self, root: &FsRoot) -> FsRoot {
         let mut view = root.clone();
         for entry in &self.files {
-            let current = FileRecord::current(root, &entry.path, entry.link);
+            let current = FileRecord::read_current(root, &entry.path, entry.link);
             if current.is_ok_and(|text| text.as_ref() == Some(&entry.after)) {
                 view.set_overlay(&entry.path, entry.before.clone());
             }
         }
         for folder in self.folders.iter().rev() {
             if view.entries(folder).is_ok_and(|entries| entries.is_empty()) {
+                // `None` makes the directory appear to be missing.
                 view.set_overlay(folder, None);
             }
         }
@@ -118,14 +123,14 @@ impl ChangeRecord {
     /// Checks that `file` may be written, and returns its current contents or link target.
     ///
     /// # Errors
-    /// Fails if the path cannot be read, if it is a link although `file` is not, or if writing it
-    /// would destroy contents that this command did not write.
+    /// Fails if the path cannot be read, if it is a symbolic link although `file` is to be a
+    /// regular file, or if writing it would destroy contents that this command did not write.
     pub(super) fn check_may_write(
         &self,
         root: &FsRoot,
         file: &DesiredFile,
     ) -> anyhow::Result<Option<String>> {
-        let current = FileRecord::current(root, &file.path, file.is_symlink)?;
+        let current = FileRecord::read_current(root, &file.path, file.is_symlink)?;
         let shown = file.path.display();
         if !file.is_symlink && root.locate(&file.path).is_symlink() {
             bail!("{shown} is a link, so it was left unchanged");
@@ -157,27 +162,27 @@ impl ChangeRecord {
             if !file.needs_writing {
                 continue;
             }
-            let known = self.files.iter_mut().find(|entry| entry.path == file.path);
-            let is_unedited = known
+            let earlier_entry = self.files.iter_mut().find(|entry| entry.path == file.path);
+            let is_unedited = earlier_entry
                 .as_ref()
                 .is_some_and(|entry| current.as_ref() == Some(&entry.after));
-            let mode = if file.is_secret {
+            let old_mode = if file.is_secret {
                 root.mode(&file.path)
             } else {
                 None
             };
-            match known {
+            match earlier_entry {
                 Some(entry) => {
                     if !is_unedited {
-                        // Somebody has edited the file since the last run, so an undo restores
-                        // their version.
+                        // Somebody has edited the file since the last run, so an undo restores the
+                        // edited contents.
                         entry.before = current;
-                        // The recorded permissions may be too wide for their version, so an undo
-                        // must not apply them.
+                        // The recorded permissions may be too wide for the edited contents, so an
+                        // undo must not apply them.
                         entry.mode = None;
                     }
                     entry.after.clone_from(&file.text);
-                    entry.mode = entry.mode.or(mode);
+                    entry.mode = entry.mode.or(old_mode);
                 }
                 None => {
                     let path = file.path.clone();
@@ -187,7 +192,7 @@ impl ChangeRecord {
                         before: current,
                         after,
                         link: file.is_symlink,
-                        mode,
+                        mode: old_mode,
                     });
                 }
             }
@@ -195,7 +200,8 @@ impl ChangeRecord {
         Ok(())
     }
 
-    /// Writes the changed files and returns the outcome for each file.
+    /// Writes the changed files and returns each file's path with a word that tells the user what
+    /// has happened to it.
     pub(super) fn write_changed_files(
         mut self,
         root: &FsRoot,
@@ -203,8 +209,8 @@ impl ChangeRecord {
         files: &[DesiredFile],
     ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
         if files.iter().any(|file| file.needs_writing) {
-            // Save the record first. If the run is interrupted, an undo detects the recorded files
-            // that were never written.
+            // Save the record first. If the run is interrupted, an undo finds that some recorded
+            // files still have their old contents, and skips them.
             self.save(root, runtime)?;
         }
         for file in files.iter().filter(|file| file.needs_writing) {
@@ -226,7 +232,7 @@ impl ChangeRecord {
                 root.write(&file.path, &file.text, file.mode)?;
             }
         }
-        let done = |file: &DesiredFile| {
+        let outcome_of = |file: &DesiredFile| {
             (
                 file.path.clone(),
                 if file.needs_writing {
@@ -236,7 +242,7 @@ impl ChangeRecord {
                 },
             )
         };
-        Ok(files.iter().map(done).collect())
+        Ok(files.iter().map(outcome_of).collect())
     }
 
     /// Saves the record, even if it has no files.
@@ -252,7 +258,8 @@ impl ChangeRecord {
     }
 }
 
-/// Restores the original files, and returns the outcome for each.
+/// Restores the original files, and returns each file's path with a word that tells the user what
+/// has happened to it.
 ///
 /// # Errors
 /// Fails without restoring anything if a file was edited since this command wrote it. Also fails on
@@ -261,7 +268,7 @@ pub(super) fn undo(
     root: &FsRoot,
     runtime: RuntimeKind,
 ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
-    restore(root, runtime, false, &[])
+    undo_except(root, runtime, &[])
 }
 
 /// Like [`undo`], but leaves the `kept` files as they are.
@@ -270,19 +277,21 @@ pub(super) fn undo_except(
     runtime: RuntimeKind,
     kept: &[DesiredFile],
 ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
-    restore(root, runtime, false, kept)
+    let may_be_partial = false;
+    restore(root, runtime, may_be_partial, kept)
 }
 
-/// Like [`undo_except`], but restores all other files before it fails for an edited one.
+/// Like [`undo_except`], but if a file was edited, restores the unedited files before it fails.
 pub(super) fn undo_unedited(
     root: &FsRoot,
     runtime: RuntimeKind,
     kept: &[DesiredFile],
 ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
-    restore(root, runtime, true, kept)
+    let may_be_partial = true;
+    restore(root, runtime, may_be_partial, kept)
 }
 
-/// Restores the recorded files, except for `kept` and those that were edited since. Unless
+/// Restores the recorded files, except for `kept` and those that somebody has edited. Unless
 /// `may_be_partial` is set, one edited file prevents the whole undo.
 fn restore(
     root: &FsRoot,
@@ -291,42 +300,48 @@ fn restore(
     kept: &[DesiredFile],
 ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
     let mut record = ChangeRecord::load(root, runtime)?;
-    let mut restore = Vec::new();
+    let mut outcomes = Vec::new();
     let is_kept = |entry: &FileRecord| {
         kept.iter()
             .any(|file| file.path == entry.path && file.is_symlink == entry.link)
     };
-    let (kept, others): (Vec<_>, Vec<_>) = record.files.drain(..).partition(is_kept);
-    for entry in others {
-        let current = FileRecord::current(root, &entry.path, entry.link)?;
-        // A missing file needs no undo, because it does not name the agent. k3s deletes the files
-        // that it has generated; see `rancher`.
+    let (kept_entries, entries_to_undo): (Vec<_>, Vec<_>) =
+        record.files.drain(..).partition(is_kept);
+    for entry in entries_to_undo {
+        let current = FileRecord::read_current(root, &entry.path, entry.link)?;
+        // A missing file needs no undo, because it no longer points the runtime at the agent. A
+        // file may be missing because k3s deletes those that it has generated; see the module
+        // `rancher`.
         if current == entry.before || current.is_none() {
-            restore.push((entry, "unchanged"));
+            outcomes.push((entry, "unchanged"));
         } else if current.as_ref() != Some(&entry.after) {
-            // The file was edited since, so it stays in the record.
+            // Somebody has edited the file, so it stays in the record.
             record.files.push(entry);
         } else if entry.before.is_some() {
-            restore.push((entry, "restored"));
+            outcomes.push((entry, "restored"));
         } else {
-            restore.push((entry, "removed"));
+            outcomes.push((entry, "removed"));
         }
     }
-    let edited = record
+    let edited_paths = record
         .files
         .iter()
         .map(|entry| entry.path.display().to_string());
+    // This is the end of the two error messages below.
     let edited = format!(
         "changed since they were written: {}. Remove the agent from them by hand, then delete {}",
-        edited.collect::<Vec<_>>().join(", "),
+        edited_paths.collect::<Vec<_>>().join(", "),
         record_path(runtime).display()
     );
     let has_edited = !record.files.is_empty();
-    record.files.extend(kept);
+    record.files.extend(kept_entries);
     if has_edited && !may_be_partial {
         bail!("nothing was undone, because these files {edited}");
     }
-    for (entry, _) in restore.iter().filter(|(_, done)| *done != "unchanged") {
+    for (entry, _) in outcomes
+        .iter()
+        .filter(|(_, outcome)| *outcome != "unchanged")
+    {
         match &entry.before {
             Some(before) => {
                 root.write(&entry.path, before, atomic_file::PUBLIC_MODE)?;
@@ -355,8 +370,10 @@ fn restore(
     if has_edited {
         bail!("some files stay, because they {edited}");
     }
-    let done = restore.into_iter().map(|(entry, done)| (entry.path, done));
-    Ok(done.collect())
+    Ok(outcomes
+        .into_iter()
+        .map(|(entry, outcome)| (entry.path, outcome))
+        .collect())
 }
 
 /// Returns the path of a runtime's record.

@@ -1,5 +1,6 @@
-//! The limit on concurrent fetches. It applies to one client's credentials in one repository, so a
-//! repository that hangs holds up nobody else.
+//! The limit on concurrent *fetches*, which are requests for a blob's bytes. Each fetch takes a
+//! *slot*. Every *scope*, which is one repository with one set of credentials, has slots of its
+//! own. So a repository that hangs holds up nobody else.
 
 use std::sync::Arc;
 
@@ -10,16 +11,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::credential_hash::CredentialHash;
 use super::target::UpstreamTarget;
 
-/// Maximum number of concurrent fetches per repository and credentials; further ones wait. Each
-/// holds a connection and its buffers. A run is one fetch, so this is the swarm's limit on runs.
+/// Maximum number of concurrent fetches per scope; further ones wait. Each fetch holds a connection
+/// and its buffers. A run is one fetch, so this equals the swarm's limit on runs.
 /// `Upstream::fetch_urgent` is exempt.
 pub const FETCHES_MAX: usize = darter_swarm::concurrency::RUNS_MAX;
 
-/// The number of scopes, each a repository with credentials, whose slots are stored. The least
-/// recently used is evicted, and may then see twice the limit until its old requests end.
+/// The number of scopes whose slots are stored. The least recently used scope is evicted. It gets
+/// new slots at its next fetch, and so may have up to twice `FETCHES_MAX` fetches until its old
+/// ones end.
 const SCOPES_MAX: usize = 1024;
 
-/// The slots, by a hash of the credentials and the repository.
+/// The slots of each scope, by a hash of its credentials and its repository.
 #[derive(Default)]
 pub(super) struct UpstreamLimits(LruTable<blake3::Hash, Arc<Semaphore>, SCOPES_MAX>);
 
@@ -54,11 +56,12 @@ mod tests {
         UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap()
     }
 
+    /// Returns credentials that differ for each `name`.
     fn user(name: &str) -> CredentialHash {
         CredentialHash::anonymous().with_query(Some(name))
     }
 
-    const BLOB: &str = "https://a/v2/team/app/blobs/1";
+    const BLOB_URL: &str = "https://a/v2/team/app/blobs/1";
 
     #[test]
     fn hanging_fetches_block_only_their_user_and_repository() {
@@ -66,11 +69,11 @@ mod tests {
         let acquire = |url, name| {
             futures_util::FutureExt::now_or_never(limits.acquire_fetch(&target(url), user(name)))
         };
-        let mut held: Vec<_> = (0..FETCHES_MAX).map(|_| acquire(BLOB, "bob")).collect();
+        let mut permits: Vec<_> = (0..FETCHES_MAX).map(|_| acquire(BLOB_URL, "bob")).collect();
         assert!(acquire("https://a/v2/team/app/blobs/2", "bob").is_none());
-        assert!(acquire(BLOB, "alice").is_some());
+        assert!(acquire(BLOB_URL, "alice").is_some());
         assert!(acquire("https://a/v2/team/other/blobs/1", "bob").is_some());
-        held.pop();
-        assert!(acquire(BLOB, "bob").is_some());
+        permits.pop();
+        assert!(acquire(BLOB_URL, "bob").is_some());
     }
 }

@@ -1,9 +1,9 @@
 //! Keeps the agent from repeating a wrong password that the operator has stored, which could get
 //! the user's account locked.
 //!
-//! Registries lock an account after a few failed sign-ins. So one request of a burst tries the
-//! password first, as a *trial*, and a password that the registry rejects is not sent again for a
-//! while. The password is *locked out* for that time.
+//! Registries lock an account after a few failed sign-ins. So if many requests need the password at
+//! once, one of them tries it first, as a *trial*. A password that the registry rejects is not sent
+//! again for a while. The password is *locked out* for that time.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -14,21 +14,23 @@ use darter_common::lock::lock;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout};
 
-/// The number of repositories whose refusal of a password is remembered. At a forgotten one, the
-/// password is tried again.
+/// The number of repositories whose refusal of a password is remembered. The password is tried
+/// again at a repository that has been forgotten.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// How long after its acceptance a password is sent without waiting for a trial.
+/// For this long after the registry has accepted a password, requests send it without waiting for a
+/// trial.
 const ACCEPTANCE_TTL: Duration = Duration::from_secs(10);
 
-/// How long a request waits for another's trial, if the registry has accepted the password before.
-/// Registries delay a refusal by a second or two, and a repository that hangs must not hold up the
-/// others for long.
-const KNOWN_TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request waits for another request's trial, if the registry has accepted the password
+/// before. It is long enough for a refusal, which registries delay by a second or two. It is no
+/// longer, because a repository that hangs must not hold up the other repositories.
+const ACCEPTED_PASSWORD_TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a request waits for another's trial, if the registry has not accepted the password, or
-/// its root has refused it since. This timeout also bounds the wait for a *scope check*, which
-/// finds out whether a refusal applies to one repository or to the whole registry.
+/// How long a request waits for another request's trial, if the registry has never accepted the
+/// password, or its API root (`/v2/`) has refused the password since. This timeout also bounds the
+/// wait for a *scope check*, which finds out whether a refusal applies to one repository or to the
+/// whole registry.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The repository name that stands for the API root, `/v2/`. A password that the root refuses is
@@ -37,10 +39,11 @@ pub(crate) const API_ROOT_REPOSITORY: &str = "";
 
 /// A registry's recent responses to one password.
 pub(crate) struct Lockout {
+    /// When the registry last accepted the password. A refusal by the API root clears it.
     accepted_at: Mutex<Option<Instant>>,
     /// The repositories at which the password is locked out.
     refused: Expiring<String>,
-    /// This mutex is held while one request tries the password for all that wait.
+    /// This mutex is held while one request tries the password on behalf of the waiting requests.
     trial: tokio::sync::Mutex<()>,
     /// This mutex is held from a refusal until it is known whether the refusal applies to the whole
     /// registry.
@@ -60,18 +63,19 @@ impl Lockout {
 
     /// Waits for any trial of the password that is in progress. If the result is a guard, the
     /// caller's request is the next trial, and the others wait until the guard is dropped. `None`
-    /// means that the password has just been accepted, or that the wait has timed out. In each
-    /// case, the caller must then check [`Self::applies_to`].
+    /// means that the password has just been accepted, or that the wait has timed out. Whatever the
+    /// result, the caller must then check [`Self::applies_to`].
     pub(crate) async fn wait_to_try_password(&self) -> Option<MutexGuard<'_, ()>> {
         if self.was_just_accepted() {
             return None;
         }
         let wait_max = if self.was_password_accepted() {
-            KNOWN_TRIAL_TIMEOUT
+            ACCEPTED_PASSWORD_TRIAL_TIMEOUT
         } else {
             TRIAL_TIMEOUT
         };
         let trial = timeout(wait_max, self.trial.lock()).await.ok();
+        // This waits for the end of a scope check, if one is in progress.
         drop(timeout(TRIAL_TIMEOUT, self.scope_check.lock()).await);
         // After a successful trial, all requests that have waited proceed at once.
         trial.filter(|_| !self.was_just_accepted())
@@ -83,8 +87,8 @@ impl Lockout {
         self.scope_check.try_lock().ok()
     }
 
-    /// Returns whether the registry has accepted the password, and its root has not refused it
-    /// since.
+    /// Returns whether the registry has accepted the password, and its API root has not refused the
+    /// password since.
     pub(crate) fn was_password_accepted(&self) -> bool {
         lock(&self.accepted_at).is_some()
     }
@@ -117,24 +121,28 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn others_wait_for_the_scope_of_a_refusal_but_not_for_a_slow_repository() {
-        let slow = 2 * KNOWN_TRIAL_TIMEOUT;
-        for (is_refused, wait) in [(false, KNOWN_TRIAL_TIMEOUT), (true, slow)] {
+    async fn other_requests_wait_out_a_scope_check_but_not_a_slow_trial() {
+        let scope_check_duration = 2 * ACCEPTED_PASSWORD_TRIAL_TIMEOUT;
+        for (is_refused, expected_wait) in [
+            (false, ACCEPTED_PASSWORD_TRIAL_TIMEOUT),
+            (true, scope_check_duration),
+        ] {
             let lockout = Lockout::new(Duration::from_secs(30));
             lockout.record_acceptance();
             tokio::time::advance(ACCEPTANCE_TTL).await;
             let began = Instant::now();
             let _trial = lockout.wait_to_try_password().await;
             let scope_check = is_refused.then(|| lockout.begin_refusal_scope_check());
-            let first = async move {
-                sleep(slow).await;
+            let end_scope_check = async move {
+                sleep(scope_check_duration).await;
                 drop(scope_check);
             };
-            let second = async {
+            let second_request = async {
                 drop(lockout.wait_to_try_password().await);
                 began.elapsed()
             };
-            assert_eq!(tokio::join!(first, second).1, wait);
+            let ((), waited) = tokio::join!(end_scope_check, second_request);
+            assert_eq!(waited, expected_wait);
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Caches redirect targets, so that a file read with many range requests costs its upstream only
-//! one request. Model hubs limit the rate of requests.
+//! Caches the targets of redirects. If a file is read with many range requests, only the first then
+//! goes to the upstream, and the others go straight to the server that it has redirected to. That
+//! matters because model hubs limit the rate of requests.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use super::credential_hash::CredentialHash;
 use super::request::UpstreamRequest;
 use super::target::UpstreamTarget;
 
-/// How long a target is reused. Signed URLs usually last longer; if one is refused, the upstream is
-/// asked again.
+/// How long a target is reused. A target is often a signed URL, which usually lasts longer. If a
+/// target refuses a request, the upstream is asked again.
 const TARGET_TTL: Duration = Duration::from_secs(600);
 
-/// Maximum number of cached targets. For the least recently used, the upstream is asked again.
-const FILES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// Maximum number of cached targets. Beyond this, the least recently used is evicted.
+const TARGETS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The URL, the client's credentials, and whether a digest protects the bytes. A target that was
 /// reached by a redirect from HTTPS to plain HTTP may be safe only with a digest.
@@ -29,14 +30,14 @@ type RedirectKey = (String, CredentialHash, bool);
 pub(super) struct RedirectCache {
     /// Each target, and when the upstream redirected to it.
     targets: Expiring<RedirectKey, (UpstreamTarget, Instant)>,
-    /// Each cell completes with the first request for its key.
-    first_requests: LruTable<RedirectKey, Arc<OnceCell<()>>, { FILES_MAX.get() }>,
+    /// Each cell is set once the first request for its key has finished.
+    first_requests: LruTable<RedirectKey, Arc<OnceCell<()>>, { TARGETS_MAX.get() }>,
 }
 
 impl RedirectCache {
     pub(super) fn new() -> Self {
         Self {
-            targets: Expiring::new(FILES_MAX, TARGET_TTL),
+            targets: Expiring::new(TARGETS_MAX, TARGET_TTL),
             first_requests: LruTable::default(),
         }
     }
@@ -49,9 +50,9 @@ impl RedirectCache {
         send: impl Future<Output = T>,
     ) -> Option<T> {
         let key = cache_key(request);
-        let first = self.first_requests.get_or_insert(key, Arc::default);
+        let first_finished = self.first_requests.get_or_insert(key, Arc::default);
         let mut response = None;
-        first
+        first_finished
             .get_or_init(|| async { response = Some(send.await) })
             .await;
         response
@@ -79,8 +80,9 @@ fn cache_key(request: &UpstreamRequest) -> RedirectKey {
     (
         request.sent_url().to_string(),
         request.credential_hash(),
-        // Content that a digest names requires no version, such as an `ETag`. The access check of a
-        // file counts as protected too, since it has yet to learn the version.
+        // `version` is the version of a file, such as an `ETag`, that the response must have. It is
+        // `None` for content that a digest names. It is also `None` in the access check of a file,
+        // which has yet to learn the version, so that check counts as protected too.
         request.version.is_none(),
     )
 }

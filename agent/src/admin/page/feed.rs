@@ -1,5 +1,7 @@
-//! The server-sent events of the admin port's web page. Each carries the full state of one subject
-//! and is only sent on a change, except that `live`, the running pulls, also serves as a heartbeat.
+//! The server-sent events of the admin port's web page. Each event is named after a *subject*, such
+//! as `members`, and carries that subject's full state. It is sent only if the state has changed.
+//! The exception is `live`, which has the running pulls: it is sent at every update, as a
+//! heartbeat.
 //!
 //! Events are built per open page, so they cost nothing while no page is open.
 
@@ -30,18 +32,19 @@ use crate::admin::state::AdminState;
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The most members to list; the rest are only counted. This keeps a large cluster's events below
-/// 200 KB. The same limit applies to the peers whose bytes are listed.
+/// 200 KB. It also limits the peers that `traffic_totals` lists.
 const MEMBERS_MAX: usize = 1000;
 
-/// The most finished pulls to list, and the most summaries of images or files.
+/// The most finished pulls to list, and the most rows in the event `recent`.
 const PULLS_MAX: usize = 30;
 
 /// The event stream of one open page.
 struct PageFeed {
     admin: Arc<AdminState>,
+    /// Counts this page against the limit on open pages.
     _permit: OwnedSemaphorePermit,
     tick: Interval,
-    /// The last data sent for each subject.
+    /// The JSON that was last sent for each subject.
     last_sent: BTreeMap<&'static str, String>,
     /// Whether the page was notified that the agent is stopping.
     sent_stopping: bool,
@@ -68,33 +71,34 @@ pub(super) fn events(admin: &Arc<AdminState>) -> Option<impl Stream<Item = Bytes
 impl PageFeed {
     /// Returns the next events. There is always at least one, which serves as a heartbeat.
     async fn next(&mut self) -> Bytes {
-        // `leaving` is cancelled when the agent begins to stop.
-        let leaving = self.admin.stop_clients.clone();
+        // This token is cancelled when the agent begins to stop.
+        let stopping = self.admin.stop_clients.clone();
         tokio::select! {
             _ = self.tick.tick() => {}
-            // Send this immediately, because the agent may exit soon.
-            () = leaving.cancelled(), if !self.sent_stopping => self.sent_stopping = true,
+            // The page is told without waiting for the next tick, because the agent may exit soon.
+            () = stopping.cancelled(), if !self.sent_stopping => self.sent_stopping = true,
         }
         let mut text = String::new();
         self.push_if_changed(&mut text, "agent", &self.agent());
         self.admin.fetch_member_names().await;
         self.push_if_changed(&mut text, "departed", &self.departed());
-        let (all, members) = self.members();
-        self.push_if_changed(&mut text, "members", &json!({"all": all, "shown": members}));
+        let (member_count, shown_members) = self.members();
+        let members = json!({"all": member_count, "shown": shown_members});
+        self.push_if_changed(&mut text, "members", &members);
         self.push_if_changed(
             &mut text,
             "health",
             &NodeHealth::collect(&self.admin).run_checks(),
         );
-        let down = down_upstream_views(self.admin.metrics.outages.down_upstreams());
-        self.push_if_changed(&mut text, "down", &down);
+        let down_upstreams = down_upstream_views(self.admin.metrics.outages.down_upstreams());
+        self.push_if_changed(&mut text, "down", &down_upstreams);
         self.push_if_changed(&mut text, "sources", &self.traffic_totals());
-        let mut ended = self.admin.recent_pulls();
-        self.push_if_changed(&mut text, "recent", &recent_rows(&ended));
-        ended.truncate(PULLS_MAX);
-        self.push_if_changed(&mut text, "pulls", &ended);
-        // `pulls` has the figures of finished pulls. `ended` has their final maps of pieces, in the
-        // form that `live` has for running pulls.
+        let mut ended_pulls = self.admin.recent_pulls();
+        self.push_if_changed(&mut text, "recent", &recent_rows(&ended_pulls));
+        ended_pulls.truncate(PULLS_MAX);
+        self.push_if_changed(&mut text, "pulls", &ended_pulls);
+        // The event `pulls` has the figures of finished pulls. The event `ended` has their final
+        // maps of pieces, in the format that `live` uses for running pulls.
         self.push_if_changed(&mut text, "ended", &self.admin.pulls.ended_snapshots());
         // This forces an event for `live`, which is the heartbeat.
         self.last_sent.remove("live");
@@ -132,9 +136,9 @@ impl PageFeed {
     /// Returns the number of members, and the first [`MEMBERS_MAX`] of them.
     fn members(&self) -> (usize, Vec<members::MemberView>) {
         let mut members = self.admin.members();
-        let all = members.len();
+        let member_count = members.len();
         members.truncate(MEMBERS_MAX);
-        (all, members)
+        (member_count, members)
     }
 
     /// Returns the gossip addresses of the members that have left most recently, by node ID,
@@ -152,8 +156,8 @@ impl PageFeed {
             .collect()
     }
 
-    /// Returns the node's byte counts, including the bytes from each of the peers that have sent it
-    /// most.
+    /// Returns the data of the event `sources`: the node's byte counts. Its field `by` has the
+    /// bytes from each peer, for the peers that have sent the most.
     fn traffic_totals(&self) -> serde_json::Value {
         let traffic = self.admin.traffic();
         let mut peers: Vec<_> = traffic.by_peer.into_iter().collect();
@@ -172,15 +176,15 @@ impl PageFeed {
     }
 }
 
-/// Returns the data of the event `recent`: a summary of the finished pulls of each image or file,
-/// with its text.
-fn recent_rows(ended: &[EndedPull]) -> Vec<serde_json::Value> {
+/// Returns the data of the event `recent`: a summary of the finished pulls of each image or file.
+/// The field `says` has the summary in words.
+fn recent_rows(ended_pulls: &[EndedPull]) -> Vec<serde_json::Value> {
     let row = |summary: &PullSummary| {
         let mut row = json!(summary);
         row["says"] = summary.describe_details().into();
         row
     };
-    let running = [];
-    let summaries = PullSummary::group(&running, ended);
+    let no_running_pulls = [];
+    let summaries = PullSummary::group(&no_running_pulls, ended_pulls);
     summaries.iter().take(PULLS_MAX).map(row).collect()
 }

@@ -1,13 +1,15 @@
 //! The keys of `dfdaemon.yml` in Dragonfly v1 ("v1" below), and the detection of other formats,
-//! such as that of Dragonfly v2. Importing another format would drop every key and yield a
-//! configuration that bypasses the swarm.
+//! such as that of Dragonfly v2. The parent module *imports* a v1 file, which means that it
+//! converts the file to darter's configuration. A *note* tells the user about a key that is left
+//! out. Importing another format would drop every key and yield a configuration that bypasses the
+//! swarm.
 
 use super::{Problem, YamlNode};
 use crate::defaults;
 use crate::problems::ConfigLocation;
 
 /// The keys that can be imported.
-const SUPPORTED: [&str; 12] = [
+const SUPPORTED_KEYS: [&str; 12] = [
     "registry_mirror",
     "proxies",
     "hijack_https",
@@ -22,12 +24,14 @@ const SUPPORTED: [&str; 12] = [
     "urlfilter",
 ];
 
-/// The note for `insecure`. v1 could ignore certificate errors, but this agent never does.
+/// The note for v1's key `insecure` and its flag `--insecure`. v1 could ignore certificate errors,
+/// but this agent never does.
 pub(super) const INSECURE_NOTE: &str = "left out: certificates are always checked. Use certs for a private CA, or \
      registries.HOST.insecure_http for plain HTTP";
 
-/// The notes for unsupported keys and `import_dfget_flags`. Any others are unknown.
-const UNSUPPORTED: [(&[&str], &str); 18] = [
+/// The note for each group of unsupported names. A name that starts with `--` is a flag in the list
+/// `dfget_flags`, and any other is a key.
+const UNSUPPORTED_NOTES: [(&[&str], &str); 18] = [
     (
         &["supernodes", "--node"],
         "left out: there is no supernode; members find each other",
@@ -109,30 +113,35 @@ const V2_KEYS: [&str; 13] = [
 
 /// Returns the note for an unsupported key or flag.
 pub(super) fn unsupported_note(name: &str) -> Option<&'static str> {
-    UNSUPPORTED
+    UNSUPPORTED_NOTES
         .iter()
         .find(|(names, _)| names.contains(&name))
-        .map(|(_, why)| *why)
+        .map(|(_, note)| *note)
 }
 
-/// Returns advice for a file that is empty or in another format, or `None` for a v1 file.
+/// Returns advice for a file that is empty or in another format, or `None` for a v1 file. `map` is
+/// the file's top-level mapping.
 pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     let keys: Vec<&str> = map
         .entries()
         .iter()
         .map(|entry| entry.key.as_str())
         .collect();
+    let no_key = "";
     if keys.is_empty() {
         return Some(Problem::new(
             ConfigLocation::NoPosition,
-            "",
+            no_key,
             "the file is empty: there is nothing to import",
         ));
     }
     // Both v1 and v2 have these two keys. A file that has no others counts as v1.
-    let is_in_both = |key: &&str| matches!(*key, "workHome" | "verbose");
-    let is_v1_key = |key: &&str| SUPPORTED.contains(key) || unsupported_note(key).is_some();
-    if keys.iter().all(is_in_both) || keys.iter().any(|key| is_v1_key(key) && !is_in_both(key)) {
+    let is_v1_and_v2_key = |key: &&str| matches!(*key, "workHome" | "verbose");
+    let is_v1_key = |key: &&str| SUPPORTED_KEYS.contains(key) || unsupported_note(key).is_some();
+    let has_v1_only_key = keys
+        .iter()
+        .any(|key| is_v1_key(key) && !is_v1_and_v2_key(key));
+    if keys.iter().all(is_v1_and_v2_key) || has_v1_only_key {
         return None;
     }
     // This agent has a key `proxy` too, but no `proxy.registryMirror`.
@@ -156,5 +165,5 @@ pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     } else {
         "this is not a Dragonfly v1 dfdaemon.yml: it has none of its keys"
     };
-    Some(Problem::new(ConfigLocation::NoPosition, "", message))
+    Some(Problem::new(ConfigLocation::NoPosition, no_key, message))
 }

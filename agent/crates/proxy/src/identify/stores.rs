@@ -1,4 +1,5 @@
-//! The S3 stores that are in the configuration.
+//! Finds the configured S3 store that a request is for, and recognises the host names under which
+//! S3 clients address the agent itself.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,7 @@ use http::{HeaderMap, Uri};
 use super::inbound::Inbound;
 use crate::outcome::Refusal;
 
-/// The S3 stores whose objects are shared.
+/// The S3 stores whose objects the swarm shares.
 #[derive(Clone, Debug, Default)]
 pub struct S3Stores {
     /// The store for clients that use the agent's own address as their S3 endpoint.
@@ -23,49 +24,53 @@ pub struct S3Stores {
 }
 
 impl S3Stores {
-    /// Returns the configured store that a proxied URL refers to. A client writes `http` even for a
-    /// store with TLS, because the agent could not read its requests inside a tunnel. A signed
-    /// request for AWS without TLS is refused if `hosts` has entries, but none for its host.
+    /// Returns the configured store that the URL of a proxied request refers to. A client uses an
+    /// `http` URL even for a store with TLS, because the agent could not read requests inside a
+    /// tunnel.
+    ///
+    /// A signed `http` request for AWS is refused if its host is not in `hosts`, unless `hosts` is
+    /// empty.
     pub(super) fn store_at(&self, url: &Uri, is_signed: bool) -> Result<Option<Server>, Refusal> {
-        let Ok(named) = Server::from_url(url) else {
+        let Ok(server) = Server::from_url(url) else {
             return Ok(None);
         };
-        if self.default.as_ref() == Some(&named) {
-            return Ok(Some(named));
+        if self.default.as_ref() == Some(&server) {
+            return Ok(Some(server));
         }
-        let with_tls = Server::https(&named.authority()).ok().filter(|store| {
+        let store_with_tls = Server::https(&server.authority()).ok().filter(|store| {
             self.default.as_ref() == Some(store)
                 || self
                     .hosts
                     .iter()
                     .any(|pattern| store.is_allowed_by(pattern))
         });
-        // This client relies on the agent to add TLS, but the operator has not listed its bucket.
-        // Forwarding the request would send its signature to AWS in the clear.
-        let is_exposed = is_signed && !named.is_https() && named.host().contains(".amazonaws.com");
-        if with_tls.is_none() && is_exposed && !self.hosts.is_empty() {
-            let host = named.host().to_owned();
+        let would_expose_signature =
+            is_signed && !server.is_https() && server.host().contains(".amazonaws.com");
+        if store_with_tls.is_none() && would_expose_signature && !self.hosts.is_empty() {
+            // This client relies on the agent to add TLS, but the operator has not listed its
+            // bucket's host. Forwarding the request would send its signature to AWS in the clear.
+            let host = server.host().to_owned();
             return Err(Refusal::UnlistedS3Host { host });
         }
-        Ok(with_tls)
+        Ok(store_with_tls)
     }
 
-    /// Returns whether an absolute URL names the listener itself, or a Kubernetes Service in front
-    /// of it.
+    /// Returns whether an absolute URL names the agent's listener at which the request has arrived,
+    /// or a Kubernetes Service in front of that listener.
     pub(super) fn is_agent(&self, url: &Uri, inbound: &Inbound) -> bool {
-        let (Ok(named), Some(listener)) = (Server::from_url(url), inbound.agent_address) else {
+        let (Ok(server), Some(listener_address)) = (Server::from_url(url), inbound.agent_address)
+        else {
             return false;
         };
         let is_listed = self
             .agent_host_names
             .iter()
-            .any(|pattern| named.matches(pattern));
-        // `is_loopback_client` means that the client has connected over loopback.
-        let is_own_host = named.host().parse() == Ok(listener.ip().to_canonical())
-            || inbound.is_loopback_client && named.host() == "localhost";
-        // On the listener for the endpoints, one of `agent_host_names` counts with any port,
+            .any(|pattern| server.matches(pattern));
+        let is_listener_host = server.host().parse() == Ok(listener_address.ip().to_canonical())
+            || inbound.is_loopback_client && server.host() == "localhost";
+        // On the listener `endpoints.listen`, a name in `agent_host_names` counts with any port,
         // because a Service may have another port than the listener behind it.
-        (is_own_host || is_listed) && named.port() == listener.port()
+        (is_listener_host || is_listed) && server.port() == listener_address.port()
             || is_listed && inbound.endpoints_only
     }
 
@@ -73,16 +78,16 @@ impl S3Stores {
     /// name could select another virtual host at the store's address.
     pub(super) fn check_host_header_is_agent(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-        let named = host.and_then(|host| format!("http://{host}").parse::<Server>().ok());
-        let is_own = named.is_some_and(|named| {
-            named.host().parse::<IpAddr>().is_ok()
-                || named.host() == "localhost"
+        let server = host.and_then(|host| format!("http://{host}").parse::<Server>().ok());
+        let is_agent_name = server.is_some_and(|server| {
+            server.host().parse::<IpAddr>().is_ok()
+                || server.host() == "localhost"
                 || self
                     .agent_host_names
                     .iter()
-                    .any(|pattern| named.matches(pattern))
+                    .any(|pattern| server.matches(pattern))
         });
-        if is_own {
+        if is_agent_name {
             Ok(())
         } else {
             Err(Refusal::UnknownHostName)
@@ -100,10 +105,12 @@ mod tests {
         let stores = S3Stores {
             default: Some("http://minio.example:9000".parse().unwrap()),
             hosts: ["*.s3.example", "ceph.example:8443"]
-                .map(|it| it.parse().unwrap())
+                .map(|pattern| pattern.parse().unwrap())
                 .into(),
             agent_host_names: Vec::new(),
         };
+        let (signed, unsigned) = (true, false);
+        // An empty string means that the URL refers to no store.
         for (url, expected) in [
             ("http://minio.example:9000", "http://minio.example:9000"),
             ("http://b.s3.example", "https://b.s3.example:443"),
@@ -115,17 +122,17 @@ mod tests {
             ("http://b.s3.example.org", ""),
             ("http://ceph.example", ""),
         ] {
-            let store = stores.store_at(&url.parse().unwrap(), true).unwrap();
-            let store = store.map(|it| it.to_string()).unwrap_or_default();
+            let store = stores.store_at(&url.parse().unwrap(), signed).unwrap();
+            let store = store.map(|store| store.to_string()).unwrap_or_default();
             assert_eq!(store, expected, "{url}");
         }
         let unlisted = "http://b.s3.amazonaws.com".parse().unwrap();
-        assert!(stores.store_at(&unlisted, true).is_err());
-        assert!(stores.store_at(&unlisted, false).is_ok());
+        assert!(stores.store_at(&unlisted, signed).is_err());
+        assert!(stores.store_at(&unlisted, unsigned).is_ok());
     }
 
     #[test]
-    fn the_agent_is_told_from_other_servers_on_its_port() {
+    fn the_agent_is_distinguished_from_other_servers_on_its_port() {
         let stores = S3Stores {
             agent_host_names: vec!["darter-models".parse().unwrap()],
             ..S3Stores::default()
@@ -135,7 +142,7 @@ mod tests {
             endpoints_only: true,
             ..Inbound::default()
         };
-        for (host, is_agent, may_be_signed) in [
+        for (host, is_agent, is_valid_host_header) in [
             ("10.0.0.1:65003", true, true),
             ("darter-models", true, true),
             ("10.0.0.2:65003", false, true),
@@ -147,7 +154,7 @@ mod tests {
             let headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
             assert_eq!(
                 stores.check_host_header_is_agent(&headers).is_ok(),
-                may_be_signed
+                is_valid_host_header
             );
         }
     }

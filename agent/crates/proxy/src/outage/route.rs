@@ -3,16 +3,16 @@
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. "Cache" always
 //! means such a server here. A client's *fallback* is the registry behind the cache, to which the
 //! client turns by itself after an error. A verdict is *final* if it is `Down` or `Limiting`.
-//! `Limiting` means that the upstream *limits* this client: it fails its requests, or lets them
-//! hang, although it is not down.
+//! `Limiting` means that the upstream *limits* this client: it fails the client's requests, or lets
+//! them hang, although it is not down.
 //!
-//! A route's `needed_upstreams` are its server and, if the agent signs in, the token service. Its
-//! `upstreams_to_probe` upstreams include a known token service in either case. Its
-//! `fallback_root_and_tag` are the fallback's *root* (`/v2/`) and the requested tag there
-//! (`fallback_tag`), or nothing unless it has both. Its `mutable_ref` is the requested tag or
-//! branch.
+//! A `RouteInfo` describes a route. Its `needed_upstreams` are the route's server and, if the agent
+//! signs in, the token service. Its `upstreams_to_probe` include a known token service even if the
+//! agent does not sign in. Its `client_fallback_registry` is the fallback's *root* (`/v2/`), and
+//! its `fallback_tag` is the requested tag at the fallback. `fallback_root_and_tag` yields these
+//! two, or nothing if either is missing. Its `mutable_ref` is the requested tag or branch.
 //!
-//! These are the rules on which `failover` builds. They do no IO and read no clock.
+//! The state machine in `failover` builds on this module, which does no IO and reads no clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,20 +30,20 @@ pub(crate) trait UpstreamView {
     /// Returns what the probes have shown of an upstream.
     fn status(&self, upstream: &ProbeTarget) -> UpstreamStatus;
 
-    /// Returns the rate limit that the same client has recently met on this route.
+    /// Returns the rate limit that the current request's client has recently met on `route`.
     fn earlier_limit(&self, route: &RouteInfo) -> Option<ObservedRateLimit>;
 }
 
 /// One of a request's routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteId {
-    /// The client's *own* route: that to the server which it has asked for.
+    /// The route to the server that the client has asked for.
     Own,
     /// The route through a pull-through cache that the operator has configured.
     Via,
 }
 
-/// The properties of a request on one route that failing over depends on.
+/// What the decision to fail over needs to know about a request on one route.
 #[derive(Clone)]
 pub(crate) struct RouteConfig {
     pub(crate) info: RouteInfo,
@@ -62,22 +62,22 @@ pub(crate) struct RouteConfig {
     pub(crate) is_last_resort: bool,
 }
 
-/// The properties of a failed attempt that failing over depends on.
+/// What the decision to fail over needs to know about a failed attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AttemptFailure {
     /// The pause that the upstream has asked for, or zero.
     pub(crate) retry_after: Duration,
     /// Whether the status was 429.
     pub(crate) is_rate_limited: bool,
-    /// Whether the attempt has got no connection.
+    /// Whether the attempt has failed to connect.
     pub(crate) is_unreachable: bool,
 }
 
-/// An instruction to the monitor to probe a suspect upstream until it responds.
+/// An instruction to the module `monitor` to probe a suspect upstream until it responds.
 #[derive(Debug)]
 pub(crate) struct Suspicion {
     pub(crate) upstream: ProbeTarget,
-    /// Whether the operator is told if it turns out to be down.
+    /// Whether the operator is told if the upstream turns out to be down.
     pub(crate) is_shown_to_operator: bool,
     /// Whether other members must confirm the outage before `when_registry_down: allow` or the node
     /// identity applies. Both serve clients that have no grant of their own.
@@ -96,7 +96,7 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Creates a route whose first attempt is sent `now`.
+    /// Creates a route whose first attempt is sent at `now`.
     pub(super) fn new(
         id: RouteId,
         config: RouteConfig,
@@ -104,8 +104,8 @@ impl Route {
         now: Instant,
     ) -> Self {
         let info = &config.info;
-        // The cluster can only guess which challenge `/v2/` would send, so its stale response for
-        // that path may be outdated too.
+        // A stale response may be outdated if it is for a tag or branch. So may one for `/v2/`,
+        // because the cluster can only guess which challenge the registry would send.
         let may_be_outdated = info.mutable_ref.is_some() || config.is_for_api_root;
         let earlier_limit = upstreams.earlier_limit(info);
         Self {
@@ -128,8 +128,8 @@ impl Route {
         }
     }
 
-    /// Ends the attempts after a 429. Waiting for the limit to end is worthwhile only if the stale
-    /// response could be out of date.
+    /// Ends the attempts if the last failure was a 429. Call this if the stale response cannot be
+    /// outdated, because waiting for the limit to end then gains nothing.
     pub(super) fn give_up_if_rate_limited(&mut self, now: Instant) {
         if self.attempts.is_rate_limited() {
             self.attempts.give_up(now);
@@ -163,8 +163,9 @@ impl Route {
         }
         let needs_attempt = self.has_little_evidence() && self.has_failed_attempt();
         if needs_attempt {
-            // The attempts start afresh, but with a `ObservedRateLimit` that records the final
-            // verdict. With that record, a single further failure restores the verdict.
+            // The attempts start afresh, but with an `ObservedRateLimit` that stands for the final
+            // verdict so far, even if that is `Down`. With it, a single further failure restores
+            // that verdict.
             let limit = self.attempts.observed_rate_limit(now);
             let timeout = self.config.info.silence_timeout;
             let may_be_outdated = true;
@@ -174,9 +175,10 @@ impl Route {
         needs_attempt
     }
 
-    /// Returns the upstreams that were suspect before this request, if the route needs any of them.
-    /// Probes slow down while no client asks, so the last probe may be old, and a new one is
-    /// needed. The `false` values below undo nothing that a previous suspicion has asked for.
+    /// Returns a suspicion for each of the route's upstreams that was suspect before this request,
+    /// provided that the route needs at least one of those. Probes slow down while no client asks,
+    /// so the last probe may be old, and a new one is needed. The flags of these suspicions are
+    /// `false`, which does not cancel what an earlier suspicion has asked for.
     pub(super) fn earlier_suspicions(&self, upstreams: &impl UpstreamView) -> Vec<Suspicion> {
         let info = &self.config.info;
         let is_suspect =
@@ -200,15 +202,15 @@ impl Route {
         self.has_raised_suspicion = false;
     }
 
-    /// Returns the upstreams that have to be probed now. `may_serve_stale` is true while the
-    /// request is heading for a stale response.
+    /// Returns the upstreams that have to be probed now. `may_serve_stale` is true while a stale
+    /// response has been found, and the request may yet get it.
     pub(super) fn take_suspicions(
         &mut self,
         may_serve_stale: bool,
         upstreams: &impl UpstreamView,
     ) -> Vec<Suspicion> {
         let info = &self.config.info;
-        let widens_access =
+        let outage_widens_access =
             self.config.policy == WhenRegistryDown::Allow || self.config.has_node_identity;
         let mut suspicions = Vec::new();
 
@@ -220,19 +222,23 @@ impl Route {
                     let is_needed = info.needed_upstreams().any(|needed| needed == upstream);
                     suspicions.push(Suspicion {
                         upstream: upstream.clone(),
-                        // The name of an untrusted upstream may be a typing mistake.
+                        // The name of an untrusted upstream may be a typing mistake, unless the
+                        // cluster has a stale response for it.
                         is_shown_to_operator: is_needed && (info.is_trusted || may_serve_stale),
-                        asks_members_to_probe: widens_access,
+                        asks_members_to_probe: outage_widens_access,
                     });
                 }
             }
         }
 
-        // The client's own fallback matters in two cases: it may have a newer tag than the stale
+        // The client's fallback matters in two cases: it may have a newer tag than the stale
         // response, or the client may be better off there than waiting for a cache that hangs.
-        let hangs = self.verdict == Verdict::Down && !self.has_failed_attempt();
+        let is_route_hanging = self.verdict == Verdict::Down && !self.has_failed_attempt();
         let for_newer_tag = info.fallback_root_and_tag().filter(|_| may_serve_stale);
-        let for_hanging_cache = info.client_fallback_registry.iter().filter(|_| hangs);
+        let for_hanging_cache = info
+            .client_fallback_registry
+            .iter()
+            .filter(|_| is_route_hanging);
         let started_at = self.attempts.started_at();
         for fallback in for_newer_tag.chain(for_hanging_cache) {
             let health = upstreams.status(fallback).health;
@@ -243,7 +249,7 @@ impl Route {
                     upstream: fallback.clone(),
                     // Many networks never let their nodes reach the registry behind a cache.
                     is_shown_to_operator: false,
-                    asks_members_to_probe: widens_access
+                    asks_members_to_probe: outage_widens_access
                         && info.client_fallback_registry.as_ref() == Some(fallback),
                 });
             }
@@ -261,7 +267,7 @@ impl Route {
     }
 
     /// Returns whether the route has a final verdict, and the client could not resolve its tag at
-    /// its own fallback either.
+    /// its fallback either.
     pub(super) fn has_failed_conclusively(
         &self,
         upstreams: &impl UpstreamView,
@@ -278,23 +284,24 @@ impl Route {
             self.attempts
                 .is_down(&upstreams.status(upstream).health, now)
         };
-        // A failed probe of the tag at the fallback may be a rate limit or an outage. Only a result
-        // for the registry's `/v2/` tells which, and the outage policy that applies depends on
-        // that.
-        let has_result = |root| is_down(root) || self.has_responded(root, upstreams);
+        // A failed probe of the tag at the fallback may be a rate limit or an outage. Only a probe
+        // of the fallback's root tells which, and the outage policy that applies depends on the
+        // answer.
+        let has_probe_result = |root| is_down(root) || self.has_responded(root, upstreams);
         info.fallback_root_and_tag().any(is_down)
-            && info.client_fallback_registry.iter().all(has_result)
+            && info.client_fallback_registry.iter().all(has_probe_result)
     }
 
     /// Returns whether the client can resolve its tag by itself, at the registry behind a cache.
     pub(super) fn has_working_fallback(&self, upstreams: &impl UpstreamView) -> bool {
         let info = &self.config.info;
-        let mut fallbacks = info.fallback_root_and_tag();
+        let mut root_and_tag = info.fallback_root_and_tag();
         info.fallback_tag.is_some()
-            && fallbacks.all(|fallback| self.has_responded(fallback, upstreams))
+            && root_and_tag.all(|target| self.has_responded(target, upstreams))
     }
 
-    /// Returns whether an outage on this route still lacks the members' confirmation.
+    /// Returns whether an outage on this route has yet to be confirmed by the probes of other
+    /// members.
     pub(super) fn awaits_members(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let info = &self.config.info;
         // The members probe only the root of the fallback, and not the tag there.
@@ -334,12 +341,13 @@ impl Route {
         }
     }
 
-    /// Returns whether the upstream, or the registry behind a cache, may be about to respond with
-    /// a newer tag or branch.
+    /// Returns whether the upstream, or the registry behind a cache, may be about to respond with a
+    /// newer tag or branch. That is so if the verdict rests on little evidence, or if a probe of
+    /// the fallback is hanging.
     pub(super) fn may_have_recovered(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
-        let mut fallbacks = self.config.info.fallback_root_and_tag();
+        let mut root_and_tag = self.config.info.fallback_root_and_tag();
         self.has_little_evidence()
-            || fallbacks.any(|fallback| upstreams.status(fallback).health.is_silent(now))
+            || root_and_tag.any(|target| upstreams.status(target).health.is_silent(now))
     }
 
     /// Returns whether this route is failing badly enough for the `next` one to be started too.
@@ -350,28 +358,29 @@ impl Route {
         now: Instant,
     ) -> bool {
         if next.is_last_resort {
-            // A cache is the last resort of a client that may write. It may resolve the tag to an
-            // outdated digest, which that client may go on to delete at the registry. A registry
-            // that still responds might accept that deletion, so the cache is asked only if the
-            // registry is unreachable.
+            // `next` leads to a cache, and the client may write to the registry. The cache may
+            // resolve the tag to an outdated digest, which that client may go on to delete at the
+            // registry. A registry that still responds might accept that deletion, so the cache is
+            // asked only if the registry is unreachable.
             return match self.last_failure {
                 Some(failure) => failure.is_unreachable,
                 None => self.verdict == Verdict::Down,
             };
         }
         // A slow cache that responds to probes is probably fetching the content.
-        let ignores_probes = upstreams
+        let do_probes_hang = upstreams
             .status(&self.config.info.upstream)
             .health
             .is_silent(now);
         self.has_failed_attempt()
             || self.verdict.allows_stale_response()
-            || (self.verdict == Verdict::Suspect && ignores_probes)
+            || (self.verdict == Verdict::Suspect && do_probes_hang)
     }
 
-    /// Returns the error for a mirror's client that should not wait for its attempt. Such a client
-    /// tries the registry next. The client may have a network path that the agent lacks, and does
-    /// not depend on a cache that is down.
+    /// Returns the error to send at once, if the client should not wait for the attempt on this
+    /// route. That applies only to a client that uses the agent as a mirror, and so tries the
+    /// registry next. It may succeed there if the agent cannot connect, because it may have a
+    /// network path that the agent lacks. It may also succeed if only a cache is down.
     pub(super) fn reason_to_abandon(
         &self,
         upstreams: &impl UpstreamView,
@@ -398,7 +407,7 @@ impl Route {
         }
     }
 
-    /// Returns the route with its limit, if the upstream limits this client.
+    /// Returns the route's description and the observed limit, if the upstream limits this client.
     pub(super) fn observed_rate_limit(
         &self,
         now: Instant,
@@ -430,7 +439,7 @@ impl Route {
         health.has_responded_since(self.attempts.started_at())
     }
 
-    /// Returns whether the probes alone show an outage, by this route's timeout.
+    /// Returns whether the probes alone show an outage, judged by this route's `silence_timeout`.
     fn is_down(&self, status: &UpstreamStatus, now: Instant) -> bool {
         let timeout = self.config.info.silence_timeout;
         status.health.down_since(timeout, now).is_some()

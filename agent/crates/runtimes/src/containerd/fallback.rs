@@ -1,30 +1,34 @@
-//! Lets the agent know when a `hosts.toml` *excludes* its registry, which means that containerd
-//! does not resolve tags at the registry even if all mirrors fail.
+//! Lets the agent know when containerd will not fall back to a registry. containerd has a
+//! `hosts.toml` for each registry, which lists that registry's mirrors. The file *excludes* the
+//! registry if containerd does not resolve tags at the registry even after all mirrors have failed.
 //!
 //! While a pull-through cache is down, the agent normally fails the request for a tag, so that
 //! containerd gets the newest image from the registry. If a `hosts.toml` excludes the registry, the
 //! agent must instead serve the image that the cluster has for the tag, and must not probe the
-//! registry. To say so, the agent's entry in that file makes containerd send a `Cache-Control`
-//! directive.
+//! registry. To tell the agent so, its entry among the file's mirrors makes containerd send a
+//! `Cache-Control` directive with each request.
 
 use darter_common::cache_control::NO_FALLBACK_DIRECTIVE;
 use toml_edit::{Array, InlineTable, Item, Table, Value, value};
 
-const HEADER: &str = "Cache-Control";
+const CACHE_CONTROL_HEADER: &str = "Cache-Control";
 
 /// Adds the directive to the agent's entry if the file excludes the registry, and otherwise removes
-/// it. The operator's own directives stay.
-pub(super) fn set_no_fallback_directive(entry: &mut Table, excludes_registry: bool) {
-    if excludes_registry && !entry.contains_key("header") {
-        entry.insert("header", value(InlineTable::new()));
+/// the directive. The operator's own `Cache-Control` directives stay.
+pub(super) fn set_no_fallback_directive(agent_entry: &mut Table, excludes_registry: bool) {
+    if excludes_registry && !agent_entry.contains_key("header") {
+        agent_entry.insert("header", value(InlineTable::new()));
     }
-    let Some(headers) = entry.get_mut("header").and_then(Item::as_table_like_mut) else {
+    let Some(headers) = agent_entry
+        .get_mut("header")
+        .and_then(Item::as_table_like_mut)
+    else {
         return;
     };
-    // A header has a string, or a list of them.
-    let mut values = match headers.get(HEADER).and_then(Item::as_value) {
+    // In a `hosts.toml`, a header's value is a string or a list of strings.
+    let mut values = match headers.get(CACHE_CONTROL_HEADER).and_then(Item::as_value) {
         Some(Value::Array(values)) => values.clone(),
-        single => Array::from_iter(single.cloned()),
+        single_value => Array::from_iter(single_value.cloned()),
     };
     let is_directive = |value: &Value| value.as_str() == Some(NO_FALLBACK_DIRECTIVE);
     if values.iter().any(is_directive) == excludes_registry {
@@ -34,10 +38,11 @@ pub(super) fn set_no_fallback_directive(entry: &mut Table, excludes_registry: bo
     if excludes_registry {
         values.push(NO_FALLBACK_DIRECTIVE);
     }
+    // This normalises the white space in the array.
     values.fmt();
     if values.is_empty() {
-        headers.remove(HEADER);
+        headers.remove(CACHE_CONTROL_HEADER);
     } else {
-        headers.insert(HEADER, value(values));
+        headers.insert(CACHE_CONTROL_HEADER, value(values));
     }
 }

@@ -1,5 +1,6 @@
-//! The successor's side of a hot restart: serves the rest of a read to the *retired agent*, which
-//! is the one that this agent has replaced.
+//! The successor's side of a hot restart: answers the requests of the *retired agent*, which is the
+//! one that this agent has replaced. That agent asks for the rest of a read, or has this agent
+//! deliver a notice about wrong bytes.
 
 use std::sync::Arc;
 
@@ -20,19 +21,23 @@ impl Pulls {
         Box::pin(wire::serve(connection, |request| async move {
             match request {
                 Request::Read(read, delivered) => {
-                    // The retired agent sends a checksum of the bytes that its client already has,
-                    // if they came from a copy that was not verified.
+                    // `delivered` describes the bytes that the retired agent's client already has.
+                    // It has a checksum if the client reads a whole blob that had not matched its
+                    // digest yet. `is_verified` tells `remainder::open` that it need not check
+                    // those bytes against this agent's copy.
                     let is_verified =
                         delivered.checksum.is_none() && self.find_complete(&read.task()).is_some();
                     let open = |read| RangeReader::open(self.clone(), read, Consumer::Predecessor);
                     remainder::open(&self, read, delivered, is_verified, open).await
                 }
                 // The retired agent has no connections to the members, so this agent delivers its
-                // notice about wrong bytes. `notify` returns whether any recipient has recorded the
-                // damage, has discarded a copy, or refuses to let a client resume.
+                // notice about wrong bytes to `member_count` of them. `notify` returns whether any
+                // recipient has recorded that the bytes were wrong, has discarded its copy of the
+                // blob, or refuses to let a client resume its download.
                 Request::Notify(task, member_count, notice) => {
                     if wrong_bytes::notify(&self, &task, member_count, notice).await {
-                        // The protocol has no boolean reply, so this error stands for `true`.
+                        // The protocol has no boolean reply, so this error stands for `true`, and
+                        // an empty stream for `false`.
                         Err(PullError::UnsafeResume)
                     } else {
                         Ok(stream::empty().boxed())

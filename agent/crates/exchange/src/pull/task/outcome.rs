@@ -27,26 +27,29 @@ impl PullIo {
         node.pull_of(&self.id().task)?;
         let BlobProgress {
             status,
-            lost_piece_count: lost_pieces,
+            lost_piece_count,
         } = *self.progress.borrow();
-        // `lost_pieces` counts the pieces that the store has dropped as corrupt. Those from before
-        // this pull are simply missing, and do not fail it.
-        let lost_pieces =
-            lost_pieces - *self.status.lost_pieces_at_start.get_or_insert(lost_pieces);
+        // *Lost* pieces are those that the store has dropped as corrupt. The ones that were lost
+        // before this pull are simply missing, and do not fail it.
+        let lost_at_start = *self
+            .status
+            .lost_pieces_at_start
+            .get_or_insert(lost_piece_count);
+        let lost_during_pull = lost_piece_count - lost_at_start;
         match status {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
-            // `Streamed` is a transient blob whose bytes have all matched the digest.
+            // `Streamed` is the status of a transient blob whose bytes have all matched the digest.
             BlobStatus::Complete | BlobStatus::Streamed => return Some(Ok(())),
             BlobStatus::Gone => {
                 return Some(Err(PullError::store("the blob was removed from the cache")));
             }
             BlobStatus::Incomplete => {}
         }
-        if lost_pieces > 0 {
+        if lost_during_pull > 0 {
             return Some(Err(PullError::store("a piece is corrupt on disk")));
         }
-        // A reader is a response that streams the blob to a client. `self.readers` may lack a new
-        // one while the node's loop is busy, so the readers in the `PullHandle` are checked too.
+        // `self.readers` may lack a new reader while the node's loop is busy, so the readers in the
+        // `PullHandle` are checked too.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
         if (is_idle || self.pull_handle().blob.is_stream_only())
             && self.pull_handle().read_positions().is_empty()
@@ -64,9 +67,9 @@ impl PullIo {
             has_neighbours_or_exporters: !self.sessions.is_empty() || has_exporters,
         };
         let error = match node.poll_give_up(&self.id().task, conditions, now)? {
-            // Without a client, runs fail as refused although the upstream was never asked.
-            // `is_empty_without_refusal` stays false after a client has been removed because of a
-            // refusal.
+            // Runs use the credentials of one of `self.clients`. If there is none, they fail as
+            // `Refused` although the upstream was not asked. That counts as a refusal only if a
+            // client has been removed because the upstream refused it.
             GiveUpReason::Refused if !self.clients.is_empty_without_refusal() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)
