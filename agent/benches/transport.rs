@@ -269,7 +269,11 @@ async fn run_role(role: &str, way: &str, dir: &Path, gib: u64) {
             destination.as_ref().map(|(_, blob)| blob.clone()),
         )
         .await;
-        println!("{} {}", cpu_seconds() - cpu_seconds_before, started_at.elapsed().as_secs_f64());
+        println!(
+            "{} {}",
+            cpu_seconds() - cpu_seconds_before,
+            started_at.elapsed().as_secs_f64()
+        );
     }
 }
 
@@ -286,7 +290,9 @@ fn piece_bytes() -> Bytes {
         state ^= state << 17;
         state as u8
     };
-    std::iter::repeat_with(next).take(PIECE_BYTES as usize).collect()
+    std::iter::repeat_with(next)
+        .take(PIECE_BYTES as usize)
+        .collect()
 }
 
 fn cluster_and_node_keys(number: u8) -> (Arc<ClusterKeys>, NodeKey) {
@@ -361,7 +367,8 @@ impl BenchServer {
         match way {
             "plain" => Self::Plain(TcpListener::bind(address(SERVER_NUMBER)).await.unwrap()),
             "rustls" | "file-rustls" => {
-                let certified = rcgen::generate_simple_self_signed(vec!["bench".to_owned()]).unwrap();
+                let certified =
+                    rcgen::generate_simple_self_signed(vec!["bench".to_owned()]).unwrap();
                 std::fs::write(dir.join("cert"), certified.cert.der()).unwrap();
                 let key = PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
                 let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
@@ -411,7 +418,8 @@ impl BenchServer {
                 let in_memory = piece_bytes();
                 let key = node_key(SERVER_NUMBER);
                 let geometry =
-                    Geometry::new(u64::from(PIECE_BYTES), PieceSize::new(PIECE_BYTES).unwrap()).unwrap();
+                    Geometry::new(u64::from(PIECE_BYTES), PieceSize::new(PIECE_BYTES).unwrap())
+                        .unwrap();
                 let dummy_task = TaskId::blob(Digest::Sha256([0; 32]));
                 let digest = darter_tracker::PieceDigest::of(&in_memory);
                 let proof = key.sign_piece(&dummy_task, &geometry, PieceIndex(0), digest);
@@ -496,7 +504,12 @@ async fn fetch_all(way: &str, dir: &Path, piece_count: u32, destination: Option<
                 let stream = TcpStream::connect(address(SERVER_NUMBER)).await.unwrap();
                 stream.set_nodelay(true).unwrap();
                 if way == "plain" {
-                    workers.spawn(fetch_pieces(stream, worker, piece_count / PARALLEL_REQUESTS, None));
+                    workers.spawn(fetch_pieces(
+                        stream,
+                        worker,
+                        piece_count / PARALLEL_REQUESTS,
+                        None,
+                    ));
                 } else {
                     let mut roots = rustls::RootCertStore::empty();
                     roots
@@ -512,7 +525,12 @@ async fn fetch_all(way: &str, dir: &Path, piece_count: u32, destination: Option<
                     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
                     let name = ServerName::try_from("bench").unwrap();
                     let stream = connector.connect(name, stream).await.unwrap();
-                    workers.spawn(fetch_pieces(stream, worker, piece_count / PARALLEL_REQUESTS, file.clone()));
+                    workers.spawn(fetch_pieces(
+                        stream,
+                        worker,
+                        piece_count / PARALLEL_REQUESTS,
+                        file.clone(),
+                    ));
                 }
             }
         }
@@ -564,7 +582,10 @@ async fn fetch_pieces(
     file: Option<Arc<std::fs::File>>,
 ) {
     let mut piece = vec![0; PIECE_BYTES as usize];
-    for index in (worker..).step_by(PARALLEL_REQUESTS as usize).take(pieces_per_worker as usize) {
+    for index in (worker..)
+        .step_by(PARALLEL_REQUESTS as usize)
+        .take(pieces_per_worker as usize)
+    {
         stream.write_u32(index).await.unwrap();
         stream.flush().await.unwrap();
         stream.read_exact(&mut piece).await.unwrap();

@@ -96,7 +96,10 @@ pub fn run(
                 list::remove_unlisted(&context).await;
             }
             // `HoldStatus` owns the sender, so the receiver never fails.
-            while poll_entries_until(&mut running, wanted_list.changed()).await.is_ok() {
+            while poll_entries_until(&mut running, wanted_list.changed())
+                .await
+                .is_ok()
+            {
                 let list = wanted_list.borrow_and_update().clone();
                 apply_list(&context, &mut running, list).await;
             }

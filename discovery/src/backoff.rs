@@ -44,7 +44,10 @@ impl Backoff {
     /// together from retrying together.
     pub fn failed(&mut self, jitter: f64) -> Duration {
         let delay_without_jitter = DELAY_MIN
-            .saturating_mul(1u32.checked_shl(self.consecutive_failures).unwrap_or(u32::MAX))
+            .saturating_mul(
+                1u32.checked_shl(self.consecutive_failures)
+                    .unwrap_or(u32::MAX),
+            )
             .min(self.delay_max);
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
         let jitter = if jitter.is_nan() {

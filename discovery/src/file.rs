@@ -174,7 +174,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
         let (units, []) = bytes.as_chunks::<2>() else {
             return None;
         };
-        String::from_utf16(&units.iter().copied().map(unit_from_bytes).collect::<Vec<_>>()).ok()
+        String::from_utf16(
+            &units
+                .iter()
+                .copied()
+                .map(unit_from_bytes)
+                .collect::<Vec<_>>(),
+        )
+        .ok()
     };
     let text = match bytes {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
@@ -211,8 +218,9 @@ mod tests {
             .map(|address| address.parse().unwrap())
             .into();
         let text = "\u{feff}10.77.0.1:8002,\r\n\t seed.example.org:8002 ,\u{a0}\r\n";
-        let utf16 =
-            |to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>();
+        let utf16 = |to_bytes: fn(u16) -> [u8; 2]| {
+            text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>()
+        };
         let legacy_encoding = [
             b"# B\xfcro\r".to_vec(),
             text.trim_start_matches('\u{feff}')
@@ -227,7 +235,10 @@ mod tests {
             legacy_encoding,
         ] {
             let parsed = parse(&decode(&saved).unwrap());
-            assert_eq!((parsed.addresses, parsed.invalid_line_count), (expected.clone(), 0));
+            assert_eq!(
+                (parsed.addresses, parsed.invalid_line_count),
+                (expected.clone(), 0)
+            );
         }
         // These are UTF-16 with half a code unit, and with half a surrogate pair.
         assert_eq!(decode(b"\xff\xfe1"), None, "half a character");

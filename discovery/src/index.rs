@@ -92,8 +92,7 @@ impl SeedIndex {
 
     /// Whether the address appears to belong to another agent.
     fn is_another_agent(&self, seed: &SocketAddr) -> bool {
-        !self.own_addresses.contains(seed)
-            && (self.listens_on_loopback || !seed.ip().is_loopback())
+        !self.own_addresses.contains(seed) && (self.listens_on_loopback || !seed.ip().is_loopback())
     }
 }
 

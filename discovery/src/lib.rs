@@ -283,7 +283,8 @@ impl SeedCollector {
             self.pending_sources.remove(&update.source);
         }
         let mut seeds = update.seeds;
-        let is_unexpectedly_empty = seeds.is_empty() && !self.optional_sources.contains(&update.source);
+        let is_unexpectedly_empty =
+            seeds.is_empty() && !self.optional_sources.contains(&update.source);
         let own_addresses = remove_own_addresses(&mut seeds, &self.wildcard_ports);
         let changed_union = self.index.apply(update.source, seeds);
         let found = self
@@ -324,7 +325,10 @@ const LOCAL_CHECKS_MAX: usize = index::SEEDS_PER_SOURCE_MAX + 64;
 
 /// Removes and returns the addresses that point at this agent, which listens on `wildcard_ports` on
 /// all of the host's addresses.
-fn remove_own_addresses(seeds: &mut BTreeSet<SocketAddr>, wildcard_ports: &BTreeSet<u16>) -> Vec<SocketAddr> {
+fn remove_own_addresses(
+    seeds: &mut BTreeSet<SocketAddr>,
+    wildcard_ports: &BTreeSet<u16>,
+) -> Vec<SocketAddr> {
     if wildcard_ports.is_empty() {
         return Vec::new();
     }

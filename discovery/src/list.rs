@@ -178,11 +178,16 @@ mod tests {
         let failing_name = ("gone.invalid".to_owned(), 8002);
         let resolving_name = ("127.0.0.3".to_owned(), 8002);
         let mut list = SeedList::new(SourceId(0), mpsc::channel(1).0);
-        list.names.extend([failing_name.clone(), resolving_name.clone()]);
-        list.resolved.insert(failing_name.clone(), vec![earlier_address]);
+        list.names
+            .extend([failing_name.clone(), resolving_name.clone()]);
+        list.resolved
+            .insert(failing_name.clone(), vec![earlier_address]);
         assert!(!list.look_up().await);
         assert_eq!(list.resolved[&failing_name], [earlier_address]);
-        assert_eq!(list.resolved[&resolving_name], ["127.0.0.3:8002".parse().unwrap()]);
+        assert_eq!(
+            list.resolved[&resolving_name],
+            ["127.0.0.3:8002".parse().unwrap()]
+        );
         list.replace(vec![
             "gone.invalid:8002".parse().unwrap(),
             "10.0.0.1:8002".parse().unwrap(),

@@ -161,7 +161,10 @@ impl Announcer {
     /// Announces the removal of a task, if this node has announced the task. `last_sent_quarters`
     /// is as in `announce`.
     pub fn withdraw(&mut self, task: TaskId, last_sent_quarters: Option<u8>, now: Instant) {
-        if self.quarters_after_queue(task, last_sent_quarters).is_some() {
+        if self
+            .quarters_after_queue(task, last_sent_quarters)
+            .is_some()
+        {
             self.push(EventBody::Remove { task }, now);
         }
     }
@@ -266,7 +269,12 @@ mod tests {
         let mut announcer = Announcer::new(start);
         let start_and_completion = |task_number| [(task_number, 0), (task_number, 4)];
         for (task_number, quarters) in (0..50).flat_map(start_and_completion) {
-            announcer.announce(progress(task_number, quarters), UNANNOUNCED, &mut rng, start);
+            announcer.announce(
+                progress(task_number, quarters),
+                UNANNOUNCED,
+                &mut rng,
+                start,
+            );
         }
         let mut events = poll_all_events(&mut announcer, start);
         assert_eq!(events.len(), 50);
@@ -293,7 +301,9 @@ mod tests {
         announcer.withdraw(progress(5, 0).0, UNANNOUNCED, now);
         announcer.withdraw(progress(6, 0).0, Some(4), now);
         let (task, _, quarters) = progress(3, 4);
-        let removed = EventBody::Remove { task: progress(6, 0).0 };
+        let removed = EventBody::Remove {
+            task: progress(6, 0).0,
+        };
         assert_eq!(
             poll_all_events(&mut announcer, now),
             [EventBody::Progress { task, quarters }, removed]

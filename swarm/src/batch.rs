@@ -131,7 +131,11 @@ mod tests {
         };
         assert_eq!(trimmed_count(512, 256, 0, u32::MAX), 16);
         assert_eq!(trimmed_count(512, 256, 0, 0), 1);
-        assert_eq!(trimmed_count(512, 256, 97, 16), 3, "up to an unusable piece");
+        assert_eq!(
+            trimmed_count(512, 256, 97, 16),
+            3,
+            "up to an unusable piece"
+        );
         assert_eq!(trimmed_count(512, 256, 510, 16), 2, "up to the end");
         assert_eq!(trimmed_count(512, 256, u32::MAX, 16), 1);
         assert_eq!(trimmed_count(1024, 2048, 0, 16), 2, "large pieces");

@@ -111,7 +111,8 @@ impl Concurrency {
     /// stays at the halved number of runs, but only for `times::STALE`. Returns `None` if other
     /// credentials are limited already, since the limit then seems to apply to all.
     pub(crate) fn split_off_limited(&mut self, now: Instant) -> Option<Self> {
-        let earlier_limit_end = std::mem::replace(&mut self.limited_until_at_last_split, self.limited_until);
+        let earlier_limit_end =
+            std::mem::replace(&mut self.limited_until_at_last_split, self.limited_until);
         if earlier_limit_end.is_some_and(|until| now < until) {
             return None;
         }

@@ -55,7 +55,8 @@ impl DownloadRate {
         now: Instant,
     ) -> Option<u64> {
         let elapsed = now.saturating_duration_since(self.window_started_at);
-        let has_waited_for_peers = std::mem::replace(&mut self.is_waiting_for_peers, in_flight_bytes.is_some());
+        let has_waited_for_peers =
+            std::mem::replace(&mut self.is_waiting_for_peers, in_flight_bytes.is_some());
         if !has_waited_for_peers || elapsed >= WINDOW {
             let rate = |bytes: u64| (bytes as f64 / elapsed.max(times::PULSE).as_secs_f64()) as u64;
             self.best_rate = self.best_rate.max(rate(
@@ -68,7 +69,9 @@ impl DownloadRate {
             // Two cases do not count as slow peers. A far longer window than usual shows that this
             // process has stalled. A rate of zero means that the peers do not respond at all, and
             // other timeouts handle that.
-            let is_slow = has_waited_for_peers && elapsed < 2 * WINDOW && (1..slow_threshold).contains(&peers_rate_max);
+            let is_slow = has_waited_for_peers
+                && elapsed < 2 * WINDOW
+                && (1..slow_threshold).contains(&peers_rate_max);
             if is_slow && self.was_last_window_slow {
                 self.last_slow_rate = Some((peers_rate_max, now));
             } else if rate(self.window_bytes_from_peers) >= slow_threshold {
@@ -80,7 +83,9 @@ impl DownloadRate {
             self.window_bytes_from_upstreams = 0;
         }
         // A finding of slowness expires after `times::STALE`, unless a later window repeats it.
-        let recent = self.last_slow_rate.filter(|(_, measured_at)| now < *measured_at + times::STALE);
+        let recent = self
+            .last_slow_rate
+            .filter(|(_, measured_at)| now < *measured_at + times::STALE);
         recent.map(|(rate, _)| rate)
     }
 }
@@ -114,8 +119,8 @@ mod tests {
                 download_rate.window_bytes_from_peers += peers_mb * 100_000;
                 download_rate.window_bytes_from_upstreams += upstreams_mb * 100_000;
                 now += times::PULSE;
-                rate =
-                    download_rate.poll_slow_peers_rate((in_flight_bytes > 0).then_some(in_flight_bytes), now);
+                rate = download_rate
+                    .poll_slow_peers_rate((in_flight_bytes > 0).then_some(in_flight_bytes), now);
             }
             assert_eq!(rate.is_some(), is_slow, "{peers_mb} MB/s for {seconds} s");
         }

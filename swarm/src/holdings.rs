@@ -96,8 +96,12 @@ impl Holdings {
         let authors = self.get_or_insert_authors(task);
         let mut record = authors.peek(&event.author).copied().unwrap_or_default();
         let is_newer = match update {
-            RecordUpdate::Progress(quarters) => write_if_newer(&mut record.progress, version, quarters),
-            RecordUpdate::Geometry(geometry) => write_if_newer(&mut record.geometry, version, geometry),
+            RecordUpdate::Progress(quarters) => {
+                write_if_newer(&mut record.progress, version, quarters)
+            }
+            RecordUpdate::Geometry(geometry) => {
+                write_if_newer(&mut record.geometry, version, geometry)
+            }
         };
         if is_newer {
             if authors.peek(&event.author).is_none() && authors.len() >= AUTHORS_PER_TASK_MAX {
@@ -200,7 +204,11 @@ enum RecordUpdate {
 }
 
 /// Returns whether it has written the register.
-fn write_if_newer<T>(register: &mut Option<(EventVersion, T)>, version: EventVersion, value: T) -> bool {
+fn write_if_newer<T>(
+    register: &mut Option<(EventVersion, T)>,
+    version: EventVersion,
+    value: T,
+) -> bool {
     if register
         .as_ref()
         .is_some_and(|(stored_version, _)| *stored_version >= version)

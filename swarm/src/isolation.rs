@@ -146,6 +146,9 @@ mod tests {
         }
         assert!(isolation.record_response());
         assert!(!isolation.is_isolated(now));
-        assert!(!isolation.record_failure(node(1), peer_count, now), "it begins anew");
+        assert!(
+            !isolation.record_failure(node(1), peer_count, now),
+            "it begins anew"
+        );
     }
 }

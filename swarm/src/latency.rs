@@ -42,7 +42,8 @@ impl LatencyEstimator {
 
     /// Records the delay between giving `peer` a turn and its request for a piece.
     pub(crate) fn record_response(&mut self, peer: NodeId, delay: Duration) {
-        if self.fastest_responses.len() >= PEERS_MAX && !self.fastest_responses.contains_key(&peer) {
+        if self.fastest_responses.len() >= PEERS_MAX && !self.fastest_responses.contains_key(&peer)
+        {
             self.fastest_responses.clear();
             self.response_count = 0;
         }
@@ -156,7 +157,10 @@ mod tests {
             (10, 5),
             "a millisecond at 10 Gb/s"
         );
-        assert_eq!(extra_slots_and_turns(1_000_000, 210), (EXTRA_PIECES_MAX, EXTRA_PIECES_MAX));
+        assert_eq!(
+            extra_slots_and_turns(1_000_000, 210),
+            (EXTRA_PIECES_MAX, EXTRA_PIECES_MAX)
+        );
     }
 
     #[test]
@@ -165,7 +169,10 @@ mod tests {
         for number in 0..100 {
             estimator.record_response(peer(number % 4), Duration::from_millis(400));
         }
-        assert_eq!((estimator.extra_upload_slots(), estimator.extra_turns()), (0, 0));
+        assert_eq!(
+            (estimator.extra_upload_slots(), estimator.extra_turns()),
+            (0, 0)
+        );
     }
 
     #[test]
@@ -174,6 +181,9 @@ mod tests {
             estimator_with(&[10, 1_000, 1_000, 2_000_000], 210).extra_upload_slots(),
             10
         );
-        assert_eq!(estimator_with(&[10, 10, 10, 2_000_000], 210).extra_upload_slots(), 0);
+        assert_eq!(
+            estimator_with(&[10, 10, 10, 2_000_000], 210).extra_upload_slots(),
+            0
+        );
     }
 }

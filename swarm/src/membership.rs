@@ -446,7 +446,9 @@ impl Membership {
         match notification {
             OwnedNotification::MemberUp(identity) => self.member_up(identity.member()),
             OwnedNotification::MemberDown(identity) => self.member_down(&identity.member(), now),
-            OwnedNotification::Rename(old, new) => self.replace_identity(&old.member(), new.member(), now),
+            OwnedNotification::Rename(old, new) => {
+                self.replace_identity(&old.member(), new.member(), now)
+            }
             // In foca's terms, a member is active while it knows another live member, idle while
             // it knows none, and defunct once it has been declared dead or has left.
             OwnedNotification::Active => {
@@ -582,18 +584,20 @@ impl Membership {
             .values()
             .map(|member| self.paths.destination(member.gossip_address))
             .collect();
-        if let Some(partner) = self
-            .schedule
-            .poll_comparison_partner(&live_addresses, now, &mut self.rng)
+        if let Some(partner) =
+            self.schedule
+                .poll_comparison_partner(&live_addresses, now, &mut self.rng)
         {
             let is_response = false;
             let summary = compare::summary(&self.all_members(), is_response);
             self.send_comparison(partner, &summary);
         }
-        let Some(mut targets) =
-            self.schedule
-                .poll_announcement_targets(self.has_joined, &live_addresses, now, &mut self.rng)
-        else {
+        let Some(mut targets) = self.schedule.poll_announcement_targets(
+            self.has_joined,
+            &live_addresses,
+            now,
+            &mut self.rng,
+        ) else {
             return;
         };
         if !self.has_joined {

@@ -185,7 +185,10 @@ impl Node {
         self.home.searches.handle_membership_change(now);
         let has_several_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
-            active.pull.downloader.set_has_several_zones(has_several_zones);
+            active
+                .pull
+                .downloader
+                .set_has_several_zones(has_several_zones);
             // The ranking of a task's homes depends on the members, so it is now out of date.
             active.homes_stale_since.get_or_insert(now);
         }

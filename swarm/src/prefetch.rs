@@ -251,7 +251,13 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
 
     /// Records that a prefetch ended on its own. If the layer is complete, the caller protects it
     /// from eviction until a `Stop`. Otherwise the prefetch counts as cancelled.
-    pub fn record_prefetch_end(&mut self, id: PrefetchId, is_complete: bool, fetched_bytes: u64, now: Instant) {
+    pub fn record_prefetch_end(
+        &mut self,
+        id: PrefetchId,
+        is_complete: bool,
+        fetched_bytes: u64,
+        now: Instant,
+    ) {
         if let Some(layer) = self.prefetched_layer_mut(id)
             && let Some(started) = &mut layer.prefetch
         {
@@ -339,7 +345,10 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     /// Returns the prefetched bytes that have turned out to be wasted since the last call. A
     /// cancelled layer counts only after [`times::STALE`], because its client may still request it.
     pub fn take_wasted_bytes(&mut self, now: Instant) -> u64 {
-        let layers = self.images.iter_mut().flat_map(|manifest| &mut manifest.layers);
+        let layers = self
+            .images
+            .iter_mut()
+            .flat_map(|manifest| &mut manifest.layers);
         let confirmed_waste = layers.filter_map(|layer| {
             layer
                 .wasted_bytes_and_time
@@ -368,7 +377,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 .iter()
                 .filter_map(|layer| layer.wasted_bytes_and_time)
                 .map(|(_, since)| since + times::STALE);
-            let idle_deadline = (manifest.open_requests() == 0).then_some(manifest.last_used + IMAGE_IDLE);
+            let idle_deadline =
+                (manifest.open_requests() == 0).then_some(manifest.last_used + IMAGE_IDLE);
             skip_times
                 .map(|since| since + SKIP_GRACE)
                 .chain(waste_deadlines)
@@ -395,18 +405,19 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     }
 
     fn prefetched_layer_mut(&mut self, id: PrefetchId) -> Option<&mut ListedLayer> {
-        let layers = self.images.iter_mut().flat_map(|manifest| &mut manifest.layers);
+        let layers = self
+            .images
+            .iter_mut()
+            .flat_map(|manifest| &mut manifest.layers);
         layers
             .into_iter()
             .find(|layer| layer.prefetch.is_some_and(|started| started.id == id))
     }
 
     fn evict_idle(&mut self, now: Instant) {
-        while let Some(index) = self
-            .images
-            .iter()
-            .position(|manifest| manifest.open_requests() == 0 && now >= manifest.last_used + IMAGE_IDLE)
-            && let Some(manifest) = self.images.remove(index)
+        while let Some(index) = self.images.iter().position(|manifest| {
+            manifest.open_requests() == 0 && now >= manifest.last_used + IMAGE_IDLE
+        }) && let Some(manifest) = self.images.remove(index)
         {
             self.evict(manifest);
         }

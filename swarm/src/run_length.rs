@@ -28,14 +28,24 @@ const LENGTH_REQUEST_BASE: u32 = 1 << 31;
 
 /// Returns the number of bytes that a run needs to amortise its time to first byte. The measured
 /// response has begun after `time_to_first_byte`, and then delivered `bytes` within `elapsed`.
-pub(crate) fn estimate(previous_estimate: u64, time_to_first_byte: Duration, bytes: u64, elapsed: Duration) -> u64 {
+pub(crate) fn estimate(
+    previous_estimate: u64,
+    time_to_first_byte: Duration,
+    bytes: u64,
+    elapsed: Duration,
+) -> u64 {
     // This time is capped at a second (`times::BACKOFF`), because an upstream that takes much
     // longer to respond is busy rather than distant.
     let wanted_delivery_time = (time_to_first_byte * DELIVERY_TO_WAIT_RATIO).min(times::BACKOFF);
-    let run_bytes = (bytes as f64 * wanted_delivery_time.div_duration_f64(elapsed.max(ELAPSED_MIN))) as u64;
+    let run_bytes =
+        (bytes as f64 * wanted_delivery_time.div_duration_f64(elapsed.max(ELAPSED_MIN))) as u64;
     // A very short measurement gives only a lower bound on the rate, so it must not lower the
     // estimate.
-    let estimate_min = if elapsed < ELAPSED_MIN { previous_estimate } else { 0 };
+    let estimate_min = if elapsed < ELAPSED_MIN {
+        previous_estimate
+    } else {
+        0
+    };
     run_bytes.max(estimate_min).min(BYTES_MAX)
 }
 

@@ -105,7 +105,9 @@ impl SilenceEstimator {
             .filter_map(|gaps| gaps.get(&peer))
             .max()
             .copied();
-        let longest = longest_gap_of_peer.unwrap_or_default().max(self.second_longest_gap);
+        let longest = longest_gap_of_peer
+            .unwrap_or_default()
+            .max(self.second_longest_gap);
         // Add half, since the next gap may be longer than any so far.
         (longest + longest / 2).min(times::GONE).max(min_timeout)
     }
@@ -130,17 +132,30 @@ mod tests {
         let now = Instant::now();
         // A gap this short is normal, and leaves the timeout at its minimum.
         estimator.record_gap(peer(1), Duration::from_millis(100), now);
-        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), MIN_TIMEOUT, "that is everyday");
+        assert_eq!(
+            estimator.timeout(peer(1), MIN_TIMEOUT),
+            MIN_TIMEOUT,
+            "that is everyday"
+        );
         estimator.record_gap(peer(1), Duration::from_secs(1), now);
-        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), Duration::from_millis(1500));
+        assert_eq!(
+            estimator.timeout(peer(1), MIN_TIMEOUT),
+            Duration::from_millis(1500)
+        );
         assert_eq!(
             estimator.timeout(peer(2), MIN_TIMEOUT),
             MIN_TIMEOUT,
             "it says nothing of others"
         );
         estimator.record_gap(peer(2), Duration::from_millis(400), now);
-        assert_eq!(estimator.timeout(peer(3), MIN_TIMEOUT), Duration::from_millis(600));
-        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), Duration::from_millis(1500));
+        assert_eq!(
+            estimator.timeout(peer(3), MIN_TIMEOUT),
+            Duration::from_millis(600)
+        );
+        assert_eq!(
+            estimator.timeout(peer(1), MIN_TIMEOUT),
+            Duration::from_millis(1500)
+        );
     }
 
     #[test]
@@ -149,7 +164,11 @@ mod tests {
         let mut now = Instant::now();
         // A gap this long means that the peer has stalled, and is ignored.
         estimator.record_gap(peer(1), times::GONE * 2, now);
-        assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), MIN_TIMEOUT, "it stood still");
+        assert_eq!(
+            estimator.timeout(peer(1), MIN_TIMEOUT),
+            MIN_TIMEOUT,
+            "it stood still"
+        );
         estimator.record_gap(peer(1), times::GONE, now);
         assert_eq!(estimator.timeout(peer(1), MIN_TIMEOUT), times::GONE);
         assert_eq!(

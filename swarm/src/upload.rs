@@ -462,7 +462,10 @@ impl UnsharedPieces {
         let with_count = |piece| {
             (
                 piece,
-                self.suggestion_counts.get(&piece).copied().unwrap_or_default(),
+                self.suggestion_counts
+                    .get(&piece)
+                    .copied()
+                    .unwrap_or_default(),
             )
         };
         self.suggestion_counts = pieces.map(with_count).collect();
@@ -473,13 +476,18 @@ impl UnsharedPieces {
     pub fn record_batch(&mut self, batch: PieceRange) {
         self.batch_size = self.batch_size.max(batch.count);
         for piece in batch.iter().skip(1) {
-            self.suggestion_counts.entry(piece).and_modify(|count| *count += 1);
+            self.suggestion_counts
+                .entry(piece)
+                .and_modify(|count| *count += 1);
         }
     }
 
     /// Returns the piece that was suggested least often.
     pub fn suggest(&mut self) -> Option<PieceIndex> {
-        let (&piece, _) = self.suggestion_counts.iter().min_by_key(|(_, count)| **count)?;
+        let (&piece, _) = self
+            .suggestion_counts
+            .iter()
+            .min_by_key(|(_, count)| **count)?;
         // The peer may take a batch from this piece up to the next multiple of the batch size, so
         // all those pieces count as suggested.
         let size = self.batch_size.next_power_of_two();

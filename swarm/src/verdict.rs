@@ -147,7 +147,10 @@ impl UpstreamHealth {
             return Some(suspected_at);
         };
         let time_without_requests = last_probe_sent_at.saturating_duration_since(suspected_at);
-        Some(last_probe_sent_at + (time_without_requests / 10).clamp(RETRY_INTERVAL, PROBE_INTERVAL_MAX))
+        Some(
+            last_probe_sent_at
+                + (time_without_requests / 10).clamp(RETRY_INTERVAL, PROBE_INTERVAL_MAX),
+        )
     }
 
     /// Records that a probe is sent.

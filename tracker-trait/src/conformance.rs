@@ -324,7 +324,8 @@ impl<T: Tracker> Suite<'_, T> {
 
     async fn report_error_changes_the_source(&self) -> Result<(), String> {
         let task = self.task(5);
-        self.register(0, task, Some(Bitmap::full(PIECE_COUNT))).await?;
+        self.register(0, task, Some(Bitmap::full(PIECE_COUNT)))
+            .await?;
         self.register(1, task, None).await?;
         let PullPieceResponse::Pieces(sources) = self.pull_piece(1, task, CANNOT_FETCH).await?
         else {
@@ -350,7 +351,8 @@ impl<T: Tracker> Suite<'_, T> {
             lease.pieces.count > 0,
             "a member gets a lease when the only holder has failed it",
         )?;
-        self.register(2, task, Some(Bitmap::full(PIECE_COUNT))).await?;
+        self.register(2, task, Some(Bitmap::full(PIECE_COUNT)))
+            .await?;
         match self.pull_piece(1, task, CANNOT_FETCH).await? {
             PullPieceResponse::Pieces(sources) => ensure(
                 sources.iter().all(|source| source.node == self.id(2)),

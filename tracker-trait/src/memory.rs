@@ -84,7 +84,12 @@ impl MemoryTask {
             .map(|run| run.first)
         {
             let leased = self.leases.values().any(|(_, other)| *other == piece);
-            if !leased && !self.members.values().any(|member_pieces| member_pieces.contains(&piece)) {
+            if !leased
+                && !self
+                    .members
+                    .values()
+                    .any(|member_pieces| member_pieces.contains(&piece))
+            {
                 leases.push(self.issue_lease(node, piece));
             }
         }
@@ -112,7 +117,10 @@ impl MemoryTask {
                 && member_pieces.contains(&piece)
                 && !self.blamed.contains(&(requester, **node))
         };
-        self.members.iter().find(is_usable_holder).map(|(node, _)| *node)
+        self.members
+            .iter()
+            .find(is_usable_holder)
+            .map(|(node, _)| *node)
     }
 }
 

@@ -312,7 +312,8 @@ mod tests {
     #[test]
     fn a_claimed_blob_has_one_task_per_upstream() {
         let digest = Digest::Sha256([7; 32]);
-        let [one, other] = [1, 2].map(|upstream_hash| TaskId::claimed([7; 32], [upstream_hash; 16]));
+        let [one, other] =
+            [1, 2].map(|upstream_hash| TaskId::claimed([7; 32], [upstream_hash; 16]));
         assert!(one != other && one != TaskId::blob(digest));
         assert_eq!([one, other].map(|task| task.content()), [Some(digest); 2]);
         assert_eq!(one.to_string(), format!("{digest}@{}", "01".repeat(16)));

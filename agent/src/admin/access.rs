@@ -108,11 +108,13 @@ impl AdminAccess {
             || client.address.ip().to_canonical() == client.local_ip.to_canonical();
         // A client on this host that uses an unknown host name may be a browser, in a DNS rebinding
         // attack.
-        let may_be_rebinding = is_same_host && !self.allowed_host_names.is_host_header_allowed(headers);
+        let may_be_rebinding =
+            is_same_host && !self.allowed_host_names.is_host_header_allowed(headers);
         // For public metrics, the host name is checked only over loopback. At the host's other
         // addresses, remote clients may read them under any name, so the check would protect
         // nothing.
-        if path == METRICS_PATH && self.public_metrics && !(is_loopback_client && may_be_rebinding) {
+        if path == METRICS_PATH && self.public_metrics && !(is_loopback_client && may_be_rebinding)
+        {
             return Ok(());
         }
         if let Some(token) = &self.token {

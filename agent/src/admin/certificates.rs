@@ -64,7 +64,10 @@ impl Certificates {
         let has_warning = |period: &CertificateValidity| period.warning(now).is_some();
         // The copies are read again, because `darter node configure` replaces them without a
         // restart of the agent.
-        let copies = self.outdated_ca_copies.iter().filter(|copy| has_warning(copy));
+        let copies = self
+            .outdated_ca_copies
+            .iter()
+            .filter(|copy| has_warning(copy));
         let copies = copies.filter_map(|copy| {
             CertificateValidity::of_bundle(
                 &copy.setting,

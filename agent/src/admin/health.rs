@@ -194,7 +194,9 @@ impl NodeHealth {
         // `Failed` means that a registry gave no usable response. Only after such a failure does
         // `runtime_config_status` report that the agent lacks the runtime's outbound proxy.
         let has_failures = misses.records().iter().any(|miss| {
-            miss.reason == MissReason::Failed && miss.is_problem(fits_any_blob) && !is_too_old(miss.last_at)
+            miss.reason == MissReason::Failed
+                && miss.is_problem(fits_any_blob)
+                && !is_too_old(miss.last_at)
         });
         let (runtime_problems, configured_at) = match admin.runtime_config_status(has_failures) {
             RuntimeConfigStatus::Unknown => (None, None),
@@ -207,9 +209,13 @@ impl NodeHealth {
         let is_for_local_registry = |miss: &MissRecord| {
             miss.item.is_unconfigured_host && miss.reason == MissReason::Refused
         };
-        let (local_refusals, other_misses): (Vec<_>, Vec<_>) = misses.records().into_iter().partition(is_for_local_registry);
+        let (local_refusals, other_misses): (Vec<_>, Vec<_>) = misses
+            .records()
+            .into_iter()
+            .partition(is_for_local_registry);
         let is_from_local_registry = |layer_stored_at: SystemTime| {
-            let is_soon_enough = |miss: &MissRecord| layer_stored_at < miss.last_at + LOCAL_PULL_MAX;
+            let is_soon_enough =
+                |miss: &MissRecord| layer_stored_at < miss.last_at + LOCAL_PULL_MAX;
             local_refusals
                 .iter()
                 .any(|miss| miss.first_at <= layer_stored_at && is_soon_enough(miss))
@@ -218,8 +224,8 @@ impl NodeHealth {
         // A *runtime bypass* is a layer that the runtime has got without the agent serving it. If
         // blind tunnels account for all bytes of such layers, the check `tunnels` reports them, and
         // the check `clients` does not.
-        let were_bypasses_tunnelled =
-            blind_tunnel_bytes.values().sum::<u64>() >= admin.metrics.runtime_bypasses.bypassed_bytes();
+        let were_bypasses_tunnelled = blind_tunnel_bytes.values().sum::<u64>()
+            >= admin.metrics.runtime_bypasses.bypassed_bytes();
         // A runtime bypass counts only if it came after the runtime was configured. It stops
         // counting after `MISS_WINDOW`, unless no client has ever used the agent.
         let bypassed_at = admin
@@ -227,7 +233,9 @@ impl NodeHealth {
             .runtime_bypasses
             .latest_bypass()
             .filter(|at| {
-                Some(*at) > configured_at && !is_from_local_registry(*at) && !were_bypasses_tunnelled
+                Some(*at) > configured_at
+                    && !is_from_local_registry(*at)
+                    && !were_bypasses_tunnelled
             })
             .filter(|at| !may_be_imported_image && (!is_too_old(*at) || !misses.has_seen_client()));
         // A pull from a mistyped registry fails without the agent too, so it is not the agent's
@@ -362,7 +370,11 @@ impl NodeHealth {
     pub(super) fn failures(&self) -> Vec<FailedCheck> {
         let failed = |check: HealthCheck| FailedCheck {
             name: check.name.to_owned(),
-            message: check.message.chars().take(FAILURE_MESSAGE_CHARS_MAX).collect(),
+            message: check
+                .message
+                .chars()
+                .take(FAILURE_MESSAGE_CHARS_MAX)
+                .collect(),
         };
         let lines = self.run_checks().into_iter();
         lines
@@ -599,7 +611,12 @@ impl NodeHealth {
             let last = humantime::format_rfc3339_seconds(record.last_at);
             format!("{what} {outcome}: {} (at {last})", record.message)
         };
-        let mut lines: Vec<_> = self.missed.iter().take(LISTED_MISSES_MAX).map(line).collect();
+        let mut lines: Vec<_> = self
+            .missed
+            .iter()
+            .take(LISTED_MISSES_MAX)
+            .map(line)
+            .collect();
         if self.missed.len() > LISTED_MISSES_MAX {
             let more = self.missed.len() - LISTED_MISSES_MAX;
             lines.push(format!(

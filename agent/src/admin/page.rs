@@ -77,7 +77,10 @@ pub(super) fn handle(request: &Request<Incoming>, admin: &Arc<AdminState>) -> Ad
     response
 }
 
-fn respond_with_file_or_events(request: &Request<Incoming>, admin: &Arc<AdminState>) -> AdminResponse {
+fn respond_with_file_or_events(
+    request: &Request<Incoming>,
+    admin: &Arc<AdminState>,
+) -> AdminResponse {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         let mut response = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
         response

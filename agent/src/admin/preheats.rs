@@ -25,7 +25,10 @@ const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
 /// Returns whether this module handles a path.
 pub(super) fn handles(path: &str) -> bool {
-    path == PING_PATH || path == PREHEATS_PATH || path.starts_with("/preheats/") || jobs::handles(path)
+    path == PING_PATH
+        || path == PREHEATS_PATH
+        || path.starts_with("/preheats/")
+        || jobs::handles(path)
 }
 
 /// Handles an authorized request.

@@ -135,10 +135,7 @@ mod tests {
             "PATH=/bin:/sbin",
             "TZ=UTC\\nPATH=/forged",
         ] {
-            assert!(
-                text.lines().any(|shown| shown == line),
-                "{line} in {text}"
-            );
+            assert!(text.lines().any(|shown| shown == line), "{line} in {text}");
         }
         assert_eq!(text.lines().count(), given.len());
     }

@@ -230,7 +230,10 @@ impl AdminState {
             .known_tasks
             .set(gauge(progress_by_task.len() as u64));
         self.metrics.holders.set(gauge(
-            progress_by_task.values().map(|holders| holders.len() as u64).sum(),
+            progress_by_task
+                .values()
+                .map(|holders| holders.len() as u64)
+                .sum(),
         ));
         let alone_status = self
             .gossip

@@ -132,8 +132,9 @@ pub(super) async fn remove_everywhere(
             readable::abbreviated_list(&report.failed)
         );
     }
-    let may_remain_somewhere =
-        local_reply == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
+    let may_remain_somewhere = local_reply == CommandReply::InUse
+        || !report.in_use.is_empty()
+        || !report.failed.is_empty();
     let status = match report.done_count {
         _ if may_remain_somewhere => StatusCode::CONFLICT,
         0 => StatusCode::NOT_FOUND,
@@ -144,7 +145,11 @@ pub(super) async fn remove_everywhere(
 
 /// Lists all tasks that this node has at least partly.
 pub(super) fn list(store: &Store, pulls: &Pulls) -> Vec<TaskView> {
-    store.tasks().iter().map(|entry| describe_task(entry, pulls)).collect()
+    store
+        .tasks()
+        .iter()
+        .map(|entry| describe_task(entry, pulls))
+        .collect()
 }
 
 /// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a
@@ -155,7 +160,8 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
     let mut views: Vec<TaskView> = local_tasks
         .iter()
         .map(|entry @ (task, ..)| {
-            describe_task(entry, pulls).with_members(gossiped_progress.remove(task).unwrap_or_default())
+            describe_task(entry, pulls)
+                .with_members(gossiped_progress.remove(task).unwrap_or_default())
         })
         .collect();
     views.extend(gossiped_progress.into_iter().map(|(task, members)| {
@@ -176,7 +182,11 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
 
 /// Looks up a task. If several tasks have the digest, this returns the one with the most cached
 /// bytes.
-pub(super) fn find_by_id_or_digest(id_or_digest: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
+pub(super) fn find_by_id_or_digest(
+    id_or_digest: &str,
+    store: &Store,
+    pulls: &Pulls,
+) -> Option<TaskView> {
     let tasks = pulls
         .task_and_per_upstream_copies(id_or_digest.parse().ok()?)
         .into_iter();
@@ -215,12 +225,16 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
 }
 
 fn stored_bytes(geometry: &Geometry, stored_pieces: &Bitmap) -> u64 {
-    stored_pieces.iter()
+    stored_pieces
+        .iter()
         .map(|piece| u64::from(geometry.piece_length(piece)))
         .sum()
 }
 
-fn describe_task((task, geometry, stored_pieces): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
+fn describe_task(
+    (task, geometry, stored_pieces): &(TaskId, Geometry, Bitmap),
+    pulls: &Pulls,
+) -> TaskView {
     let cached_bytes = stored_bytes(geometry, stored_pieces);
     let name = pulls.readable_task_name(task);
     let bytes = geometry.length();

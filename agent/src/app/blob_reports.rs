@@ -83,8 +83,7 @@ impl BlobReporter {
                 .copied()
                 .collect();
             let is_first_report = previous_members.is_empty();
-            let joined: BTreeSet<NodeId> =
-                members.difference(&previous_members).copied().collect();
+            let joined: BTreeSet<NodeId> = members.difference(&previous_members).copied().collect();
             let has_member_left = !previous_members.is_subset(&members);
             previous_members = members;
             if is_first_report || has_member_left || !joined.is_empty() {

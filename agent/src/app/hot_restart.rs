@@ -225,7 +225,10 @@ impl HotRestart {
         }
         Ok(Inheritance {
             listeners,
-            back_channel: BackChannel::from_ends([receive_descriptor().await?, receive_descriptor().await?])?,
+            back_channel: BackChannel::from_ends([
+                receive_descriptor().await?,
+                receive_descriptor().await?,
+            ])?,
             sealing_key: key,
             member_ports,
             cache_dir,

@@ -72,10 +72,7 @@ impl Inheritance {
 
     /// Returns the addresses of the listeners that come from systemd.
     pub(super) fn socket_activated_addresses(&self) -> Vec<SocketAddr> {
-        let listeners = self
-            .listeners
-            .iter()
-            .filter(|(info, _)| info.is_activated);
+        let listeners = self.listeners.iter().filter(|(info, _)| info.is_activated);
         listeners.map(|(info, _)| info.address).collect()
     }
 
@@ -127,9 +124,7 @@ impl Inheritance {
         let mut unused = self.listeners.clone();
         let mut listeners = Vec::new();
         for address in wanted {
-            let inherited = unused
-                .iter()
-                .position(|(info, _)| info.address == address);
+            let inherited = unused.iter().position(|(info, _)| info.address == address);
             if let Some(index) = inherited {
                 listeners.push(unused.remove(index));
                 continue;
@@ -158,9 +153,8 @@ impl Inheritance {
 
     fn listeners_on_port(&self, port: u16) -> impl Iterator<Item = &TcpListener> {
         let listeners = self.listeners.iter();
-        listeners.filter_map(move |(info, socket)| {
-            (info.address.port() == port).then_some(&**socket)
-        })
+        listeners
+            .filter_map(move |(info, socket)| (info.address.port() == port).then_some(&**socket))
     }
 
     /// Binds a new listener. Its address may overlap with an inherited one, as when `127.0.0.1`

@@ -138,7 +138,11 @@ mod tests {
                 addresses: expected
             })
         );
-        fs::write(dir.path().join(MEMBERS_FILE.name), "\0\u{1}\nnot an address\n").unwrap();
+        fs::write(
+            dir.path().join(MEMBERS_FILE.name),
+            "\0\u{1}\nnot an address\n",
+        )
+        .unwrap();
         assert_eq!(load(dir.path()), None);
         assert!(dir.path().join("members.unreadable").exists());
     }

@@ -431,11 +431,16 @@ fn read_credentials(user: &str, input: impl io::Read) -> anyhow::Result<String> 
 
 /// Returns the user's token as an `Authorization` header, if the token is for the model hub that
 /// the agent uses.
-async fn hub_authorization(mut settings: UserHub, agent: &AdminArgs) -> anyhow::Result<Option<String>> {
+async fn hub_authorization(
+    mut settings: UserHub,
+    agent: &AdminArgs,
+) -> anyhow::Result<Option<String>> {
     let (_, agent_hub) = agent
         .request_json(Method::GET, "/api/v1/hub", &Value::Null)
         .await?;
-    let warning = settings.prepare_for_preheat(agent_hub["url"].as_str()).await;
+    let warning = settings
+        .prepare_for_preheat(agent_hub["url"].as_str())
+        .await;
     if let Some(warning) = warning.map_err(anyhow::Error::msg)? {
         print_error(&warning);
     }

@@ -54,10 +54,12 @@ impl EntryCredentials {
             let text = str::from_utf8(&bytes).map_err(|_| "it is not text")?;
             parse_credentials(text.trim(), source)
         };
-        read_headers.await.map_err(|reason| match secret_name_and_key(file) {
-            Some((name, _)) => format!("the Secret {name} cannot be used: {reason}"),
-            None => format!("the login in {} cannot be used: {reason}", file.display()),
-        })
+        read_headers
+            .await
+            .map_err(|reason| match secret_name_and_key(file) {
+                Some((name, _)) => format!("the Secret {name} cannot be used: {reason}"),
+                None => format!("the login in {} cannot be used: {reason}", file.display()),
+            })
     }
 
     /// Returns the contents of `file`, or of the Secret that it stands for.
@@ -151,7 +153,10 @@ mod tests {
     fn only_a_path_of_the_chart_names_a_secret() {
         let file = Path::new("/etc/darter/logins/llama/hub/token");
         assert_eq!(secret_name_and_key(file), Some(("hub", "token")));
-        assert_eq!(secret_name_and_key(Path::new("/etc/darter/llama/hub/token")), None);
+        assert_eq!(
+            secret_name_and_key(Path::new("/etc/darter/llama/hub/token")),
+            None
+        );
     }
 
     #[test]
@@ -169,7 +174,9 @@ mod tests {
             ("two\nlines", &model, None),
             ("", &model, None),
         ] {
-            let parsed = parse_credentials(text, source).ok().map(|headers| headers.concat());
+            let parsed = parse_credentials(text, source)
+                .ok()
+                .map(|headers| headers.concat());
             assert_eq!(parsed.as_deref(), expected_header, "{text}");
         }
     }

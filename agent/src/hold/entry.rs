@@ -169,7 +169,8 @@ impl HeldEntry {
                     self.update_state(|state| state.rate_limited_until = Some(next_attempt_at));
                 }
             }
-            let delay = CHECK_INTERVAL.min(next_attempt_at.saturating_duration_since(Instant::now()));
+            let delay =
+                CHECK_INTERVAL.min(next_attempt_at.saturating_duration_since(Instant::now()));
             // `darter hold --wait` wakes the entry when it needs a more recent check of the
             // upstream.
             if timeout(delay, self.state.wake.notified()).await.is_ok() {
@@ -229,8 +230,12 @@ impl HeldEntry {
         let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
             || outcome.as_ref().is_err_and(|error| error.pause().is_some());
         // Whether a rate limit has kept this attempt from learning the commit of a model's branch.
-        let is_check_rate_limited = met_rate_limit && !has_new_upstream_revision && self.follows_branch();
-        let problem = outcome.as_ref().err().map(|error| self.describe_failure(error));
+        let is_check_rate_limited =
+            met_rate_limit && !has_new_upstream_revision && self.follows_branch();
+        let problem = outcome
+            .as_ref()
+            .err()
+            .map(|error| self.describe_failure(error));
         if problem.is_some() && problem != self.state.problem {
             tracing::warn!(
                 entry = self.entry.name,
@@ -247,7 +252,9 @@ impl HeldEntry {
             // does not suggest that, so the flag then stays as it was, unless the upstream has
             // shown a new revision.
             state.may_be_outdated = outcome.as_ref().is_err_and(|error| {
-                has_new_upstream_revision || !error.is_outage_or_rate_limit() || state.may_be_outdated
+                has_new_upstream_revision
+                    || !error.is_outage_or_rate_limit()
+                    || state.may_be_outdated
             });
             state.got_stale_response = stale_responses.has_any.load(Ordering::Relaxed);
             state.is_check_rate_limited = is_check_rate_limited;
@@ -356,7 +363,9 @@ impl HeldEntry {
             // An unchanged image needs no work, unless it is unpacked into containerd's snapshots.
             // It is then preheated again, which renews the containerd lease that protects the
             // snapshots from garbage collection.
-            _ if self.has_commit_of(record) && !self.entry.unpack => record.clone_from(&self.record),
+            _ if self.has_commit_of(record) && !self.entry.unpack => {
+                record.clone_from(&self.record)
+            }
             _ => {
                 record.pinned_tasks =
                     cached::preheat_and_pin(context, name, job, &source, progress).await?
@@ -395,7 +404,9 @@ impl HeldEntry {
             .await?;
         // If the node has this commit already, one byte of the largest file is requested. That
         // checks the credentials, and renews the grant on which the model is served in an outage.
-        if let Some(file) = largest_held_file.filter(|_| self.has_checked_listing && self.has_commit_of(record)) {
+        if let Some(file) =
+            largest_held_file.filter(|_| self.has_checked_listing && self.has_commit_of(record))
+        {
             model
                 .authorize(record.commit.as_deref(), &file.path, Some(file.length))
                 .await?;

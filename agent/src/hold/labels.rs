@@ -84,7 +84,10 @@ impl NodeLabels {
             return Ok(Labels::new());
         };
         let mut cached = self.cached_kubernetes_labels.lock().await;
-        if let Some((_, labels)) = cached.as_ref().filter(|(requested_at, _)| requested_at.elapsed() < LABELS_TTL) {
+        if let Some((_, labels)) = cached
+            .as_ref()
+            .filter(|(requested_at, _)| requested_at.elapsed() < LABELS_TTL)
+        {
             return labels.clone();
         }
         let last_known = cached.as_ref().and_then(|(_, labels)| labels.clone().ok());

@@ -89,7 +89,10 @@ impl ModelFetch<'_> {
             return Err(cached::uncacheable_error());
         }
         tasks_and_lengths.extend(self.model.cache_documents().await?);
-        context.preheats.check_still_cached(&tasks_and_lengths).await?;
+        context
+            .preheats
+            .check_still_cached(&tasks_and_lengths)
+            .await?;
         record.pinned_tasks = cached::pin_and_write(context, entry_name, tasks_and_lengths).await?;
         Ok(())
     }

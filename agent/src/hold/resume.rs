@@ -62,7 +62,8 @@ impl<'a> Resumption<'a> {
         };
         let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
         let entry_name = entry_name.to_owned();
-        let files_of_earlier_attempts = context.run_disk_work(move |disk| Ok(disk.resume(&entry_name, &revision_id)?));
+        let files_of_earlier_attempts =
+            context.run_disk_work(move |disk| Ok(disk.resume(&entry_name, &revision_id)?));
         let is_same_revision =
             previous.content_id == next.content_id && previous.commit == next.commit;
         let files_of_previous = previous.files.iter().filter(|_| is_same_revision).cloned();

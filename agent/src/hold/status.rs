@@ -138,7 +138,8 @@ impl EntryState {
         if needs_attempt && may_start && attempt_age.is_some_and(|age| age >= retry_delay) {
             self.wake.notify_one();
         }
-        if awaits_end_of_rate_limit && self.is_ready && !self.may_be_outdated && received_bytes == 0 {
+        if awaits_end_of_rate_limit && self.is_ready && !self.may_be_outdated && received_bytes == 0
+        {
             return HoldState::Failed(
                 "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
             );
@@ -311,7 +312,9 @@ impl HoldStatus {
         let to_gauge_value = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let space = self.space();
         metrics.hold_folder_bytes.set(to_gauge_value(space.bytes));
-        metrics.hold_old_revision_bytes.set(to_gauge_value(space.old_bytes));
+        metrics
+            .hold_old_revision_bytes
+            .set(to_gauge_value(space.old_bytes));
         let states = lock(&self.states);
         metrics.set_hold_gauges(states.iter().map(|(name, state)| {
             let (received_bytes, total_bytes) = state.received_and_total_bytes();

@@ -19,8 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::status::{HoldStatus, entry_id};
 
 /// The line for an agent that has not applied the newest list of entries yet.
-const OUTDATED_LIST_LINE: &str =
-    "this agent does not follow the newest ConfigMap yet. That takes up to two \
+const OUTDATED_LIST_LINE: &str = "this agent does not follow the newest ConfigMap yet. That takes up to two \
     minutes, or a new pod if more than hold has changed";
 
 /// The state of one entry in the cluster, as the admin port's `/api/v1/hold` reports it.
@@ -105,7 +104,9 @@ impl EntryView {
                 .or_default()
                 .push(node);
         }
-        nodes_by_state_text.values_mut().for_each(|nodes| nodes.sort_unstable());
+        nodes_by_state_text
+            .values_mut()
+            .for_each(|nodes| nodes.sort_unstable());
         let line = |(state, nodes)| format!("{}: {state}", abbreviated_list(nodes));
         let mut states = Vec::from_iter(nodes_by_state_text.into_iter().map(line));
         if selected.is_empty() {

@@ -113,7 +113,9 @@ impl PreheatClient {
 
     /// Sends a `GET` to the hub's API, and reads the response.
     pub(super) async fn call_hub(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
-        let (url, response) = self.get_with_same_server_redirects(url, "application/json".to_owned()).await?;
+        let (url, response) = self
+            .get_with_same_server_redirects(url, "application/json".to_owned())
+            .await?;
         api_response(&url, response).await
     }
 
@@ -252,7 +254,9 @@ impl PreheatClient {
                 return Err(bypass_error(reason.message_with_detail(&detail)));
             }
             // The body is something that the swarm never serves, such as a web page.
-            ServedFrom::NotSwarmContent => return Err(bypass_error(MissReason::Unusual.to_string())),
+            ServedFrom::NotSwarmContent => {
+                return Err(bypass_error(MissReason::Unusual.to_string()));
+            }
         };
         if let (None, Some(length)) = (listed_length, response_length) {
             self.add_to_total(length, progress)?;
@@ -298,7 +302,10 @@ impl PreheatClient {
         let total_length = content_range(response.headers()).map(|(_, total_length)| total_length);
         // A gateway may answer an unauthorized client with its sign-in page and status 200. So the
         // response must have the listed length, or at least not be HTML.
-        let is_file = match total_length.or(response.size_hint().exact()).zip(listed_length) {
+        let is_file = match total_length
+            .or(response.size_hint().exact())
+            .zip(listed_length)
+        {
             Some((sent, listed)) => sent == listed,
             None => !is_html_page(&response),
         };
@@ -310,7 +317,11 @@ impl PreheatClient {
     }
 
     /// Requests a file, and follows the redirects that the proxy leaves to its clients.
-    async fn get_file(&self, original_url: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
+    async fn get_file(
+        &self,
+        original_url: &Uri,
+        mut headers: HeaderMap,
+    ) -> Result<Reply, FetchError> {
         let mut url = original_url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let next = match self.get(&url, headers.clone()).await {
@@ -386,7 +397,11 @@ impl PreheatClient {
     }
 
     /// Converts the proxy's `Failure` into a `FetchError`, and records whether a reply is stale.
-    async fn reply_or_error(&self, url: &Uri, outcome: Result<Reply, Failure>) -> Result<Reply, FetchError> {
+    async fn reply_or_error(
+        &self,
+        url: &Uri,
+        outcome: Result<Reply, Failure>,
+    ) -> Result<Reply, FetchError> {
         match outcome {
             Ok(reply) => {
                 self.record_if_stale(&reply.response);
@@ -406,7 +421,8 @@ impl PreheatClient {
         flags.has_any.store(true, Ordering::Relaxed);
         // The header begins with the verdict: `down`, or `limiting` for a rate limit.
         let is_rate_limit = reason.as_bytes().starts_with(b"limiting");
-        flags.has_rate_limit
+        flags
+            .has_rate_limit
             .fetch_or(is_rate_limit, Ordering::Relaxed);
     }
 

@@ -226,8 +226,9 @@ mod tests {
     #[test]
     fn podmans_credentials_come_after_dockers_unless_the_environment_names_a_file() {
         // Each variable that is set has its own name as its value.
-        let files =
-            |set_variables: &[&str]| credential_files(|name| set_variables.contains(&name).then(|| name.into()));
+        let files = |set_variables: &[&str]| {
+            credential_files(|name| set_variables.contains(&name).then(|| name.into()))
+        };
         let usual = [
             "HOME/.docker/config.json",
             "XDG_RUNTIME_DIR/containers/auth.json",
@@ -243,7 +244,10 @@ mod tests {
             with_auth_file.map(PathBuf::from)
         );
         let with_docker_config = ["DOCKER_CONFIG/config.json"];
-        assert_eq!(files(&["HOME", "DOCKER_CONFIG"]), with_docker_config.map(PathBuf::from));
+        assert_eq!(
+            files(&["HOME", "DOCKER_CONFIG"]),
+            with_docker_config.map(PathBuf::from)
+        );
     }
 
     #[tokio::test]

@@ -116,7 +116,11 @@ impl RateLimited for FetchError {
 pub(super) fn error_summary(body: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let registry_field = |name: &str| document["errors"][0][name].as_str();
-    let text = match (registry_field("code"), registry_field("message"), document["error"].as_str()) {
+    let text = match (
+        registry_field("code"),
+        registry_field("message"),
+        document["error"].as_str(),
+    ) {
         (Some(code), Some(message), _) => format!("{code}: {message}").into(),
         (.., Some(message)) => message.into(),
         _ if body == b"{}" => "".into(),

@@ -457,7 +457,9 @@ impl PreheatJob {
         let Some((smallest_task, _)) = tasks.iter().min() else {
             return (
                 Vec::new(),
-                Err(FetchError::NotShareable { path: self.content_name() }),
+                Err(FetchError::NotShareable {
+                    path: self.content_name(),
+                }),
             );
         };
         let images = &context.images;

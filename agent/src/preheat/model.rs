@@ -215,7 +215,10 @@ impl<'a> HubModel<'a> {
             return;
         }
         for with_sizes in [false, true] {
-            if let Some(url) = self.model.revision_info_url(&self.hub_url, commit, with_sizes) {
+            if let Some(url) = self
+                .model
+                .revision_info_url(&self.hub_url, commit, with_sizes)
+            {
                 let _ = self.api.get(&url).await;
             }
         }
@@ -320,8 +323,9 @@ impl<'a> HubModel<'a> {
             let _ = self.api.client.call_hub(&refs).await;
         }
         let files = revision.files();
-        let download =
-            |index| retry_after_rate_limit(move || self.cache_file(&files[index], progress), progress);
+        let download = |index| {
+            retry_after_rate_limit(move || self.cache_file(&files[index], progress), progress)
+        };
         let downloads = stream::iter(0..files.len()).map(download);
         let tasks: Vec<_> = downloads
             .buffer_unordered(CONCURRENT_DOWNLOADS)

@@ -106,7 +106,9 @@ impl NodeUnpack {
             };
             nodes_by_state.entry(state).or_default().push(node);
         }
-        nodes_by_state.values_mut().for_each(|nodes| nodes.sort_unstable());
+        nodes_by_state
+            .values_mut()
+            .for_each(|nodes| nodes.sort_unstable());
         let line = |(state, nodes)| {
             sanitized(&format!("{}: {state}", abbreviated_list(nodes))).into_owned()
         };
@@ -121,7 +123,11 @@ mod tests {
     #[test]
     fn nodes_in_one_state_share_a_line() {
         let skipped = UnpackState::Skipped("off\x1b".to_owned());
-        let nodes = [("a", skipped.clone()), ("b", UnpackState::Done), ("c", skipped)];
+        let nodes = [
+            ("a", skipped.clone()),
+            ("b", UnpackState::Done),
+            ("c", skipped),
+        ];
         let nodes = nodes.map(|(node, state)| NodeUnpack {
             node: node.to_owned(),
             state,

@@ -58,7 +58,12 @@ pub(super) async fn plan(
         };
         let accept = "*/*".to_owned();
         let config_bytes = client.fetch_body(&config_url, accept, MANIFEST_BYTES_MAX);
-        match UnpackPlan::new(name.clone(), manifest, &config_bytes.await?, task_for_digest) {
+        match UnpackPlan::new(
+            name.clone(),
+            manifest,
+            &config_bytes.await?,
+            task_for_digest,
+        ) {
             Ok(plan) => plans.push(plan),
             Err(error) => first_error = first_error.or(Some(error)),
         }
@@ -87,7 +92,9 @@ pub(super) async fn list_nodes_as_waiting(
     let waiting = |node: &Option<Member>| NodeUnpack {
         node: node.map_or(own_name.to_owned(), |member| {
             let member_name = names.and_then(|names| names.get(&member.id));
-            member_name.map_or(member.peer_address.to_string(), |member_name| member_name.name)
+            member_name.map_or(member.peer_address.to_string(), |member_name| {
+                member_name.name
+            })
         }),
         state: UnpackState::Waiting,
     };

@@ -78,8 +78,9 @@ fn should_make_room(own_pod_name: &str, pods: &[Pod], now: SystemTime) -> bool {
     let Some(own_pod) = pods.iter().find(|pod| pod.name == own_pod_name) else {
         return false;
     };
-    let is_successor =
-        |pod: &&Pod| pod.node == own_pod.node && pod.revision != own_pod.revision && !pod.is_terminating;
+    let is_successor = |pod: &&Pod| {
+        pod.node == own_pod.node && pod.revision != own_pod.revision && !pod.is_terminating
+    };
     let Some(successor) = pods.iter().find(is_successor) else {
         return false;
     };

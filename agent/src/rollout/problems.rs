@@ -66,8 +66,8 @@ fn node_problem(pods: &[&Pod], now: SystemTime) -> Option<String> {
 fn pod_problem(pod: &Pod, other_pod: Option<&Pod>, now: SystemTime) -> Option<String> {
     let name = &pod.name;
     let crash = pod.last_crash.as_ref();
-    let recent_crash =
-        crash.filter(|crash| crash.reason != NODE_RESTART_REASON && age(crash.at, now) < CRASH_WINDOW);
+    let recent_crash = crash
+        .filter(|crash| crash.reason != NODE_RESTART_REASON && age(crash.at, now) < CRASH_WINDOW);
     match (&pod.state, recent_crash) {
         (PodState::Unschedulable, _) => describe_lack_of_room(pod, other_pod),
         (PodState::Failed(reason), _) => Some(format!("{name} was ended by the kubelet: {reason}")),

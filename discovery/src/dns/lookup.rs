@@ -132,7 +132,9 @@ impl DnsClient {
     /// `query.host_name()` is `None`.
     pub(super) async fn resolve(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
         let mut srv_failure = None;
-        let round = self.query_until_records_found(query, &mut srv_failure).await?;
+        let round = self
+            .query_until_records_found(query, &mut srv_failure)
+            .await?;
         match srv_failure {
             Some(failure) if round.seeds.is_empty() => Err(failure),
             _ => Ok(round),
@@ -149,7 +151,10 @@ impl DnsClient {
     ) -> Result<LookupRound, LookupError> {
         let resolver = match &self.resolver {
             Some(resolver) => resolver.clone(),
-            None => self.resolver.insert(build_resolver(&query.servers)?).clone(),
+            None => self
+                .resolver
+                .insert(build_resolver(&query.servers)?)
+                .clone(),
         };
         let mut ttl = Duration::MAX;
         let mut has_usable_response = false;
@@ -161,7 +166,10 @@ impl DnsClient {
             );
             let found = match found.await.unwrap_or(Err(LookupError::Timeout)) {
                 Ok(found) => found,
-                Err(failure) if query.host_name().is_none() || self.count_failure_and_keep_srv_records(&name) => {
+                Err(failure)
+                    if query.host_name().is_none()
+                        || self.count_failure_and_keep_srv_records(&name) =>
+                {
                     return Err(failure);
                 }
                 Err(failure) => {
@@ -282,7 +290,8 @@ impl DnsClient {
                 round.all_queries_answered = false;
                 // Earlier addresses fill in only for an address family that has none in this round.
                 // The result of `is_ipv4` stands for the family.
-                let answered_families = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
+                let answered_families =
+                    BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
                 let earlier = self.last_addresses.get(&target.name).into_iter().flatten();
                 target
                     .addresses

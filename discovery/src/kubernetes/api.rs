@@ -93,13 +93,16 @@ pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Request
         |error: &dyn std::error::Error| RequestError::Configuration(format_error_chain(error));
     let mut config = match kubeconfig {
         Some(path) => {
-            let parsed = Kubeconfig::read_from(path).map_err(|error| configuration_error(&error))?;
+            let parsed =
+                Kubeconfig::read_from(path).map_err(|error| configuration_error(&error))?;
             let options = KubeConfigOptions::default();
             Config::from_custom_kubeconfig(parsed, &options)
                 .await
                 .map_err(|error| configuration_error(&error))?
         }
-        None => Config::infer().await.map_err(|error| configuration_error(&error))?,
+        None => Config::infer()
+            .await
+            .map_err(|error| configuration_error(&error))?,
     };
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // The callers decide about retries, so the client must not retry by itself.

@@ -212,7 +212,10 @@ impl<K: SeedObject> Follower<K> {
                 );
             }
             version = page.metadata.resource_version.unwrap_or_default();
-            continue_token = page.metadata.continue_.filter(|continue_token| !continue_token.is_empty());
+            continue_token = page
+                .metadata
+                .continue_
+                .filter(|continue_token| !continue_token.is_empty());
             if continue_token.is_none() || objects.address_count() >= SEEDS_PER_SOURCE_MAX {
                 break;
             }
@@ -231,7 +234,8 @@ impl<K: SeedObject> Follower<K> {
         }
         self.objects = objects;
         self.version = Some(version.clone());
-        self.relist_at = Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + rand::random::<f64>() / 5.0);
+        self.relist_at =
+            Instant::now() + RELIST_INTERVAL.mul_f64(1.0 + rand::random::<f64>() / 5.0);
         self.record_success();
         self.publish().await;
         Ok(version)
@@ -281,24 +285,23 @@ impl<K: SeedObject> Follower<K> {
     /// Applies one watch event.
     async fn apply_event(&mut self, line: &[u8]) -> Result<(), RequestError> {
         let event = serde_json::from_slice::<WatchEvent<K>>(line);
-        let (object, seeds) = match event
-            .map_err(|error| RequestError::Malformed(error.to_string()))?
-        {
-            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                let seeds = object.seeds(self.server.query.port);
-                (object, seeds)
-            }
-            WatchEvent::Deleted(object) => (object, BTreeSet::new()),
-            // A bookmark says that there are no further changes up to its version.
-            WatchEvent::Bookmark(bookmark) => {
-                self.version = Some(bookmark.metadata.resource_version);
-                return Ok(());
-            }
-            WatchEvent::Error(status) => {
-                let retry_after = None;
-                return Err(classify_error(status.code, &status, retry_after));
-            }
-        };
+        let (object, seeds) =
+            match event.map_err(|error| RequestError::Malformed(error.to_string()))? {
+                WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                    let seeds = object.seeds(self.server.query.port);
+                    (object, seeds)
+                }
+                WatchEvent::Deleted(object) => (object, BTreeSet::new()),
+                // A bookmark says that there are no further changes up to its version.
+                WatchEvent::Bookmark(bookmark) => {
+                    self.version = Some(bookmark.metadata.resource_version);
+                    return Ok(());
+                }
+                WatchEvent::Error(status) => {
+                    let retry_after = None;
+                    return Err(classify_error(status.code, &status, retry_after));
+                }
+            };
         self.record_success();
         self.backoff.succeeded();
         self.version = object
@@ -371,8 +374,14 @@ mod tests {
                 .map(|_| failures.record_failure(failure))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(warnings_for_five(&timed_out), [false, false, true, false, false]);
-        assert_eq!(warnings_for_five(&forbidden), [false, false, true, false, false]);
+        assert_eq!(
+            warnings_for_five(&timed_out),
+            [false, false, true, false, false]
+        );
+        assert_eq!(
+            warnings_for_five(&forbidden),
+            [false, false, true, false, false]
+        );
         assert!(failures.reset() && !failures.reset());
         assert!(
             !failures.record_failure(&timed_out) && !failures.reset(),

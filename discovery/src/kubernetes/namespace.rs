@@ -57,7 +57,9 @@ struct DataObject<T> {
 /// Fails if the request does. It is not retried.
 pub async fn pods(label_selector: &str, field_selector: &str) -> Result<Vec<Pod>, ApiError> {
     // `match_any` lets the API server answer from its cache, without reading etcd.
-    let params = ListParams::default().labels(label_selector).fields(field_selector);
+    let params = ListParams::default()
+        .labels(label_selector)
+        .fields(field_selector);
     let params = params.match_any();
     let list: PodList = request::<v1::Pod, _>(LIST_BYTES_MAX, |pods| pods.list(&params)).await?;
     Ok(list.items.into_iter().map(Pod::from).collect())

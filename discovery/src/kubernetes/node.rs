@@ -37,7 +37,8 @@ const REFUSALS_UNTIL_WARNING: u32 = 5;
 /// Returns a node's zone, or `None` if it has no such label. `kubeconfig` is as in
 /// [`super::KubernetesQuery`].
 pub async fn zone(node: &str, kubeconfig: Option<&Path>) -> Option<String> {
-    const FAILURE_MESSAGE: &str = "cannot read the node's zone, continuing without one and retrying";
+    const FAILURE_MESSAGE: &str =
+        "cannot read the node's zone, continuing without one and retrying";
     let mut labels = retry(node, FAILURE_MESSAGE, || read_labels(node, kubeconfig)).await;
     labels.remove(ZONE).filter(|zone| !zone.is_empty())
 }
@@ -103,7 +104,9 @@ async fn remove_taint(
     let taints = object.spec.and_then(|spec| spec.taints).unwrap_or_default();
     let (matching, others): (Vec<_>, Vec<_>) =
         taints.into_iter().partition(|taint| taint["key"] == key);
-    let is_registered = others.iter().all(|taint| taint["key"] != UNREGISTERED_TAINT);
+    let is_registered = others
+        .iter()
+        .all(|taint| taint["key"] != UNREGISTERED_TAINT);
     if matching.is_empty() {
         return Ok(is_registered);
     }

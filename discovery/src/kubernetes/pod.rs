@@ -177,7 +177,10 @@ impl From<PodObject> for Pod {
             Some(_) => status.state_on_node(),
             None => status.state_at_scheduler(),
         };
-        let target_node = spec.affinity.pointer(TARGET_NODE_POINTER).and_then(Value::as_str);
+        let target_node = spec
+            .affinity
+            .pointer(TARGET_NODE_POINTER)
+            .and_then(Value::as_str);
         let node = spec.node_name.or(target_node.map(str::to_owned));
         let requests = spec
             .containers
@@ -312,8 +315,14 @@ mod tests {
         let waiting = |reason: &str| json!({"state": {"waiting": {"reason": reason}}});
         for (status, state) in [
             (json!({"phase": "Pending"}), PodState::Assigned),
-            (started_status("True", json!({"ready": true})), PodState::Ready),
-            (started_status("False", json!({"ready": true})), PodState::NodeLost),
+            (
+                started_status("True", json!({"ready": true})),
+                PodState::Ready,
+            ),
+            (
+                started_status("False", json!({"ready": true})),
+                PodState::NodeLost,
+            ),
             (
                 started_status("False", waiting("PodInitializing")),
                 PodState::NotReady,

@@ -87,7 +87,10 @@ mod tests {
         };
         assert!(complete(current_generation, 3, 3) && complete(current_generation, 0, 0));
         assert!(!complete(current_generation, 3, 2), "a node is missing");
-        assert!(!complete(earlier_generation, 0, 0), "the controller has not looked yet");
+        assert!(
+            !complete(earlier_generation, 0, 0),
+            "the controller has not looked yet"
+        );
         assert!(!is_complete(
             &serde_json::from_value(json!({"metadata": {"generation": 1}})).unwrap()
         ));

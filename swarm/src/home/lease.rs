@@ -181,7 +181,8 @@ impl Leases {
             .values_mut()
             .filter(|lease| lease.fetcher == node)
         {
-            previously_seen = previously_seen.max(Some(std::mem::replace(&mut lease.last_seen, now)));
+            previously_seen =
+                previously_seen.max(Some(std::mem::replace(&mut lease.last_seen, now)));
         }
         if let Some(previously_seen) = previously_seen {
             self.silence
@@ -374,7 +375,10 @@ impl Leases {
             }
         }
         // The rate of a run that has begun before its lease is unknown.
-        let measured = self.active.values().filter(|lease| !lease.run_predates_lease);
+        let measured = self
+            .active
+            .values()
+            .filter(|lease| !lease.run_predates_lease);
         self.speedup.record(measured.map(|lease| {
             let elapsed = lease
                 .last_piece_at
@@ -391,9 +395,11 @@ impl Leases {
     /// other home's members, because the run probably started under that home, which relies on it.
     pub fn cede_to_other_home(&mut self, claimed: &Bitmap, stored: &Bitmap) {
         for lease in self.active.values_mut() {
-            lease
-                .outstanding
-                .remove_all(if lease.run_predates_lease { stored } else { claimed });
+            lease.outstanding.remove_all(if lease.run_predates_lease {
+                stored
+            } else {
+                claimed
+            });
         }
         self.remove_finished();
     }
@@ -418,7 +424,10 @@ impl Leases {
             .get(&id)
             .is_some_and(|lease| lease.fetcher == node)
         {
-            let outstanding_count = self.active.remove(&id).map(|lease| lease.outstanding.count());
+            let outstanding_count = self
+                .active
+                .remove(&id)
+                .map(|lease| lease.outstanding.count());
             tracing::debug!(%node, open = outstanding_count, "lease released");
         }
     }
@@ -438,7 +447,12 @@ impl Leases {
 /// requests. In a single-member cluster, a large blob is split into only `RUNS_PER_BLOB_ALONE`
 /// runs.
 #[must_use]
-pub fn run_length(tuning: &Tuning, geometry: &Geometry, unassigned_count: u32, cluster_size: usize) -> u32 {
+pub fn run_length(
+    tuning: &Tuning,
+    geometry: &Geometry,
+    unassigned_count: u32,
+    cluster_size: usize,
+) -> u32 {
     let piece_count_max = (RUN_BYTES_MAX / u64::from(geometry.piece_size().bytes())).max(1);
     if cluster_size <= 1 {
         return geometry

@@ -364,7 +364,14 @@ impl Swarm {
         {
             return Ok(PullPieceResponse::Pieces(vec![source]));
         }
-        let mut sources = self.pick_holders(from, request, zone_request.as_ref(), &hidden_members, now, rng);
+        let mut sources = self.pick_holders(
+            from,
+            request,
+            zone_request.as_ref(),
+            &hidden_members,
+            now,
+            rng,
+        );
         let has_source_for_urgent_piece = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
@@ -378,11 +385,12 @@ impl Swarm {
         }
         // The urgent piece is the one that the caller's reader waits for. If it has no holder, the
         // caller needs a lease, and holders of other pieces do not help.
-        let do_sources_suffice = !sources.is_empty() && has_source_for_urgent_piece && trial_run.is_none();
+        let do_sources_suffice =
+            !sources.is_empty() && has_source_for_urgent_piece && trial_run.is_none();
         if may_fetch
             && !do_sources_suffice
-            && let Some(pieces) =
-                trial_run.or_else(|| self.next_run(from, request, &hidden_members, now, cluster_size))
+            && let Some(pieces) = trial_run
+                .or_else(|| self.next_run(from, request, &hidden_members, now, cluster_size))
         {
             *last_lease_id += 1;
             tracing::debug!(
@@ -393,9 +401,13 @@ impl Swarm {
                 urgent = ?request.urgent,
                 "lease"
             );
-            let lease =
-                self.leases
-                    .grant(LeaseId(*last_lease_id), from, pieces, geometry.pieces(), now);
+            let lease = self.leases.grant(
+                LeaseId(*last_lease_id),
+                from,
+                pieces,
+                geometry.pieces(),
+                now,
+            );
             // A member that fetches many short ranges with one request skips the gaps between them.
             if let Some(runs) = scatter::runs_if_scattered(&request.lacking) {
                 self.leases.narrow(lease.id, scatter::leased(pieces, runs));
@@ -410,8 +422,9 @@ impl Swarm {
         }
         // The member is not told of the registry's pause if other zones have pieces for its zone. A
         // long pause would make the member give up, although its zone is about to get those pieces.
-        let awaits_imports =
-            |zone_request: &ZoneRequest<'_>| !self.pieces_only_in_other_zones(zone_request).is_empty();
+        let awaits_imports = |zone_request: &ZoneRequest<'_>| {
+            !self.pieces_only_in_other_zones(zone_request).is_empty()
+        };
         let pause = pause.filter(|_| !zone_request.as_ref().is_some_and(awaits_imports));
         let retry_after = self
             .retry_after(now)

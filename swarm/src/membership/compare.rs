@@ -91,7 +91,8 @@ fn bucket(identity: &SwimIdentity, bucket_count: usize) -> usize {
 /// because a member that crafts a collision hides only itself.
 fn fingerprint(identity: &SwimIdentity) -> u32 {
     let id = identity.node.as_bytes();
-    let id_half = |offset: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[offset + byte]));
+    let id_half =
+        |offset: usize| u64::from_le_bytes([0, 1, 2, 3, 4, 5, 6, 7].map(|byte| id[offset + byte]));
     let mut mixed = (id_half(0) ^ id_half(8).rotate_left(29))
         .wrapping_add(identity.epoch.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -109,7 +110,9 @@ pub(super) fn differing_member_lists(
     list_bytes_max: usize,
     rng: &mut impl RngExt,
 ) -> Option<Vec<Comparison>> {
-    if !their_sums.len().is_power_of_two() || !(BUCKETS_MIN..=BUCKETS_MAX).contains(&their_sums.len()) {
+    if !their_sums.len().is_power_of_two()
+        || !(BUCKETS_MIN..=BUCKETS_MAX).contains(&their_sums.len())
+    {
         return None;
     }
     let own_sums = sums(known, their_sums.len());
@@ -223,7 +226,9 @@ mod tests {
         }
 
         fn live_ids(&self) -> Vec<NodeId> {
-            let mut live: Vec<NodeId> = live_identities(&self.0).map(|identity| identity.node).collect();
+            let mut live: Vec<NodeId> = live_identities(&self.0)
+                .map(|identity| identity.node)
+                .collect();
             live.sort_unstable();
             live
         }
@@ -309,9 +314,14 @@ mod tests {
             return;
         };
         assert_eq!(
-            differing_member_lists(&sums, &[foca::Member::alive(after)], LIST_BYTES_MAX, &mut rng)
-                .unwrap()
-                .len(),
+            differing_member_lists(
+                &sums,
+                &[foca::Member::alive(after)],
+                LIST_BYTES_MAX,
+                &mut rng
+            )
+            .unwrap()
+            .len(),
             1
         );
     }

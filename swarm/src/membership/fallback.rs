@@ -141,7 +141,11 @@ impl GossipTcpFallback {
             .transports
             .peek(&to)
             .filter(|transport| **transport != Transport::Udp);
-        Some((to, known_connection.copied().unwrap_or(Transport::Tcp(to)), plaintext))
+        Some((
+            to,
+            known_connection.copied().unwrap_or(Transport::Tcp(to)),
+            plaintext,
+        ))
     }
 
     /// Returns the one or two transports for a message that is not a request. A member that has not

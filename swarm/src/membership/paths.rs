@@ -119,8 +119,15 @@ pub(super) fn retain_members(
             .map_err(|_| DropReason::Malformed)?;
         if should_retain(member.id()) {
             retained_count += 1;
-            retained_members.extend_from_slice(&member_and_rest[..member_and_rest.len() - rest.len()]);
+            retained_members
+                .extend_from_slice(&member_and_rest[..member_and_rest.len() - rest.len()]);
         }
     }
-    Ok([&message[..header_bytes], &retained_count.to_be_bytes(), &retained_members, rest].concat())
+    Ok([
+        &message[..header_bytes],
+        &retained_count.to_be_bytes(),
+        &retained_members,
+        rest,
+    ]
+    .concat())
 }

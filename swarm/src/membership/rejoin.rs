@@ -103,7 +103,10 @@ mod tests {
             epoch = rejoin.advance_epoch(now, epoch, None);
         }
         let took = now - started_at;
-        assert!(took > 5 * CHANGE_INTERVAL_MIN && took < 20 * CHANGE_INTERVAL_MIN, "{took:?}");
+        assert!(
+            took > 5 * CHANGE_INTERVAL_MIN && took < 20 * CHANGE_INTERVAL_MIN,
+            "{took:?}"
+        );
         // The streak ends, so the step is 1 again.
         now += STREAK_TIMEOUT;
         assert_eq!(

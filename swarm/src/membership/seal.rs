@@ -170,7 +170,11 @@ impl DatagramHeader {
     fn open(&self, key: &LessSafeKey, sealed: &[u8]) -> Option<Vec<u8>> {
         let mut buffer = sealed.to_vec();
         let length = key
-            .open_in_place(cipher_nonce(self.counter), Aad::from(self.encode()), &mut buffer)
+            .open_in_place(
+                cipher_nonce(self.counter),
+                Aad::from(self.encode()),
+                &mut buffer,
+            )
             .ok()?
             .len();
         buffer.truncate(length);
@@ -419,7 +423,10 @@ impl Opener {
         if !is_valid_answer {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        let Some(PendingSender { key, mut queued, .. }) = self.pending.remove(&header.sender) else {
+        let Some(PendingSender {
+            key, mut queued, ..
+        }) = self.pending.remove(&header.sender)
+        else {
             return OpenOutcome::Drop(DropReason::Replayed);
         };
         let mut window = ReplayWindow::starting_at(header.counter);

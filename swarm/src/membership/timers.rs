@@ -27,11 +27,13 @@ pub(super) struct Timers {
 
 impl Timers {
     pub(super) fn push(&mut self, deadline: Instant, timer: Timer<SwimIdentity>) {
-        if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= QUEUE_LENGTH_MAX_FOR_REMOVALS {
+        if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= QUEUE_LENGTH_MAX_FOR_REMOVALS
+        {
             return;
         }
         self.last_sequence_number += 1;
-        self.heap.push(Reverse((deadline, timer, self.last_sequence_number)));
+        self.heap
+            .push(Reverse((deadline, timer, self.last_sequence_number)));
     }
 
     /// Removes and returns the next timer, if it is due.

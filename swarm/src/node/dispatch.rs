@@ -34,7 +34,11 @@ impl Node {
         match message {
             NodeMessage::Call(request_number, call) => {
                 if let Some(reply) = self.handle_call(from, request_number, *call, view, now) {
-                    self.send(from, task, NodeMessage::Reply(request_number, Box::new(reply)));
+                    self.send(
+                        from,
+                        task,
+                        NodeMessage::Reply(request_number, Box::new(reply)),
+                    );
                 }
             }
             NodeMessage::Reply(request_number, reply) => {

@@ -267,7 +267,9 @@ impl Node {
             ranked.retain(|node| *node != this_node);
             ranked
         };
-        let updates = self.home().poll_updates_for_other_homes(now, other_ranked_members);
+        let updates = self
+            .home()
+            .poll_updates_for_other_homes(now, other_ranked_members);
         if updates.is_empty() {
             return;
         }

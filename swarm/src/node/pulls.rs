@@ -369,7 +369,12 @@ impl Node {
     }
 
     /// Applies `update` to the pull of `task`, if there is one, and executes the resulting actions.
-    pub(super) fn with_pull_of(&mut self, task: &TaskId, now: Instant, update: impl FnOnce(&mut Pull)) {
+    pub(super) fn with_pull_of(
+        &mut self,
+        task: &TaskId,
+        now: Instant,
+        update: impl FnOnce(&mut Pull),
+    ) {
         if let Some(index) = self.pull_index(task) {
             self.with_pull(index, now, update);
         }

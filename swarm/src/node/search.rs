@@ -39,7 +39,8 @@ pub enum SearchProgress {
 /// Returns how long a search waits for a member that verifies a blob of `length` bytes.
 #[must_use]
 pub fn verification_timeout(length: u64) -> Duration {
-    (times::GONE + Duration::from_secs(length / VERIFY_BYTES_PER_SECOND_MIN)).min(times::FORGET_AFTER)
+    (times::GONE + Duration::from_secs(length / VERIFY_BYTES_PER_SECOND_MIN))
+        .min(times::FORGET_AFTER)
 }
 
 /// The running and the recent searches of a home.
@@ -127,7 +128,9 @@ impl Searches {
     /// Whether leases must wait for the search of `task`.
     pub(super) fn must_leases_wait(&self, task: &TaskId, now: Instant) -> bool {
         self.running.get(task).is_some_and(|search| {
-            now < search.answers_awaited_until.max(search.verification_awaited_until)
+            now < search
+                .answers_awaited_until
+                .max(search.verification_awaited_until)
                 || (search.has_registry_failed && now < search.started_at + times::GONE)
         })
     }
@@ -153,8 +156,12 @@ impl Searches {
             SearchProgress::Over => {
                 self.running.remove(&task);
                 let recent = self.get_or_create_recent(task, now)?;
-                recent.valid_until =
-                    now + backoff(times::GONE, recent.consecutive_searches, times::FORGET_AFTER);
+                recent.valid_until = now
+                    + backoff(
+                        times::GONE,
+                        recent.consecutive_searches,
+                        times::FORGET_AFTER,
+                    );
                 recent.consecutive_searches += 1;
             }
         }

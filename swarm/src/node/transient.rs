@@ -69,7 +69,9 @@ impl Node {
         }
         running.private_home = Some(Box::new(private_home));
         // The pull now addresses its calls to this node, and the private home answers them.
-        running.pull.make_transient(self.id, window_piece_count, now);
+        running
+            .pull
+            .make_transient(self.id, window_piece_count, now);
         self.execute_pull_actions([index], now);
         true
     }

@@ -47,7 +47,9 @@ impl Node {
             .pulls
             .iter()
             .filter(|active| controller_key(&self.concurrency_controllers, active) == key);
-        let run_rates = Vec::from_iter(pulls_of_controller.flat_map(|active| active.pull.downloader.run_rates()));
+        let run_rates = Vec::from_iter(
+            pulls_of_controller.flat_map(|active| active.pull.downloader.run_rates()),
+        );
         let controller = self
             .concurrency_controllers
             .entry(key)
@@ -61,7 +63,8 @@ impl Node {
             && key != credentials_key
             && let Some(credentials_controller) = controller.split_off_limited(now)
         {
-            self.concurrency_controllers.insert(credentials_key, credentials_controller);
+            self.concurrency_controllers
+                .insert(credentials_key, credentials_controller);
         }
         has_changed || sample.pause.is_some()
     }
@@ -93,7 +96,8 @@ impl Node {
             if downloader.handle_runs_of_other_pulls(others_run_count, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would see the same spare
                 // capacity and start a run too.
-                *total_run_count = (*total_run_count).max(others_run_count + downloader.run_count_towards_limit());
+                *total_run_count =
+                    (*total_run_count).max(others_run_count + downloader.run_count_towards_limit());
                 resumed.push(index);
             }
         }
@@ -117,7 +121,8 @@ impl Node {
         self.trial_results.retain(|_, (_, until)| now < *until);
         let mut on_trial = BTreeSet::new();
         for active in &mut self.pulls {
-            let has_won_before = matches!(self.trial_results.get(&active.upstream), Some((true, _)));
+            let has_won_before =
+                matches!(self.trial_results.get(&active.upstream), Some((true, _)));
             match active.pull.downloader.poll_upstream_won_trial(now) {
                 Some(true) => {
                     self.trial_results
@@ -147,7 +152,10 @@ impl Node {
             .iter()
             .any(|active| active.pull.downloader.waits_for_peers(now));
         let bytes_in_flight = waits_for_peers.then_some(self.download_slots.bytes_in_flight());
-        let Some(peers_bytes_per_second) = self.download_rate.poll_slow_peers_rate(bytes_in_flight, now) else {
+        let Some(peers_bytes_per_second) = self
+            .download_rate
+            .poll_slow_peers_rate(bytes_in_flight, now)
+        else {
             // The peers are not slow.
             return;
         };

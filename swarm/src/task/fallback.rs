@@ -49,9 +49,9 @@ impl Downloader {
             [] => !sender.is_idle(),
             awaited => awaited.iter().any(|waiting| sender.has(waiting.piece)),
         };
-        if senders
-            .any(|sender| waits_only_for_slot || self.neighbours.get(&sender).is_some_and(is_waited_for))
-        {
+        if senders.any(|sender| {
+            waits_only_for_slot || self.neighbours.get(&sender).is_some_and(is_waited_for)
+        }) {
             self.stalled.waited_for_other_pulls_at = Some(now);
             for since in self.stalled.awaited_since.values_mut() {
                 *since = now;
@@ -204,7 +204,12 @@ impl Downloader {
             let mut failed_batches = Vec::new();
             for piece in batch_starts {
                 let kind = Some(ErrorKind::Unreachable);
-                failed_batches.extend(neighbour.record_batch_failure(piece, kind, now, &mut self.rng));
+                failed_batches.extend(neighbour.record_batch_failure(
+                    piece,
+                    kind,
+                    now,
+                    &mut self.rng,
+                ));
                 self.actions.push_back(Action::CancelBatch { peer, piece });
             }
             self.requeue(failed_batches);

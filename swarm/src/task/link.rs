@@ -111,7 +111,11 @@ impl HomeLink {
     }
 
     pub(super) fn registered_home(&self) -> Option<NodeId> {
-        if self.is_registered { self.home() } else { None }
+        if self.is_registered {
+            self.home()
+        } else {
+            None
+        }
     }
 
     /// Replaces the possible homes. Fails over to the first one if the current home is not among
@@ -121,7 +125,11 @@ impl HomeLink {
         self.ranked_homes = ranked_homes;
         self.register_states
             .retain(|node, _| self.ranked_homes.contains(node));
-        match self.ranked_homes.iter().position(|node| Some(*node) == current_home) {
+        match self
+            .ranked_homes
+            .iter()
+            .position(|node| Some(*node) == current_home)
+        {
             Some(rank) => self.current_rank = rank,
             None => self.fail_over(0, now),
         }
@@ -283,7 +291,8 @@ impl HomeLink {
     }
 
     fn current_state(&self) -> Option<&RegisterState> {
-        self.register_states.get(self.ranked_homes.get(self.current_rank)?)
+        self.register_states
+            .get(self.ranked_homes.get(self.current_rank)?)
     }
 
     /// The start of the wait for a pending response. Each sign of life restarts the wait, but only
@@ -345,7 +354,11 @@ impl HomeLink {
                 state.back_off(now);
             }
         }
-        self.current_rank = if rank < self.ranked_homes.len() { rank } else { 0 };
+        self.current_rank = if rank < self.ranked_homes.len() {
+            rank
+        } else {
+            0
+        };
         self.is_registered = false;
         self.last_seen = None;
         self.report_calls.pending_since = None;
@@ -356,7 +369,12 @@ impl HomeLink {
     /// a retry is due. Records that their Register calls are sent.
     fn homes_to_register(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
-        for (rank, node) in self.ranked_homes.iter().take(self.current_rank + 1).enumerate() {
+        for (rank, node) in self
+            .ranked_homes
+            .iter()
+            .take(self.current_rank + 1)
+            .enumerate()
+        {
             let needs_register = rank < self.current_rank || !self.is_registered;
             let is_ready = self
                 .register_states
@@ -391,11 +409,15 @@ impl HomeLink {
                     .retry_at
             })
             .collect();
-        [self.failover_at(timeouts), self.silent_at(timeouts), next_pull_piece_at]
-            .into_iter()
-            .flatten()
-            .chain(retry_at)
-            .filter(move |at| *at > now)
+        [
+            self.failover_at(timeouts),
+            self.silent_at(timeouts),
+            next_pull_piece_at,
+        ]
+        .into_iter()
+        .flatten()
+        .chain(retry_at)
+        .filter(move |at| *at > now)
     }
 }
 

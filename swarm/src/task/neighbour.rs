@@ -136,8 +136,8 @@ impl Neighbour {
     /// Whether the peer can be dropped from the downloader's neighbours at no cost: it has no
     /// session, no pending request and no useful piece. `own_pieces` are those that this node has.
     pub(super) fn is_evictable(&self, own_pieces: &Bitmap, now: Instant) -> bool {
-        let is_useful =
-            !self.is_backed_off(now) && self.offered.iter().any(|piece| !own_pieces.contains(piece));
+        let is_useful = !self.is_backed_off(now)
+            && self.offered.iter().any(|piece| !own_pieces.contains(piece));
         !self.has_or_is_opening_session && self.is_idle() && !is_useful
     }
 
@@ -299,7 +299,8 @@ impl Neighbour {
         batch_bytes: u32,
         now: Instant,
     ) -> Instant {
-        let transfer_time = Duration::from_millis(u64::from(batch_bytes) * 1000 / BYTES_PER_SECOND_MIN);
+        let transfer_time =
+            Duration::from_millis(u64::from(batch_bytes) * 1000 / BYTES_PER_SECOND_MIN);
         self.requests.insert(
             pieces.first,
             BatchRequest {
@@ -371,7 +372,11 @@ impl Neighbour {
     fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
         let delay = match kind {
             None => {
-                let delay = backoff(times::REPEAT_DELAY_MIN, self.blameless_failures, times::SIGN_OF_LIFE);
+                let delay = backoff(
+                    times::REPEAT_DELAY_MIN,
+                    self.blameless_failures,
+                    times::SIGN_OF_LIFE,
+                );
                 self.blameless_failures += 1;
                 // The jitter keeps downloaders that the peer has refused together from retrying
                 // together.
@@ -408,7 +413,8 @@ impl Neighbour {
 
     /// The future times at which a request times out or the backoff ends.
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> + use<'_> {
-        let silence_deadline = |sent_at: Instant| self.silence_start(sent_at) + self.silence_timeout;
+        let silence_deadline =
+            |sent_at: Instant| self.silence_start(sent_at) + self.silence_timeout;
         let requests = self
             .requests
             .values()

@@ -13,7 +13,12 @@ use crate::{import_mark, times};
 impl Downloader {
     /// Handles a new session with a neighbour that has `peer_pieces`. Either side may have opened
     /// the session.
-    pub(crate) fn handle_session_opened(&mut self, peer: NodeId, peer_pieces: Bitmap, now: Instant) {
+    pub(crate) fn handle_session_opened(
+        &mut self,
+        peer: NodeId,
+        peer_pieces: Bitmap,
+        now: Instant,
+    ) {
         // A bitmap of another length belongs to another piece layout.
         if peer_pieces.pieces() != self.geometry.pieces() {
             return;
@@ -47,7 +52,10 @@ impl Downloader {
         let piece_count = self.geometry.pieces() as usize;
         self.record_offers(
             peer,
-            valid_ranges.into_iter().flat_map(PieceRange::iter).take(piece_count),
+            valid_ranges
+                .into_iter()
+                .flat_map(PieceRange::iter)
+                .take(piece_count),
         );
         // This is by far the most common event, so it avoids `advance`, which goes over the task's
         // whole state. The event can have two effects. It can trigger a turn request to this
@@ -62,7 +70,12 @@ impl Downloader {
 
     /// Handles a session that ended or failed to open. The peer's offers stay valid if it
     /// `still_serves_pieces`.
-    pub(crate) fn handle_session_ended(&mut self, peer: NodeId, still_serves_pieces: bool, now: Instant) {
+    pub(crate) fn handle_session_ended(
+        &mut self,
+        peer: NodeId,
+        still_serves_pieces: bool,
+        now: Instant,
+    ) {
         if !still_serves_pieces {
             self.forget_offers(peer);
         }
@@ -154,8 +167,10 @@ impl Downloader {
             // The timeout is at least `times::SILENCE`, and longer if the gaps between the peer's
             // packets have been long.
             let silence_timeout = self.timeouts.timeout(peer, times::SILENCE);
-            self.neighbours
-                .insert(peer, Neighbour::new(self.geometry.pieces(), silence_timeout));
+            self.neighbours.insert(
+                peer,
+                Neighbour::new(self.geometry.pieces(), silence_timeout),
+            );
         }
         true
     }

@@ -115,7 +115,11 @@ impl Downloader {
         } else {
             1
         };
-        if !self.is_scattered && self.neighbours().any(|(_, offered)| is_downloading(offered)) {
+        if !self.is_scattered
+            && self
+                .neighbours()
+                .any(|(_, offered)| is_downloading(offered))
+        {
             let remaining_pieces = self.pieces.missing_and_unrequested().count();
             count = (count / 2).min(remaining_pieces / self.tuning.downloads as u32);
         }

@@ -64,7 +64,12 @@ impl StalledPieces {
         let previously_awaited_since = std::mem::take(&mut self.awaited_since);
         let timeout = self.timeout(tuning);
         self.awaited_since = awaited
-            .map(|piece| (piece, previously_awaited_since.get(&piece).copied().unwrap_or(now)))
+            .map(|piece| {
+                (
+                    piece,
+                    previously_awaited_since.get(&piece).copied().unwrap_or(now),
+                )
+            })
             .collect();
         let mut overdue = Vec::new();
         for (piece, since) in &mut self.awaited_since {

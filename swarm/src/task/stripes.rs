@@ -78,8 +78,8 @@ impl Downloader {
         {
             return Some(piece);
         }
-        let next_in_peer_stripe =
-            pieces_only_at_holders().find(|piece| *piece >= suggested && piece.0 % stripe_count == peer_stripe);
+        let next_in_peer_stripe = pieces_only_at_holders()
+            .find(|piece| *piece >= suggested && piece.0 % stripe_count == peer_stripe);
         // A holder that has finished its stripe helps the others. A random piece is unlikely to be
         // on its way to another receiver already.
         next_in_peer_stripe.or_else(|| pieces_only_at_holders().choose(&mut self.rng))

@@ -262,7 +262,8 @@ impl UpstreamRuns {
         for run in &unwanted_runs {
             self.abandon(*run);
         }
-        unwanted_runs.into_iter()
+        unwanted_runs
+            .into_iter()
             .map(|run| Action::StopRun { run })
             .collect()
     }
@@ -327,7 +328,8 @@ impl UpstreamRuns {
         if let Some(state) = self.runs.get_mut(&run) {
             if state.response != ResponseState::Streaming {
                 let delay = now.saturating_duration_since(state.started_at);
-                self.has_responded_quickly = !state.is_preparing() || delay < FIRST_BYTE_TIMEOUT / 2;
+                self.has_responded_quickly =
+                    !state.is_preparing() || delay < FIRST_BYTE_TIMEOUT / 2;
                 state.measured_since = now;
             }
             state.response = ResponseState::Streaming;
@@ -385,7 +387,8 @@ impl UpstreamRuns {
             }
             _ => {
                 self.paused_at = pause.map(|_| now);
-                self.policy.record_failure(error_class, has_other_credentials, now);
+                self.policy
+                    .record_failure(error_class, has_other_credentials, now);
             }
         }
     }

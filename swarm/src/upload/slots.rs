@@ -99,9 +99,8 @@ impl UploadSlots {
         }
         // A long round trip allows extra uploads beyond `current_count` (see the module `latency`).
         // They slow each upload down, so the duration is scaled to what it would be without them.
-        let duration = duration.mul_f64(
-            self.current_count as f64 / concurrent_uploads.max(self.current_count) as f64,
-        );
+        let duration = duration
+            .mul_f64(self.current_count as f64 / concurrent_uploads.max(self.current_count) as f64);
         self.samples.push((duration, bytes));
         if self.samples.len() == UPLOADS_PER_EVALUATION {
             self.samples.sort_unstable();

@@ -109,16 +109,17 @@ fn split_condition(condition: &str) -> Option<(&str, bool, &str)> {
 
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let condition_text = |Condition {
-                        key,
-                        must_be_listed,
-                        values,
-                    }: &Condition| match (&values[..], must_be_listed) {
-            ([value], true) => format!("{key}={value}"),
-            ([value], false) => format!("{key}!={value}"),
-            (_, true) => format!("{key} in ({})", values.join(",")),
-            (_, false) => format!("{key} notin ({})", values.join(",")),
-        };
+        let condition_text =
+            |Condition {
+                 key,
+                 must_be_listed,
+                 values,
+             }: &Condition| match (&values[..], must_be_listed) {
+                ([value], true) => format!("{key}={value}"),
+                ([value], false) => format!("{key}!={value}"),
+                (_, true) => format!("{key} in ({})", values.join(",")),
+                (_, false) => format!("{key} notin ({})", values.join(",")),
+            };
         if self.selects_every_node() {
             f.write_str("all")
         } else {

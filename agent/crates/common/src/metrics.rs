@@ -480,7 +480,9 @@ impl Metrics {
 
     /// Counts one stored piece.
     pub fn record_piece_stored(&self, source: PieceOrigin) {
-        self.stored_pieces.get_or_create(&SourceLabel { source }).inc();
+        self.stored_pieces
+            .get_or_create(&SourceLabel { source })
+            .inc();
     }
 
     /// Counts one dropped datagram.
@@ -509,7 +511,9 @@ impl Metrics {
     /// as `hijack.cert`.
     pub fn set_certificate_expiry(&self, setting: &str, expires_at: i64) {
         let label = [("setting", setting.to_owned())];
-        self.certificate_expiry.get_or_create(&label).set(expires_at);
+        self.certificate_expiry
+            .get_or_create(&label)
+            .set(expires_at);
     }
 
     /// Replaces the gauges of the entries of `hold`, the configured list of images, models and

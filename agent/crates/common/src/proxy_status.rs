@@ -46,7 +46,11 @@ mod tests {
             ("cdn; error=http_request_denied, darter", false),
             ("darter; received-status=403", false),
         ] {
-            assert_eq!(is_from_agent(HeaderValue::from_static(value)), expected, "{value}");
+            assert_eq!(
+                is_from_agent(HeaderValue::from_static(value)),
+                expected,
+                "{value}"
+            );
         }
     }
 }

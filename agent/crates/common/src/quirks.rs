@@ -217,12 +217,18 @@ impl Quirks {
             .unwrap_or_default();
 
         let mut quirks = Self::default();
-        if let Some((_, program_quirks)) = PROGRAMS.iter().find(|(prefix, _)| user_agent.starts_with(prefix)) {
+        if let Some((_, program_quirks)) = PROGRAMS
+            .iter()
+            .find(|(prefix, _)| user_agent.starts_with(prefix))
+        {
             for quirk in *program_quirks {
                 quirks.insert(*quirk);
             }
         }
-        if S3_CLIENTS.iter().any(|prefix| user_agent.starts_with(prefix)) {
+        if S3_CLIENTS
+            .iter()
+            .any(|prefix| user_agent.starts_with(prefix))
+        {
             quirks.insert(SpeaksS3);
         }
         if REGISTRY_REALM_CLIENTS

@@ -70,10 +70,14 @@ impl RegistryPath {
         let blob = blob.filter(|(_, digest)| !digest.contains('/'));
         let (name, resource) = match (blob, rest.rsplit_once("/manifests/")) {
             _ if rest.is_empty() => ("", Resource::Root),
-            (Some((name, digest)), _) if is_repository_name(name) && !digest.starts_with(UPLOADS_SEGMENT) => {
+            (Some((name, digest)), _)
+                if is_repository_name(name) && !digest.starts_with(UPLOADS_SEGMENT) =>
+            {
                 (name, parse_blob(digest))
             }
-            (_, Some((name, reference))) if is_repository_name(name) => (name, parse_manifest(reference)),
+            (_, Some((name, reference))) if is_repository_name(name) => {
+                (name, parse_manifest(reference))
+            }
             _ if is_listing(rest) => parse_referrers(rest).unwrap_or(("", Resource::Listing)),
             _ => ("", Resource::Other),
         };
@@ -240,7 +244,9 @@ fn is_unsupported_digest(text: &str) -> bool {
     let is_supported = algorithm == "sha256" || algorithm == "sha512";
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'=' | b'_' | b'-');
     !is_supported
-        && algorithm.split(['+', '.', '_', '-']).all(is_algorithm_component)
+        && algorithm
+            .split(['+', '.', '_', '-'])
+            .all(is_algorithm_component)
         && !encoded.is_empty()
         && encoded.bytes().all(is_allowed)
 }

@@ -24,7 +24,9 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
         Ipv6Addr::UNSPECIFIED.into()
     };
     let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-    socket.connect(SocketAddr::new(destination, DISCARD_PORT)).ok()?;
+    socket
+        .connect(SocketAddr::new(destination, DISCARD_PORT))
+        .ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -79,10 +81,16 @@ pub fn has_route_out_v4_v6() -> [bool; 2] {
 fn addresses_on_attached_networks() -> Vec<IpAddr> {
     let v4_routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let v6_addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    v4_routes.lines()
+    v4_routes
+        .lines()
         .filter_map(parse_network_v4)
         .map(IpAddr::V4)
-        .chain(v6_addresses.lines().filter_map(parse_address_v6).map(IpAddr::V6))
+        .chain(
+            v6_addresses
+                .lines()
+                .filter_map(parse_address_v6)
+                .map(IpAddr::V6),
+        )
         .collect()
 }
 

@@ -216,8 +216,10 @@ mod tests {
             );
             assert!(flight.is_empty());
         }
-        join_all(["/a", "/b"].map(|key| request(&flight, key, JoinOutcome::Shared(0), &sent_count)))
-            .await;
+        join_all(
+            ["/a", "/b"].map(|key| request(&flight, key, JoinOutcome::Shared(0), &sent_count)),
+        )
+        .await;
         assert_eq!(sent_count.load(Ordering::Relaxed), 4);
     }
 
@@ -258,7 +260,10 @@ mod tests {
                 }
             } => assert_eq!(response, 0, "it waits for the first"),
         }
-        assert_eq!(request(&flight, "/a", JoinOutcome::Shared(7), &sent_count).await, 7);
+        assert_eq!(
+            request(&flight, "/a", JoinOutcome::Shared(7), &sent_count).await,
+            7
+        );
         assert!(flight.is_empty());
     }
 

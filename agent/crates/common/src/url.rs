@@ -11,7 +11,8 @@ pub const REDACTED: &str = "[redacted]";
 #[must_use]
 pub fn redact(url: impl std::fmt::Display) -> String {
     let url = url.to_string();
-    let (before_query, query_and_fragment) = url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
+    let (before_query, query_and_fragment) =
+        url.split_at(url.find(['?', '#']).unwrap_or(url.len()));
     let segments: Vec<&str> = before_query.split('/').collect();
     let hide = |(index, segment): (usize, &&str)| {
         let before = &segments[..index];
@@ -54,7 +55,8 @@ pub fn redact_urls_in(text: &str) -> String {
 
 /// Returns whether a path segment is a token, judging by its start and the segments around it.
 fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
-    let is_in_image_repository = before.contains(&"v2") && matches!(after, [.., "blobs" | "manifests", _]);
+    let is_in_image_repository =
+        before.contains(&"v2") && matches!(after, [.., "blobs" | "manifests", _]);
     match before {
         // An image repository's name may have any of the segments that the other arms look for.
         _ if is_in_image_repository => false,

@@ -62,7 +62,11 @@ pub struct ImportedConfig {
 /// # Errors
 /// Fails like [`import`], or if the file cannot be read.
 pub fn load(path: &Path, skips_host_checks: bool) -> Result<ImportedConfig, Problems> {
-    import(&path.display().to_string(), &read_text(path)?, skips_host_checks)
+    import(
+        &path.display().to_string(),
+        &read_text(path)?,
+        skips_host_checks,
+    )
 }
 
 /// Imports a text, which messages call `file`. With `skips_host_checks`, the files and addresses

@@ -134,7 +134,10 @@ mod tests {
     fn invalid_keys_are_reported_and_the_rest_applies() {
         let (config, notes) =
             DfgetConfig::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
-        assert_eq!((config.file_rate_limit, config.min_rate), (None, Some(1024)));
+        assert_eq!(
+            (config.file_rate_limit, config.min_rate),
+            (None, Some(1024))
+        );
         assert!(
             notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"),
             "{notes:?}"

@@ -165,7 +165,14 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             _ => Err("must be at least 10s".to_owned()),
         };
         let expected_source = "an image, hf://ORG/MODEL or a file's URL";
-        let source = reader.required(map, &raw_entry.location, &path, "source", expected_source, bounded_text);
+        let source = reader.required(
+            map,
+            &raw_entry.location,
+            &path,
+            "source",
+            expected_source,
+            bounded_text,
+        );
         let [include, exclude] = ["include", "exclude"].map(|key| {
             reader.scalars(
                 map.non_null_at_path(key),

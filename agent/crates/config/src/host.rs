@@ -39,7 +39,11 @@ mod tests {
         for (allows_ipv4, allows_ipv6) in [(true, false), (false, true), (true, true)] {
             if let Some(ip) = outward_address(allows_ipv4, allows_ipv6) {
                 assert!(has_address(ip) && !ip.is_loopback(), "{ip}");
-                assert!(if ip.is_ipv4() { allows_ipv4 } else { allows_ipv6 });
+                assert!(if ip.is_ipv4() {
+                    allows_ipv4
+                } else {
+                    allows_ipv6
+                });
             }
         }
         let (allows_ipv4, allows_ipv6) = (false, false);

@@ -66,7 +66,10 @@ impl ImportedCas {
     /// its CAs.
     pub(super) fn load(config_file: &Path, cache_dir: &Path, warnings: &mut Vec<String>) -> Self {
         let mut imported = Self::default();
-        for path in [config_file.with_file_name(FILE_NAME), cache_dir.join(FILE_NAME)] {
+        for path in [
+            config_file.with_file_name(FILE_NAME),
+            cache_dir.join(FILE_NAME),
+        ] {
             match read(&path) {
                 Ok(list) => {
                     for listed in list {

@@ -80,9 +80,13 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
         .split(',')
         .map(str::trim)
         .filter(|word| !word.is_empty());
-    let given = words.map(normalize_directive).collect::<Result<Vec<_>, _>>()?;
+    let given = words
+        .map(normalize_directive)
+        .collect::<Result<Vec<_>, _>>()?;
     let mut directives = Vec::new();
-    let has_global_level = given.iter().any(|directive| parse_level(directive).is_some());
+    let has_global_level = given
+        .iter()
+        .any(|directive| parse_level(directive).is_some());
     if !has_global_level {
         directives.push(DEFAULT.to_owned());
     }
@@ -100,7 +104,9 @@ pub fn possible_typos(text: &str) -> impl Iterator<Item = &str> {
         .split(',')
         .map(str::trim)
         .filter(|word| !word.is_empty() && !word.starts_with(DARTER_MODULE_PREFIX));
-    words.filter(|word| !word.contains(['=', '[']) && !word.contains("::") && parse_level(word).is_none())
+    words.filter(|word| {
+        !word.contains(['=', '[']) && !word.contains("::") && parse_level(word).is_none()
+    })
 }
 
 /// Returns additional directives for renamed modules. If a directive names a path from an earlier
@@ -158,9 +164,9 @@ fn logged_module_path(name: &str) -> String {
                     .strip_prefix(component)
                     .filter(|rest| rest.is_empty() || rest.starts_with("::"))
             };
-            let found = COMPONENTS
-                .iter()
-                .find_map(|(component, module)| Some(format!("{module}{}", path_below(component)?)));
+            let found = COMPONENTS.iter().find_map(|(component, module)| {
+                Some(format!("{module}{}", path_below(component)?))
+            });
             found.unwrap_or_else(|| name.to_owned())
         }
         None => name.to_owned(),
@@ -226,7 +232,10 @@ mod tests {
             "darter_exchange::pull=debug,",
         ] {
             let expected = format!("{DEFAULT},darter_exchange::pull=debug");
-            assert_eq!(sorted_directives(&parse(text).unwrap().to_string()), sorted_directives(&expected));
+            assert_eq!(
+                sorted_directives(&parse(text).unwrap().to_string()),
+                sorted_directives(&expected)
+            );
         }
         let expected = format!("{DEFAULT},darter_store=trace");
         assert_eq!(

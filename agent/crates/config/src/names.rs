@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn untrusted_host_names_are_rejected() {
-        let configured_patterns = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
+        let configured_patterns =
+            ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
         let names = HostNames::new("node-7", &configured_patterns);
         let host_name = host::name();
         for (host, is_accepted) in [

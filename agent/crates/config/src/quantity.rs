@@ -84,9 +84,13 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     while !rest.is_empty() {
         let (number, after_number) = DecimalNumber::split_prefix(rest).ok_or_else(invalid)?;
         let after_number = after_number.trim_start();
-        let letter_count = after_number.bytes().take_while(u8::is_ascii_alphabetic).count();
+        let letter_count = after_number
+            .bytes()
+            .take_while(u8::is_ascii_alphabetic)
+            .count();
         let (unit, after_unit) = after_number.split_at(letter_count);
-        let includes_unit = |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit));
+        let includes_unit =
+            |names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(unit));
         let unit_ms = DURATION_UNITS
             .iter()
             .find(|(names, _)| includes_unit(names))
@@ -192,7 +196,11 @@ mod tests {
             ("4096 bytes", 4096, 4096),
             ("2PB", 2_000_000_000_000_000, 1 << 51),
         ] {
-            assert_eq!(parse_with_both_bases(text), [Some(decimal), Some(binary)], "{text}");
+            assert_eq!(
+                parse_with_both_bases(text),
+                [Some(decimal), Some(binary)],
+                "{text}"
+            );
         }
         for text in [
             "",

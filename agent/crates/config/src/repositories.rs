@@ -164,7 +164,8 @@ impl FromStr for RepositoryPattern {
         let mut components = text.strip_suffix("/*").unwrap_or(text).split('/').skip(1);
         let is_host = registry.contains(['.', ':']) || registry == "localhost";
         if !is_host
-            || !components.all(|component| !component.is_empty() && component.bytes().all(is_allowed))
+            || !components
+                .all(|component| !component.is_empty() && component.bytes().all(is_allowed))
         {
             return Err(SYNTAX_ERROR);
         }

@@ -405,7 +405,10 @@ fn url(text: &str, purpose: UrlPurpose) -> ParseResult<http::Uri> {
 fn without_final_dot(url: &http::Uri) -> Option<http::Uri> {
     let host = url.host()?;
     let host_without_dot = host.strip_suffix('.')?;
-    let authority = url.authority()?.as_str().replacen(host, host_without_dot, 1);
+    let authority = url
+        .authority()?
+        .as_str()
+        .replacen(host, host_without_dot, 1);
     let mut parts = url.clone().into_parts();
     parts.authority = Some(authority.parse().ok()?);
     http::Uri::from_parts(parts).ok()

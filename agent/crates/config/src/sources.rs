@@ -193,7 +193,8 @@ fn dns_source(
             servers: Vec::new(),
         }));
     }
-    let map = reader.mapping_with_known_keys(&entry.node, key_path, &["name", "port", "servers"])?;
+    let map =
+        reader.mapping_with_known_keys(&entry.node, key_path, &["name", "port", "servers"])?;
     let name = reader.required(
         map,
         &entry.location,

@@ -31,7 +31,12 @@ pub(crate) fn decode_lossy(bytes: &[u8]) -> String {
 /// Decodes UTF-16. `unit_from_bytes` reads one code unit in the file's byte order.
 fn decode_utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (units, odd_byte) = bytes.as_chunks();
-    let text = String::from_utf16(&units.iter().map(|bytes| unit_from_bytes(*bytes)).collect::<Vec<_>>());
+    let text = String::from_utf16(
+        &units
+            .iter()
+            .map(|bytes| unit_from_bytes(*bytes))
+            .collect::<Vec<_>>(),
+    );
     match text {
         Ok(text) if odd_byte.is_empty() => Ok(text),
         _ => Err("this is invalid UTF-16: save it as UTF-8".to_owned()),

@@ -169,9 +169,12 @@ fn convert_node(raw: Spanned<RawYaml>, source: &str) -> YamlNode {
         RawYaml::Null => YamlValue::Null,
         RawYaml::Text(text) => YamlValue::Scalar(text),
         RawYaml::NumberOrBool => YamlValue::Scalar(source_text(defined, source)),
-        RawYaml::List(items) => {
-            YamlValue::List(items.into_iter().map(|item| convert_node(item, source)).collect())
-        }
+        RawYaml::List(items) => YamlValue::List(
+            items
+                .into_iter()
+                .map(|item| convert_node(item, source))
+                .collect(),
+        ),
         RawYaml::Map(entries) => YamlValue::Map(
             entries
                 .into_iter()

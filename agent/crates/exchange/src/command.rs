@@ -408,7 +408,9 @@ mod tests {
         assert_eq!(chosen("100").len(), 6);
         assert!(
             chosen("zone=even").len() == 3
-                && chosen("zone=even").iter().all(|member| member.zone != NO_ZONE)
+                && chosen("zone=even")
+                    .iter()
+                    .all(|member| member.zone != NO_ZONE)
         );
         assert!(chosen("zone=odd").is_empty());
         for wrong in ["", "0", "-1", "zone=", "some"] {

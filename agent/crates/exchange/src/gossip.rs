@@ -219,9 +219,12 @@ impl Gossip {
         let roster = self.roster.borrow();
         let with_peer_address =
             |(node, quarters)| Some((roster.other_members.get(&node)?.peer_address, quarters));
-        let tasks = holdings
-            .tasks()
-            .map(|(task, holders)| (task, holders.into_iter().filter_map(with_peer_address).collect()));
+        let tasks = holdings.tasks().map(|(task, holders)| {
+            (
+                task,
+                holders.into_iter().filter_map(with_peer_address).collect(),
+            )
+        });
         tasks
             .filter(|(_, holders): &(TaskId, BTreeMap<_, _>)| !holders.is_empty())
             .collect()

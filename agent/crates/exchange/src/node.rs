@@ -142,7 +142,8 @@ impl NodeHandle {
         let join_handle = tokio::spawn(async move {
             // The node can rebuild all its state, so a panic only fails the pulls in progress.
             loop {
-                let calls = PendingCalls::new(home_tracker.clone(), wire.clone(), &mut calls_to_self);
+                let calls =
+                    PendingCalls::new(home_tracker.clone(), wire.clone(), &mut calls_to_self);
                 let node_loop = NodeLoop::new(tracker.clone(), calls, reachability.clone());
                 let run = AssertUnwindSafe(node_loop.run(&mut inputs));
                 let _ = run.catch_unwind().await;

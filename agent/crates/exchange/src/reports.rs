@@ -78,11 +78,19 @@ impl MemberReports {
     pub async fn collect(&self) -> ReportReplies {
         let called_at = Instant::now();
         let mut last_collection = self.last_collection.lock().await;
-        if let Some((_, replies)) = last_collection.as_ref().filter(|(ended_at, _)| *ended_at > called_at) {
+        if let Some((_, replies)) = last_collection
+            .as_ref()
+            .filter(|(ended_at, _)| *ended_at > called_at)
+        {
             return replies.clone();
         }
-        let latest_members = self.updated_departures().latest_member_by_address().into_values();
-        let requests = latest_members.map(|(member, successor_deadline)| self.ask_member_or_successor(member, successor_deadline));
+        let latest_members = self
+            .updated_departures()
+            .latest_member_by_address()
+            .into_values();
+        let requests = latest_members.map(|(member, successor_deadline)| {
+            self.ask_member_or_successor(member, successor_deadline)
+        });
         let replies: Vec<_> = members::ask_many(requests).collect().await;
         let replies: ReportReplies = replies.into_iter().flatten().collect();
         *last_collection = Some((Instant::now(), replies.clone()));
@@ -148,7 +156,8 @@ impl MemberReports {
         };
         let wait_for_all = async {
             while let Some((member, successor_deadline)) = next_departed_member() {
-                self.wait_for_member_at_address_of(member, successor_deadline, |_| true).await;
+                self.wait_for_member_at_address_of(member, successor_deadline, |_| true)
+                    .await;
             }
         };
         let _ = timeout(SUCCESSOR_WAIT_MAX, wait_for_all).await;
@@ -204,7 +213,12 @@ impl MemberReports {
         let roster = self.roster.borrow().clone();
         let members = roster.other_members.values().copied();
         let members = members.sample(&mut rand::rng(), PROBED_MEMBERS_MAX);
-        let replies = join_all(members.into_iter().map(|member| self.ask_for_report(member))).await;
+        let replies = join_all(
+            members
+                .into_iter()
+                .map(|member| self.ask_for_report(member)),
+        )
+        .await;
         !replies.is_empty()
             && replies
                 .iter()
@@ -244,7 +258,9 @@ impl MemberReports {
             }
         }
         let successor_deadline = successor_deadline.unwrap_or(Instant::now() + HOT_RESTART_MAX);
-        let successor = self.wait_for_member_at_address_of(member, successor_deadline, |_| true).await?;
+        let successor = self
+            .wait_for_member_at_address_of(member, successor_deadline, |_| true)
+            .await?;
         Some((successor, self.ask_for_report(successor).await))
     }
 
@@ -267,9 +283,9 @@ impl MemberReports {
         loop {
             let current = roster.borrow_and_update().clone();
             let mut members = current.other_members.values();
-            if let Some(found) = members
-                .find(|member| member.gossip_address == predecessor.gossip_address && is_wanted(member))
-            {
+            if let Some(found) = members.find(|member| {
+                member.gossip_address == predecessor.gossip_address && is_wanted(member)
+            }) {
                 return Some(*found);
             }
             tokio::select! {

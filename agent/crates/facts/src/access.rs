@@ -293,7 +293,9 @@ impl<F: FactLookup> Grants<'_, F> {
             return true;
         }
         let subjects = needs.class_subjects(grantee);
-        subjects.iter().any(|subject| is_in_force(&self.fact(subject)))
+        subjects
+            .iter()
+            .any(|subject| is_in_force(&self.fact(subject)))
     }
 
     fn fact(&self, subject: &Subject) -> Fact {

@@ -561,7 +561,10 @@ mod tests {
     fn the_newest_fact_wins_in_any_order() {
         let withdrawal = Fact::withdrawn(at(15));
         let cases = [
-            ([fact("a", 10), fact("b", 20), withdrawal.clone()], Some("b")),
+            (
+                [fact("a", 10), fact("b", 20), withdrawal.clone()],
+                Some("b"),
+            ),
             ([fact("a", 10), fact("b", 12), withdrawal.clone()], None),
             ([fact("a", 10), fact("a", 15), withdrawal], None),
             ([fact("a", 10), fact("b", 20), fact("a", 30)], Some("a")),

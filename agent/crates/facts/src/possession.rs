@@ -137,7 +137,10 @@ mod tests {
         let trusted_task = TaskId::blob(DIGEST);
         let no_proof = Fact::default();
         assert_eq!(readable(&no_proof), [task("web")]);
-        assert_eq!(readable(&prove(&no_proof, None)), [task("web"), trusted_task]);
+        assert_eq!(
+            readable(&prove(&no_proof, None)),
+            [task("web"), trusted_task]
+        );
         let proof = prove(&no_proof, Some(task("api")));
         assert_eq!(readable(&proof), [task("api"), task("web"), trusted_task]);
         assert_eq!(prove(&proof, Some(task("api"))).value(), proof.value());

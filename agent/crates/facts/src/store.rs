@@ -293,7 +293,8 @@ impl FactStore {
             .exchange
             .store_and_get_previous(member, scope, &local_facts)
             .await;
-        self.exchange.merge(scope, previous_facts.unwrap_or_default());
+        self.exchange
+            .merge(scope, previous_facts.unwrap_or_default());
     }
 
     /// Returns whether the file that was read at the start was written by release 0.3.0. The module

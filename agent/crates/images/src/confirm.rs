@@ -126,7 +126,11 @@ impl Confirmer {
     /// Confirms all images that are due. `failed` has the images whose last request has failed,
     /// each with the time until which its registry gets no request. After a failure, a registry
     /// also gets no further request in this round.
-    async fn run_round(&self, registries: &impl Registries, failed: &mut BTreeMap<ImageName, Instant>) {
+    async fn run_round(
+        &self,
+        registries: &impl Registries,
+        failed: &mut BTreeMap<ImageName, Instant>,
+    ) {
         let inventory = &self.inventory;
         let mut images = inventory
             .in_runtime(|name| registries.may_serve_offline(name))

@@ -126,7 +126,8 @@ impl ContentStore {
     /// Returns the tasks that are complete in the cache, except files that have no digest.
     pub(crate) fn complete_tasks(&self) -> Vec<TaskId> {
         let tasks = self.store.tasks().into_iter();
-        let complete = tasks.filter(|(task, _, stored_pieces)| stored_pieces.is_full() && task.content().is_some());
+        let complete = tasks
+            .filter(|(task, _, stored_pieces)| stored_pieces.is_full() && task.content().is_some());
         complete.map(|(task, ..)| task).collect()
     }
 
@@ -227,7 +228,9 @@ impl ContentStore {
     /// Returns whether the cache has all of a task.
     pub(crate) fn is_complete(&self, task: TaskId, length: u64) -> bool {
         let stored = self.store.peek(&task);
-        stored.is_some_and(|(geometry, stored_pieces)| geometry.length() == length && stored_pieces.is_full())
+        stored.is_some_and(|(geometry, stored_pieces)| {
+            geometry.length() == length && stored_pieces.is_full()
+        })
     }
 
     /// Returns whether the cache has all of a task, and has checked its digest.

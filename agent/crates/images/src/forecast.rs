@@ -217,7 +217,9 @@ impl<'a> Forecaster<'a> {
 
     /// Returns the manifests to which the image's tag now resolves, on all routes.
     fn current_digests(&self, facts: &FactStore, image: &LocatedImage) -> Vec<Digest> {
-        let resolved = |route: &PullRoute| resolve_tag_for_runtime(facts, &route.scope, image.name.tag()?).ok();
+        let resolved = |route: &PullRoute| {
+            resolve_tag_for_runtime(facts, &route.scope, image.name.tag()?).ok()
+        };
         self.routes(image).iter().filter_map(resolved).collect()
     }
 
@@ -249,7 +251,8 @@ impl OutagePull<'_> {
             .max_by_key(|availability| availability.ok())
             .unwrap_or(for_root);
         let named_platforms = self.image.platforms.values().zip(platforms);
-        let excepted = named_platforms.filter(|(_, availability)| availability.ok() < by_digest.ok());
+        let excepted =
+            named_platforms.filter(|(_, availability)| availability.ok() < by_digest.ok());
         let by_name = by_digest.and_then(|granted| {
             self.check_name()?;
             Ok(granted)
@@ -415,7 +418,11 @@ impl OutagePull<'_> {
 }
 
 /// Returns the manifest that a tag resolves to, for a runtime that accepts every type of manifest.
-fn resolve_tag_for_runtime(facts: &FactStore, scope: &Scope, tag: &str) -> Result<Digest, OfflineGap> {
+fn resolve_tag_for_runtime(
+    facts: &FactStore,
+    scope: &Scope,
+    tag: &str,
+) -> Result<Digest, OfflineGap> {
     let for_index_clients = facts.get(scope, &Subject::Tag(tag.to_owned()));
     let for_no_index_clients = facts.get(scope, &Subject::TagForNoIndexClients(tag.to_owned()));
     let (manifest, _) = resolve_tag(&for_index_clients, &for_no_index_clients, |_type| true)?;

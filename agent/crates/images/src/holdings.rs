@@ -107,7 +107,10 @@ impl Holdings {
         let found_ref = &found;
         let by_member = &by_holder;
         let ask = |member: Member| async move {
-            for group in by_member.get(&Some(member.id))?.chunks(MANIFESTS_PER_REQUEST_MAX) {
+            for group in by_member
+                .get(&Some(member.id))?
+                .chunks(MANIFESTS_PER_REQUEST_MAX)
+            {
                 let request = ImageRequest::ReadManifests(group.to_vec());
                 let entries: Vec<(TaskId, ManifestEntries)> =
                     request_items(members, member, request).await?;

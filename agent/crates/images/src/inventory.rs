@@ -196,14 +196,20 @@ impl Inventory {
     /// list (see `listed`), which are not served to clients until a registry has confirmed them.
     pub(crate) async fn shown_images(&self) -> Vec<Image> {
         let mut images = self.images(|_| true, |_| true).await;
-        images.extend(self.complete_images(self.listed_by_init_container.clone()).await);
+        images.extend(
+            self.complete_images(self.listed_by_init_container.clone())
+                .await,
+        );
         distinct(images)
     }
 
     /// Returns the images of the repositories that pass `is_repository_wanted`, latest first. Each
     /// name occurs once. An image that is named by a digest is left out if its manifest belongs to
     /// another image of the repository.
-    pub(crate) async fn distinct_images(&self, is_repository_wanted: impl Fn(&str) -> bool) -> Vec<Image> {
+    pub(crate) async fn distinct_images(
+        &self,
+        is_repository_wanted: impl Fn(&str) -> bool,
+    ) -> Vec<Image> {
         distinct(self.images(is_repository_wanted, |_| true).await)
     }
 
@@ -244,15 +250,18 @@ impl Inventory {
         is_repository_wanted: impl Fn(&str) -> bool,
         is_name_wanted: impl Fn(&ImageName) -> bool,
     ) -> Vec<Image> {
-        let is_wanted =
-            |name: &ImageName| is_repository_wanted(name.qualified_repository()) && is_name_wanted(name);
+        let is_wanted = |name: &ImageName| {
+            is_repository_wanted(name.qualified_repository()) && is_name_wanted(name)
+        };
         let runtime_records = self.runtime_records(&is_wanted).await.into_iter();
         let fact_records = recorded::manifests(&self.facts, &is_repository_wanted);
         let served_manifests: BTreeMap<ImageName, ImageContent> = fact_records
             .iter()
             .map(|record| (record.name.clone(), record.root))
             .collect();
-        let fact_records = fact_records.into_iter().filter(|record| is_name_wanted(&record.name));
+        let fact_records = fact_records
+            .into_iter()
+            .filter(|record| is_name_wanted(&record.name));
         // Each record is paired with whether it is containerd's.
         let records: Vec<_> = runtime_records
             .map(|record| (record, true))
@@ -280,7 +289,9 @@ impl Inventory {
             // matters because a registry checks that layers are in the repository only if it treats
             // their manifest as an image. Any other manifest could list another repository's
             // private blob.
-            let is_served = |item: ImageContent| match served_manifests.get(&name.with_digest(item.digest)) {
+            let is_served = |item: ImageContent| match served_manifests
+                .get(&name.with_digest(item.digest))
+            {
                 _ if is_from_runtime => true,
                 // Only a blob has no manifest type.
                 _ if item.manifest_type.is_none() => {
@@ -331,7 +342,8 @@ impl Inventory {
         };
         let listing = &mut *self.runtime_listing.lock().await;
         self.apply_query_result(listing, socket).await;
-        if !listing.is_closed && listing.query.is_none() && Instant::now() >= listing.next_query_at {
+        if !listing.is_closed && listing.query.is_none() && Instant::now() >= listing.next_query_at
+        {
             let socket = socket.clone();
             let began = Instant::now();
             let query = tokio::spawn(async move {
@@ -359,13 +371,18 @@ impl Inventory {
             return;
         };
         listing.query = None;
-        let Ok((result, duration)) = joined else { return };
+        let Ok((result, duration)) = joined else {
+            return;
+        };
         listing.next_query_at = began + duration + QUERY_INTERVAL_MIN.max(duration * 10);
         let socket = socket.display();
         let problem = match result {
             Ok(Ok(runtime_images)) => {
                 let stored_at = |root| self.content.runtime_stored_at(root);
-                listing.records = listing.naming_times.assign_times(runtime_images, stored_at).await;
+                listing.records = listing
+                    .naming_times
+                    .assign_times(runtime_images, stored_at)
+                    .await;
                 None
             }
             Ok(Err(error)) => Some(format!(
@@ -379,7 +396,8 @@ impl Inventory {
                 QUERY_TIMEOUT.as_secs()
             )),
         };
-        let previous_problem = std::mem::replace(&mut *lock(&self.containerd_problem), problem.clone());
+        let previous_problem =
+            std::mem::replace(&mut *lock(&self.containerd_problem), problem.clone());
         if let (None, Some(problem)) = (previous_problem, problem) {
             tracing::warn!("{problem}");
         }

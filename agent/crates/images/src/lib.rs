@@ -133,9 +133,17 @@ impl Images {
             members.clone(),
             config.sizes,
         )
-        .with_keys(KeysOutlastingRotation::open(cache_directory, &config.secrets));
+        .with_keys(KeysOutlastingRotation::open(
+            cache_directory,
+            &config.secrets,
+        ));
         migration::forget_unchecked_blob_claims(&facts, &content).await;
-        let inventory = Arc::new(Inventory::new(content, facts.into(), runtime_socket, cache_directory));
+        let inventory = Arc::new(Inventory::new(
+            content,
+            facts.into(),
+            runtime_socket,
+            cache_directory,
+        ));
         let agent_image = config
             .node
             .agent_image
@@ -224,7 +232,11 @@ impl Images {
         // The inventory has only the images of trusted registries. A manifest from any other
         // registry is cached under a separate task for each repository, so it is looked up for
         // `route.scope`, the repository at the server that a pull contacts.
-        for route in pull_routes.routes(name).iter().filter(|route| !route.is_trusted) {
+        for route in pull_routes
+            .routes(name)
+            .iter()
+            .filter(|route| !route.is_trusted)
+        {
             found.extend(self.blob_copies().manifests_from(&route.scope, name).await);
         }
         found
@@ -408,7 +420,11 @@ impl Images {
                 }
                 Some(ImageRequest::List) => {
                     let images = self.inventory.list().await.into_iter();
-                    members::send_list(stream, images.map(|(summary, _platforms)| summary).collect()).await
+                    members::send_list(
+                        stream,
+                        images.map(|(summary, _platforms)| summary).collect(),
+                    )
+                    .await
                 }
                 Some(ImageRequest::Facts(request)) => {
                     let reply = self.facts().serve(sender, request).await;

@@ -94,7 +94,8 @@ impl CopyTotals {
         self.bytes = self.bytes.max(copy.summary.bytes);
         self.nodes.insert(node);
         self.is_in_inventory = true;
-        self.keepers_without_platform += usize::from(copy.summary.is_kept && copy.platforms.is_empty());
+        self.keepers_without_platform +=
+            usize::from(copy.summary.is_kept && copy.platforms.is_empty());
         for (platform, is_kept) in copy.platforms {
             *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
         }
@@ -157,7 +158,9 @@ impl Lister<'_> {
             Holdings::collect(&self.inventory.content, self.members),
             self.inventory.facts.collect_from_cluster(&all_facts)
         );
-        let pulled = self.pulled_images(routes, &facts, &mut holdings, &totals).await;
+        let pulled = self
+            .pulled_images(routes, &facts, &mut holdings, &totals)
+            .await;
         add_pulled(&mut totals, pulled);
         let located = located_images(&totals, &holdings);
         let forecaster = Forecaster::new(self.repositories, routes, &located);
@@ -169,7 +172,8 @@ impl Lister<'_> {
                 digest: image.root.to_string(),
                 bytes: total.bytes,
                 nodes: total.nodes.len(),
-                kept: total.keepers_without_platform + total.platform_keepers.values().min().unwrap_or(&0),
+                kept: total.keepers_without_platform
+                    + total.platform_keepers.values().min().unwrap_or(&0),
                 platforms: total.platform_keepers.into_keys().collect(),
             });
             // There may be thousands of forecasts, and none of them awaits anything, so the loop
@@ -214,7 +218,10 @@ impl Lister<'_> {
             let mut totals = lock(&totals);
             for copy in copies {
                 let key = (copy.summary.name.clone(), copy.summary.digest);
-                totals.entry(key).or_default().add_inventory_copy(node, copy);
+                totals
+                    .entry(key)
+                    .or_default()
+                    .add_inventory_copy(node, copy);
             }
         };
         let ask = |member: Member| async move {
@@ -301,10 +308,11 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     pulled.retain(|image| image.has_root || !names.contains(&image.name));
     // The names of the form `REPOSITORY@DIGEST` that another line already covers.
     let mut covered_names = BTreeSet::new();
-    let mut mark_covered = |name: &ImageName, root: Digest, platforms: &BTreeMap<Digest, String>| {
-        let digests = platforms.keys().copied().chain(name.tag().map(|_| root));
-        covered_names.extend(digests.map(|digest| name.with_digest(digest)));
-    };
+    let mut mark_covered =
+        |name: &ImageName, root: Digest, platforms: &BTreeMap<Digest, String>| {
+            let digests = platforms.keys().copied().chain(name.tag().map(|_| root));
+            covered_names.extend(digests.map(|digest| name.with_digest(digest)));
+        };
     for ((name, root), total) in totals.iter() {
         mark_covered(name, *root, &total.details.manifests);
     }

@@ -198,7 +198,10 @@ mod tests {
             let config = format!(r#"{{"digest":"{}","size":2}}"#, sha256(config));
             let body = format!(r#"{{"config":{config},"layers":[{}]}}"#, entry('a', 1));
             let manifest = ImageManifest::parse(IMAGE, body.as_bytes()).unwrap();
-            assert_eq!(manifest.blobs_checked_on_push(), &manifest.blobs[..checked_count]);
+            assert_eq!(
+                manifest.blobs_checked_on_push(),
+                &manifest.blobs[..checked_count]
+            );
         }
     }
 
@@ -315,7 +318,9 @@ mod tests {
             entry('a', 1)
         );
         assert_eq!(
-            ImageManifest::parse(IMAGE, unknown_algorithm.as_bytes()).unwrap().blobs,
+            ImageManifest::parse(IMAGE, unknown_algorithm.as_bytes())
+                .unwrap()
+                .blobs,
             [descriptor('a', 1)]
         );
     }

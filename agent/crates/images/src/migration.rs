@@ -37,10 +37,12 @@ pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content
         // gives no access to another repository. The facts of such a repository have no
         // `Subject::TrustedRepositoryName`. The lack of that fact alone does not prove that the
         // registry is untrusted, because the facts that come from other members lack it too.
-        let is_repository_scoped =
-            |digest| trusted_image_repository(facts).is_none() && repository_scoped.contains(&digest);
+        let is_repository_scoped = |digest| {
+            trusted_image_repository(facts).is_none() && repository_scoped.contains(&digest)
+        };
         for blob in recorded_blobs(facts) {
-            if !listed.checked_on_push.contains(&blob.digest) && !is_repository_scoped(blob.digest) {
+            if !listed.checked_on_push.contains(&blob.digest) && !is_repository_scoped(blob.digest)
+            {
                 // The runtime has the blob, but not through any manifest of this repository.
                 let is_unlisted_runtime_blob = content.runtime_stored_at(blob).await.is_some()
                     && !listed.in_runtime_manifests.contains(&blob.digest);
@@ -90,7 +92,9 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
             && let Some(manifest) = ImageManifest::parse(media_type(resolved.media_type), &body)
         {
             let checked = manifest.blobs_checked_on_push().iter();
-            listed.checked_on_push.extend(checked.map(|blob| blob.digest));
+            listed
+                .checked_on_push
+                .extend(checked.map(|blob| blob.digest));
             if content
                 .runtime_stored_at((*resolved).into())
                 .await
@@ -139,14 +143,23 @@ mod tests {
         let fact_store = open_fact_store();
         // `store` writes each blob among the runtime's blobs. `in_runtime` and `volume` stay there,
         // and `elsewhere` is removed from this node.
-        let [layer, chart, in_runtime, volume, elsewhere, repository_scoped] =
-            [0, 1, 2, 3, 4, 5].map(|number| store(path, &json!(number), None));
+        let [
+            layer,
+            chart,
+            in_runtime,
+            volume,
+            elsewhere,
+            repository_scoped,
+        ] = [0, 1, 2, 3, 4, 5].map(|number| store(path, &json!(number), None));
         for item in [layer, chart] {
             move_to_cache(&content, item).await;
         }
         // The cache has a blob for one repository alone in this kind of task. The second argument
         // identifies the upstream.
-        let task = TaskId::claimed(repository_scoped.digest.as_bytes().try_into().unwrap(), [1; 16]);
+        let task = TaskId::claimed(
+            repository_scoped.digest.as_bytes().try_into().unwrap(),
+            [1; 16],
+        );
         move_to_task(&content, repository_scoped, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         // Each row has a repository, the blob that it lists, and whether the fact about that blob
@@ -204,7 +217,10 @@ mod tests {
         let facts_staying_after_restart = async || {
             let fact_store = open_fact_store();
             forget_unchecked_blob_claims(&fact_store, &content).await;
-            assert_eq!(fact_store.get(&scope_of_absent_blob, &blob).withdrawn_at, deleted_at);
+            assert_eq!(
+                fact_store.get(&scope_of_absent_blob, &blob).withdrawn_at,
+                deleted_at
+            );
             repositories.map(|(name, layer, _)| {
                 let fact = fact_store.get(&Scope::for_server(name), &Subject::Blob(layer.digest));
                 fact.last_value.is_some()
@@ -216,6 +232,9 @@ mod tests {
         // like one of release 0.3.0.
         let unmarked = fact_store.read_all(ScopedFacts::clone);
         saved::write(FILE, path, &unmarked).await.unwrap();
-        assert_eq!(facts_staying_after_restart().await, repositories.map(|(.., stays)| stays));
+        assert_eq!(
+            facts_staying_after_restart().await,
+            repositories.map(|(.., stays)| stays)
+        );
     }
 }

@@ -105,7 +105,11 @@ mod tests {
     /// byte of the manifest's digest, and also the time at which the manifest was stored.
     /// `record_times` has `created_at` and `updated_at`. All times are seconds since the Unix
     /// epoch.
-    async fn named_at(directory: &tempfile::TempDir, target: u8, record_times: [u64; 2]) -> SystemTime {
+    async fn named_at(
+        directory: &tempfile::TempDir,
+        target: u8,
+        record_times: [u64; 2],
+    ) -> SystemTime {
         let image = RuntimeImage {
             namespace: "k8s.io".to_owned(),
             name: "registry.example/team/app:1".parse().unwrap(),

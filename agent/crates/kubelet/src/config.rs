@@ -173,7 +173,9 @@ fn first_yaml_document(text: &str) -> Result<Value, String> {
 
 fn is_version_of(group: &str, api_version: &str) -> bool {
     let parts = api_version.split_once('/');
-    parts.is_some_and(|(named_group, version)| named_group == group && API_VERSIONS.contains(&version))
+    parts.is_some_and(|(named_group, version)| {
+        named_group == group && API_VERSIONS.contains(&version)
+    })
 }
 
 /// Checks an entry and converts it. The error's text is written to follow "provider NAME".

@@ -60,7 +60,9 @@ impl ImagePattern {
         self.port == target.port
             && target.path.starts_with(&self.path)
             && globs.clone().count() == labels.clone().count()
-            && globs.zip(labels).all(|(glob, label)| glob_matches(glob, label))
+            && globs
+                .zip(labels)
+                .all(|(glob, label)| glob_matches(glob, label))
     }
 
     /// Returns the text by which the kubelet sorts the keys of passwords (see `parse_key`). The

@@ -130,7 +130,8 @@ impl Plugin {
             "apiVersion": self.api_version,
             "image": repository,
         });
-        let output = tokio::time::timeout(RUN_TIMEOUT, self.run_for_stdout(format!("{request}\n"))).await;
+        let output =
+            tokio::time::timeout(RUN_TIMEOUT, self.run_for_stdout(format!("{request}\n"))).await;
         self.parse(&output.map_err(|_| PluginError::Timeout)??)
     }
 

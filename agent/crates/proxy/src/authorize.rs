@@ -130,7 +130,11 @@ impl Authorizer {
     }
 
     /// Identifies a client by its credentials, and by what the agent knows of its token.
-    pub(crate) fn principal(&self, repository: &Repository, request: &UpstreamRequest) -> Principal {
+    pub(crate) fn principal(
+        &self,
+        repository: &Repository,
+        request: &UpstreamRequest,
+    ) -> Principal {
         let mut principal = self
             .issued_tokens
             .with_identity_behind_token(repository, Principal::of(request));
@@ -313,9 +317,12 @@ impl Authorizer {
         image_digest: Option<Digest>,
         requested_at: Instant,
     ) {
-        let needs_blob_check = self
-            .blob_grants
-            .defer_if_blobs_unproved(repository, principal, image_digest, requested_at);
+        let needs_blob_check = self.blob_grants.defer_if_blobs_unproved(
+            repository,
+            principal,
+            image_digest,
+            requested_at,
+        );
         let outage_grants = &self.outage_grants;
         // A token keeps working after its credentials are revoked. So it proves access only as of
         // the time at which it was issued, if that time is known.
@@ -330,15 +337,26 @@ impl Authorizer {
         // credentials are revoked, and the agent would not see the revocation. So such a client
         // gets no lasting grant for the image itself, and its access in an outage rests on its
         // grant for the repository.
-        let image_digest =
-            image_digest.filter(|_| !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. }));
+        let image_digest = image_digest
+            .filter(|_| !matches!(principal.proof, IdentityProof::TokenFetchedElsewhere { .. }));
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only manifests.
         let content_class = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
         let image_digest = image_digest.filter(|_| !needs_blob_check);
-        outage_grants.record_grant(repository, principal.identity, content_class, image_digest, proved_at);
+        outage_grants.record_grant(
+            repository,
+            principal.identity,
+            content_class,
+            image_digest,
+            proved_at,
+        );
         if !principal.identity.is_anonymous() && scheme != SignInScheme::NoSignIn {
-            outage_grants.record(repository, Subject::SignIn(scheme), FactValue::Yes, proved_at);
+            outage_grants.record(
+                repository,
+                Subject::SignIn(scheme),
+                FactValue::Yes,
+                proved_at,
+            );
         }
         // The way of signing in is also recorded for the registry as a whole. Only a token that was
         // fetched through the agent shows that agents can reach the token service, so any other
@@ -348,9 +366,12 @@ impl Authorizer {
             _ => scheme,
         };
         let server_scope = repository.fact_scope().server_scope();
-        outage_grants
-            .facts
-            .record(&server_scope, Subject::SignIn(scheme), FactValue::Yes, proved_at);
+        outage_grants.facts.record(
+            &server_scope,
+            Subject::SignIn(scheme),
+            FactValue::Yes,
+            proved_at,
+        );
     }
 
     /// Revokes these clients' grants on this node, and their access during an outage on all nodes.
@@ -429,7 +450,8 @@ impl Authorizer {
         let query = AccessQuery::new(repository, &principal, item);
         let headers = check::forwarded_headers(response_headers);
         let access_result = AccessResult::Granted { length, headers };
-        self.cache().insert_response(query, access_result, requested_at, requested_at);
+        self.cache()
+            .insert_response(query, access_result, requested_at, requested_at);
     }
 
     /// Like [`Self::record_manifest_head`], for a GET. A successful GET also ends any block of the
@@ -449,11 +471,18 @@ impl Authorizer {
             FactValue::Manifest(resolved_tag),
             WallTime::from_instant(requested_at),
         );
-        self.record_manifest_head(repository, request, resolved_tag, response_headers, requested_at);
+        self.record_manifest_head(
+            repository,
+            request,
+            resolved_tag,
+            response_headers,
+            requested_at,
+        );
         let query = self.manifest_get_query(repository, request, digest);
         let headers = check::forwarded_headers(response_headers);
         let access_result = AccessResult::Granted { length, headers };
-        self.cache().insert_response(query, access_result, requested_at, requested_at);
+        self.cache()
+            .insert_response(query, access_result, requested_at, requested_at);
     }
 
     /// Returns the client's grant from a GET of a manifest within the last minute, if it has one.
@@ -629,13 +658,23 @@ impl Authorizer {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
             let length = cache.blob_length(repository, blob);
             let headers = default_blob_headers(&blob.digest);
-            cache.insert_response(query, AccessResult::Granted { length, headers }, granted_at, granted_at);
+            cache.insert_response(
+                query,
+                AccessResult::Granted { length, headers },
+                granted_at,
+                granted_at,
+            );
         }
     }
 
     /// Records that the repository had a manifest's blobs at `confirmed_at`. As in
     /// [`Self::grant_blobs`], only the blobs that the registry has checked on push count.
-    fn record_blob_facts(&self, repository: &Repository, manifest: &ImageManifest, confirmed_at: WallTime) {
+    fn record_blob_facts(
+        &self,
+        repository: &Repository,
+        manifest: &ImageManifest,
+        confirmed_at: WallTime,
+    ) {
         let outage_grants = &self.outage_grants;
         let scope = repository.fact_scope();
         let fact_value = |blob: Descriptor| {

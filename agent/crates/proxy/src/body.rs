@@ -257,7 +257,9 @@ impl Body for ChunkBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.remaining_bytes.map(SizeHint::with_exact).unwrap_or_default()
+        self.remaining_bytes
+            .map(SizeHint::with_exact)
+            .unwrap_or_default()
     }
 }
 

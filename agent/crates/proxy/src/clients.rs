@@ -151,12 +151,14 @@ mod tests {
             stalled
         };
         let (_pause_sender, is_paused) = watch::channel(false);
-        let (mut open_connections, _stalled) = tokio::join!(
-            serve(&listener, LIMITS, &stop, is_paused, respond),
-            clients
-        );
+        let (mut open_connections, _stalled) =
+            tokio::join!(serve(&listener, LIMITS, &stop, is_paused, respond), clients);
         while open_connections.try_join_next().is_some() {}
-        assert_eq!(open_connections.len(), LIMITS.slots - 1, "nobody else had to go");
+        assert_eq!(
+            open_connections.len(),
+            LIMITS.slots - 1,
+            "nobody else had to go"
+        );
         open_connections.shutdown().await;
     }
 }

@@ -20,7 +20,10 @@ fn prefix(upstream: &Server) -> Vec<u8> {
 
 /// Adds the upstream's prefix to the cookies that a response sets.
 pub(crate) fn add_prefixes(response_headers: &mut HeaderMap, upstream: &Server) {
-    for (_, value) in response_headers.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
+    for (_, value) in response_headers
+        .iter_mut()
+        .filter(|(name, _)| *name == SET_COOKIE)
+    {
         if let Ok(prefixed) =
             HeaderValue::from_bytes(&[&prefix(upstream), value.as_bytes()].concat())
         {

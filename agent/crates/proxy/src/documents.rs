@@ -227,7 +227,9 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
     /// Reserves memory for the bytes copied so far. Returns `false` if they exceed the budget or
     /// the limit for a document.
     fn reserve(&mut self) -> bool {
-        while self.bytes.len() > UNRESERVED_BYTES_MAX + self.reservations.len() * RESERVATION_STEP_BYTES {
+        while self.bytes.len()
+            > UNRESERVED_BYTES_MAX + self.reservations.len() * RESERVATION_STEP_BYTES
+        {
             let Some(reservation) = self.budget.reserve(RESERVATION_STEP_BYTES) else {
                 return false;
             };

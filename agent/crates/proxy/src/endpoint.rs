@@ -143,7 +143,10 @@ fn lenient_segments(path: &str) -> Vec<String> {
     let decoded_once = percent_decode_str(path).decode_utf8_lossy();
     let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();
     let before_semicolon = |segment: &str| segment.split(';').next().unwrap_or_default().to_owned();
-    decoded_twice.split(['/', '\\']).map(before_semicolon).collect()
+    decoded_twice
+        .split(['/', '\\'])
+        .map(before_semicolon)
+        .collect()
 }
 
 #[cfg(test)]

@@ -42,7 +42,8 @@ const BYPASSED_TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Conditional headers left to the upstream. The agent itself evaluates `If-Match` and `If-Range`,
 /// against the version that the access check has found.
-const UPSTREAM_CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
+const UPSTREAM_CONDITIONS: [HeaderName; 3] =
+    [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
 
 /// The adapter for a GET of a file.
 pub(crate) struct FileAdapter<'a> {
@@ -230,7 +231,8 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
 /// Forwarding the request would try it again, and some servers lock an account after a few
 /// failures.
 fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> bool {
-    let is_password_or_token = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
+    let is_password_or_token =
+        |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
     matches!(status.as_u16(), 401 | 404 | 410)
         // A delegation is not among the headers, so `is_password_or_token` cannot judge it.
         && request.auth.delegation().is_none()
@@ -253,7 +255,9 @@ fn is_compressed_for(client_headers: &HeaderMap, response_headers: &HeaderMap) -
     let is_text = ["text/", "json", "xml", "javascript", "yaml"]
         .into_iter()
         .any(|word| header_contains(response_headers, CONTENT_TYPE, word));
-    is_text && header_contains(response_headers, VARY, "accept-encoding") && header_contains(client_headers, ACCEPT_ENCODING, "gzip")
+    is_text
+        && header_contains(response_headers, VARY, "accept-encoding")
+        && header_contains(client_headers, ACCEPT_ENCODING, "gzip")
 }
 
 /// Returns whether the client's `If-Match` is absent or lists the response's strong `ETag` (RFC
@@ -266,9 +270,11 @@ pub(crate) fn if_match_holds(client_headers: &HeaderMap, response_headers: &Head
         .and_then(|tag| tag.to_str().ok())
         .filter(|tag| tag.starts_with('"'));
     let lists_tag = |condition: &HeaderValue| {
-        condition
-            .to_str()
-            .is_ok_and(|condition| condition.split(',').any(|listed| Some(listed.trim()) == tag))
+        condition.to_str().is_ok_and(|condition| {
+            condition
+                .split(',')
+                .any(|listed| Some(listed.trim()) == tag)
+        })
     };
     let mut conditions = client_headers.get_all(IF_MATCH).iter().peekable();
     conditions.peek().is_none() || conditions.any(lists_tag)
@@ -294,7 +300,8 @@ mod tests {
             ("gzip", "application/zip", "Accept-Encoding", false),
             ("gzip", "text/plain", "Origin", false),
         ] {
-            let client_headers = HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
+            let client_headers =
+                HeaderMap::from_iter([(ACCEPT_ENCODING, accepted.parse().unwrap())]);
             let headers = HeaderMap::from_iter([
                 (CONTENT_TYPE, kind.parse().unwrap()),
                 (VARY, varies.parse().unwrap()),

@@ -112,7 +112,9 @@ impl RequestIdentifier {
             mirror_bypasses_swarm: settings.mirror.bypasses_swarm,
             own_host_names: settings.mirror.accepted_host_names.clone(),
             rules,
-            hub: endpoints.find(hub_paths::PREFIX).map(|(hub, _)| hub.clone()),
+            hub: endpoints
+                .find(hub_paths::PREFIX)
+                .map(|(hub, _)| hub.clone()),
             endpoints,
             s3: settings.s3.clone(),
             trusted_registries,
@@ -432,7 +434,10 @@ impl RequestIdentifier {
             .is_some_and(|tunnel| tunnel.address() == address);
         client_request.is_upstream_trusted = self.is_configured(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server.
-        if !inbound.is_trusted_client && !is_intercepted_server && !client_request.is_upstream_trusted {
+        if !inbound.is_trusted_client
+            && !is_intercepted_server
+            && !client_request.is_upstream_trusted
+        {
             let host = address.to_string();
             return Err(Refusal::Forbidden { host });
         }
@@ -567,7 +572,8 @@ impl RequestIdentifier {
         } else {
             Ok(url.clone())
         };
-        let rewritten_url = rewritten_url.map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
+        let rewritten_url =
+            rewritten_url.map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
         let via_request = RawRequest {
             head: request.head.clone(),
             body: None,
@@ -577,16 +583,22 @@ impl RequestIdentifier {
         };
         let link_map = None;
         // `classify` replaces `Item::Other`.
-        let mut client_request =
-            request.into_client_request(Item::Other, named_server.clone(), rewritten_url, link_map)?;
+        let mut client_request = request.into_client_request(
+            Item::Other,
+            named_server.clone(),
+            rewritten_url,
+            link_map,
+        )?;
         self.classify(&mut client_request, &decision, inbound)?;
         let cache_url_and_links = cache_url_and_links.filter(|_| decision.redirect.is_none());
         let namespace = self.mirror.pull_through_namespace(&named_server);
         client_request.pull_through_cache_request =
-            cache_url_and_links.as_ref().map(|(url, _)| UpstreamRequest {
-                namespace: namespace.clone(),
-                ..UpstreamRequest::new(url.clone(), HeaderMap::new())
-            });
+            cache_url_and_links
+                .as_ref()
+                .map(|(url, _)| UpstreamRequest {
+                    namespace: namespace.clone(),
+                    ..UpstreamRequest::new(url.clone(), HeaderMap::new())
+                });
         // A client of the HTTP proxy also pushes and signs in through the agent, and cannot fall
         // back to the registry by itself. So only the client's pulls go to the pull-through cache,
         // without the client's credentials. All its other requests go to the registry.
@@ -594,7 +606,8 @@ impl RequestIdentifier {
             Some(pair) if pulled_path.is_some() && client_request.is_read() => pair,
             _ => return Ok((client_request, None)),
         };
-        let mut via = via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
+        let mut via =
+            via_request.into_client_request(Item::Other, named_server, url, Some(links))?;
         self.classify(&mut via, &decision, inbound)?;
         via.anonymize();
         // This lets the agent get an anonymous token, which `anonymize` alone does not allow.
@@ -630,7 +643,9 @@ impl RequestIdentifier {
             } else {
                 decision.shares_files
             };
-        let is_manifest = registry_path.as_ref().is_some_and(RegistryPath::is_manifest);
+        let is_manifest = registry_path
+            .as_ref()
+            .is_some_and(RegistryPath::is_manifest);
         let hub = self.hub.as_ref().filter(|hub| {
             // A preheat's API calls to the hub are saved for an outage, like those of the clients
             // of the endpoint `/hf`.

@@ -84,7 +84,11 @@ impl NodeIdentity {
         else {
             return RefusalCause::Unknown;
         };
-        match self.providers.renew(&self.repository, &refused_password).await {
+        match self
+            .providers
+            .renew(&self.repository, &refused_password)
+            .await
+        {
             Renewal::Renewed(password) => {
                 let mut request = refused.clone();
                 request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));

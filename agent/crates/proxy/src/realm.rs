@@ -153,14 +153,27 @@ impl RealmKeys {
     pub(crate) fn verified_target(&self, path: &str) -> Option<RealmTarget> {
         let (signature, text) = path.strip_prefix(REALM_PATH)?.split_once('/')?;
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
-        let [registry, path_before_v2, base_path, repository, realm, client_signature] =
-            text.split(' ').collect::<Vec<_>>()[..]
+        let [
+            registry,
+            path_before_v2,
+            base_path,
+            repository,
+            realm,
+            client_signature,
+        ] = text.split(' ').collect::<Vec<_>>()[..]
         else {
             return None;
         };
         let (realm, node_signature) = realm.split_once('#').unwrap_or((realm, ""));
-        let node_signed_text =
-            [registry, path_before_v2, base_path, repository, realm, client_signature].join(" ");
+        let node_signed_text = [
+            registry,
+            path_before_v2,
+            base_path,
+            repository,
+            realm,
+            client_signature,
+        ]
+        .join(" ");
         if !self.is_valid_signature(signature, text.as_bytes())
             && !self.is_valid_signature(node_signature, node_signed_text.as_bytes())
         {
@@ -184,10 +197,10 @@ impl RealmKeys {
     ) -> Option<String> {
         let headers = HeaderMap::from_iter(password.map(|value| (AUTHORIZATION, value.clone())));
         let audience = registry.to_string();
-        let sealed_for_cluster = self
-            .current
-            .tokens
-            .seal(&headers, &audience, SUBSTITUTE_TOKEN_TTL)?;
+        let sealed_for_cluster =
+            self.current
+                .tokens
+                .seal(&headers, &audience, SUBSTITUTE_TOKEN_TTL)?;
         let sealed_for_node = self
             .node
             .tokens
@@ -372,7 +385,8 @@ mod tests {
     fn a_url_survives_a_rotation_of_the_secret_but_only_for_its_client_and_target() {
         let old_keys = keys_of(&["old"]);
         let new_keys = RealmKeys::with_node_key([&b"new"[..]], old_keys.facts.clone());
-        let [tenant, other_tenant] = ["a", "b"].map(|it| upstream_request("https://r/", &[("x-tenant", it)]));
+        let [tenant, other_tenant] =
+            ["a", "b"].map(|it| upstream_request("https://r/", &[("x-tenant", it)]));
         let real = RealmTarget {
             client_signature: old_keys.client_signature(&tenant),
             ..target("https://auth.example/")
@@ -392,7 +406,8 @@ mod tests {
         let signature = old_keys.current.sign(text.as_bytes());
         let forged = format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text));
         assert!(
-            old_keys.verified_target(&forged).is_some() && new_keys.verified_target(&forged).is_none()
+            old_keys.verified_target(&forged).is_some()
+                && new_keys.verified_target(&forged).is_none()
         );
     }
 

@@ -603,7 +603,7 @@ fn progress_url(admin_address: SocketAddr, task: TaskId) -> Option<HeaderValue> 
         Ipv6Addr::LOCALHOST.into()
     };
     let admin_address = SocketAddr::new(ip, admin_address.port());
-    format!("http://{admin}/api/v1/tasks/{task}")
+    format!("http://{admin_address}/api/v1/tasks/{task}")
         .try_into()
         .ok()
 }

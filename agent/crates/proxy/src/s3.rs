@@ -176,7 +176,8 @@ impl S3Request<'_> {
         let has_condition_besides_if_match = CONDITIONAL_HEADERS
             .iter()
             .any(|name| *name != IF_MATCH && client_request.headers().contains_key(name));
-        let selects_part = query_parameter_names(client_request.url()).any(|name| name == PART_NUMBER);
+        let selects_part =
+            query_parameter_names(client_request.url()).any(|name| name == PART_NUMBER);
         if has_condition_besides_if_match || selects_part || client_request.cache_control.no_cache {
             return self.bypass(MissReason::Unusual).await;
         }
@@ -257,7 +258,8 @@ impl S3Request<'_> {
         let mut response = self.get(&request).await?;
         if response.status() == StatusCode::NOT_MODIFIED {
             // `revalidate` returns `None` if the 304 is about another version of the object.
-            if let Some(object) = known_object.and_then(|object| object.revalidate(response.headers()))
+            if let Some(object) =
+                known_object.and_then(|object| object.revalidate(response.headers()))
                 && let Some(range) = spec.within(object.length)
                 && (!is_described_by_note || self.is_bucket_strict(&object).await)
             {
@@ -310,7 +312,10 @@ impl S3Request<'_> {
     /// `None` if there is no note, or if the bucket is known not to be strict, because its 304
     /// would prove no access.
     async fn read_note(&self, signer: &str) -> Option<ObjectVersion> {
-        let is_strict = self.state.is_strict_by_bucket.get(&bucket_hash(self.client_request));
+        let is_strict = self
+            .state
+            .is_strict_by_bucket
+            .get(&bucket_hash(self.client_request));
         if is_strict.is_some_and(|is_strict| is_strict.get() == Some(&false)) {
             return None;
         }
@@ -431,13 +436,20 @@ impl S3Request<'_> {
             let first = rest.try_next().await?;
             Ok::<_, PullError>(stream::iter(first.map(Ok)).chain(rest))
         });
-        let bytes = first_bytes.await.map_err(|_| "the range did not begin in time")?;
+        let bytes = first_bytes
+            .await
+            .map_err(|_| "the range did not begin in time")?;
         let bytes = bytes.map_err(|error| error_chain(&error))?;
         let bytes = bytes.inspect(move |_| {
             let _held_until_the_body_ends = (&range_slot, &queue_slot);
         });
         let sent_bytes_metric = self.services.metrics.client_bytes.clone();
-        Ok(body::from_swarm(bytes, Some(length), task, sent_bytes_metric))
+        Ok(body::from_swarm(
+            bytes,
+            Some(length),
+            task,
+            sent_bytes_metric,
+        ))
     }
 
     /// Serves a request whose signature does not cover `Range`, so that the agent may change the
@@ -495,7 +507,8 @@ impl S3Request<'_> {
             };
             takeover_deadline = Instant::now().checked_add(usable_time);
         }
-        self.open_object(signature.signer, object, takeover_deadline).await
+        self.open_object(signature.signer, object, takeover_deadline)
+            .await
     }
 
     /// Opens an object that the store has granted. If the swarm fails, or has not finished by
@@ -595,7 +608,9 @@ fn query_parameter_names(url: &Uri) -> impl Iterator<Item = Cow<'_, str>> {
 
 /// Returns the time until `expiry` by the clock of the store that has sent `response_headers`.
 fn time_until(expiry: SystemTime, response_headers: &HeaderMap) -> Duration {
-    let date = response_headers.get(DATE).and_then(|value| value.to_str().ok());
+    let date = response_headers
+        .get(DATE)
+        .and_then(|value| value.to_str().ok());
     let now = date.and_then(|text| httpdate::parse_http_date(text).ok());
     let now = now.unwrap_or_else(SystemTime::now);
     expiry.duration_since(now).unwrap_or_default()

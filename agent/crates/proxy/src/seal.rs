@@ -44,7 +44,11 @@ impl SealKey {
         // The nonce is a keyed hash of the input, so no two inputs share one.
         let mut hasher = blake3::Hasher::new_keyed(&blake3::derive_key("darter nonce v1", &self.0));
         hasher.update(blake3::hash(audience.as_bytes()).as_bytes());
-        let nonce = *hasher.update(&plaintext).finalize().as_bytes().first_chunk()?;
+        let nonce = *hasher
+            .update(&plaintext)
+            .finalize()
+            .as_bytes()
+            .first_chunk()?;
         self.encrypt(plaintext, audience, nonce)
     }
 

@@ -59,7 +59,11 @@ pub(crate) fn is_signature_parameter<'a>(
     all_names: impl Iterator<Item = &'a str> + Clone,
     name: &str,
 ) -> bool {
-    let url_has = |parameter: &&str| all_names.clone().any(|other| other.eq_ignore_ascii_case(parameter));
+    let url_has = |parameter: &&str| {
+        all_names
+            .clone()
+            .any(|other| other.eq_ignore_ascii_case(parameter))
+    };
     let name = name.to_ascii_lowercase();
     SCHEMES
         .iter()

@@ -141,7 +141,8 @@ impl RuntimeKind {
     /// socket of a running runtime takes precedence over the files of one that is only installed.
     pub(crate) fn detect(root: &Path) -> Self {
         let exists = |path: &str| root.join(path).exists();
-        let is_containerd_running = exists("run/containerd/containerd.sock") || exists("run/k3s/containerd");
+        let is_containerd_running =
+            exists("run/containerd/containerd.sock") || exists("run/k3s/containerd");
         // A host with docker has a running containerd too. So docker counts as the runtime only if
         // the host has no kubelet, because a kubelet would use containerd directly.
         if exists("run/docker.sock") && !exists("var/lib/kubelet") {

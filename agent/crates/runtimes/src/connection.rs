@@ -86,7 +86,9 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                 default_cause.unwrap_or_else(|| usual_cause(setup)),
             ));
         }
-        Err(NoTestReason::NoResponse(error)) => causes.push(LikelyCause::for_all(untestable_problem(setup, &error))),
+        Err(NoTestReason::NoResponse(error)) => {
+            causes.push(LikelyCause::for_all(untestable_problem(setup, &error)))
+        }
         Err(NoTestReason::Unobservable(error)) => {
             result.was_skipped_as_unobservable = true;
             result.summary = Some(format!(
@@ -176,7 +178,10 @@ enum NoTestReason {
     NoResponse(anyhow::Error),
 }
 
-async fn run_test(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Observations, NoTestReason> {
+async fn run_test(
+    setup: &RuntimeSetup<'_>,
+    hosts: &[HostPort],
+) -> Result<Observations, NoTestReason> {
     let api = RuntimeApi::find(setup);
     let must_be_running = setup.root.is_host() && setup.runtime() != Runtime::Podman;
     if !api.exists() && !must_be_running {
@@ -189,7 +194,10 @@ async fn run_test(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Observ
             NoTestReason::NoResponse(error)
         }
     };
-    let docker_info = api.check_accepts_pulls().await.map_err(NoTestReason::NoResponse)?;
+    let docker_info = api
+        .check_accepts_pulls()
+        .await
+        .map_err(NoTestReason::NoResponse)?;
     let observer = Observer::start(setup).await.map_err(observer_error)?;
     let mut pulls = JoinSet::new();
     for host in hosts {

@@ -95,7 +95,10 @@ pub(super) fn restart_command(setup: &RuntimeSetup<'_>) -> &'static str {
 }
 
 /// Plans the files that name the agent: `hosts.toml`, or `registries.yaml` on k3s and RKE2.
-fn plan_mirror_files(setup: &RuntimeSetup<'_>, flavour: ContainerdFlavour) -> anyhow::Result<RuntimePlan> {
+fn plan_mirror_files(
+    setup: &RuntimeSetup<'_>,
+    flavour: ContainerdFlavour,
+) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
     let (mut lookup, settings) = match flavour {
         ContainerdFlavour::K3s | ContainerdFlavour::Rke2 => {

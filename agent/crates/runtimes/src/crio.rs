@@ -97,7 +97,10 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
             is_plain_http: remote.scheme_str() == Some("http"),
         })
     };
-    on_proxy_port.chain(on_other_ports).filter_map(mirror).collect()
+    on_proxy_port
+        .chain(on_other_ports)
+        .filter_map(mirror)
+        .collect()
 }
 
 /// Plans the files that make these clients pull through the agent. A `DesiredFile::wholly_owned` is

@@ -64,7 +64,10 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     let unit = SystemdUnit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
-    proxy::refuse_other_proxy(setup, daemon_json_proxy(&daemon_json, "https-proxy").as_ref())?;
+    proxy::refuse_other_proxy(
+        setup,
+        daemon_json_proxy(&daemon_json, "https-proxy").as_ref(),
+    )?;
     if let Some(no_proxy) = daemon_json_proxy(&daemon_json, "no-proxy") {
         let cause = proxy::cause_from_no_proxy_list(setup, DAEMON, &no_proxy.value);
         plan.likely_test_failure_causes.extend(cause);
@@ -138,7 +141,9 @@ fn is_loopback(entry: &str) -> bool {
 /// Returns whether a list of registries and networks includes `host`.
 fn lists_host(listed: &[String], host: &HostPort) -> bool {
     listed.iter().any(|entry| match entry.split_once('/') {
-        Some((network, prefix_bits)) => is_in_network(&host.host, network, prefix_bits) == Some(true),
+        Some((network, prefix_bits)) => {
+            is_in_network(&host.host, network, prefix_bits) == Some(true)
+        }
         None => entry
             .parse()
             .is_ok_and(|listed| same_registry(&listed, host)),
@@ -169,7 +174,10 @@ fn intercepted_registries(
                 DOCKER_HUB_API_HOST
             );
         }
-        if !registries.iter().any(|host| same_registry(host, &docker_hub)) {
+        if !registries
+            .iter()
+            .any(|host| same_registry(host, &docker_hub))
+        {
             registries.push(docker_hub);
         }
     }
@@ -205,8 +213,10 @@ fn trust_agent_ca(
     let certs_dir = Path::new(CERTS_DIR);
     let hosts = HostsConfig::find(root, certs_dir, &[], name)?;
     let cert_path = certs_dir.join(name).join(AGENT_CERT_FILE);
-    plan.files
-        .push(DesiredFile::wholly_owned(&cert_path, certificate.to_owned()));
+    plan.files.push(DesiredFile::wholly_owned(
+        &cert_path,
+        certificate.to_owned(),
+    ));
     // A registry without a directory of its own inherits the settings in the directory `_default`.
     let is_inherited = hosts.inherited_from().is_some();
     // containerd's lookup prefers a directory named `HOST_PORT_` to `HOST:PORT`. If such a
@@ -271,7 +281,10 @@ fn add_ca(host: &mut Table, cert_path: &str) {
     let existing = host.get("ca").and_then(Item::as_value);
     let mut trusted = match existing {
         Some(toml_edit::Value::Array(list)) => list.clone(),
-        single_path => single_path.and_then(toml_edit::Value::as_str).into_iter().collect(),
+        single_path => single_path
+            .and_then(toml_edit::Value::as_str)
+            .into_iter()
+            .collect(),
     };
     if !trusted.iter().any(|path| path.as_str() == Some(cert_path)) {
         trusted.push(cert_path);
@@ -298,9 +311,11 @@ fn http_proxy_lines(
         return String::new();
     }
     let agent_url = setup.agent_url();
-    let existing_proxy = daemon_json_proxy(daemon_json, "http-proxy").or(unit.proxy_variable("HTTP_PROXY").cloned());
+    let existing_proxy =
+        daemon_json_proxy(daemon_json, "http-proxy").or(unit.proxy_variable("HTTP_PROXY").cloned());
     let names = plain_http.join(", ");
-    let Some(Setting { file, value }) = existing_proxy.filter(|proxy| proxy.value != agent_url) else {
+    let Some(Setting { file, value }) = existing_proxy.filter(|proxy| proxy.value != agent_url)
+    else {
         return format!(
             "# For the insecure-registries of docker: {names}.\n\
              Environment=\"HTTP_PROXY={agent_url}\"\n"
@@ -353,7 +368,10 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
     if info["HttpProxy"] != agent_url {
         let mut plain_http = setup.registries.clone();
         plain_http.retain(|host| !is_intercepted(&setup.config, host));
-        causes.push(LikelyCause::for_registries(&plain_http, needs_restart.problem));
+        causes.push(LikelyCause::for_registries(
+            &plain_http,
+            needs_restart.problem,
+        ));
     }
     causes
 }

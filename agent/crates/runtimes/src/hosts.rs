@@ -96,7 +96,9 @@ impl HostsConfig {
                 // file must then list those certificates itself. See `getSortedHosts` in
                 // <https://github.com/containerd/containerd/blob/v1.7.31/remotes/docker/config/hosts.go>
                 if !config.document.contains_key("host") {
-                    for (key, paths) in settings_from_certificate_files(root, &source_folder)?.iter() {
+                    for (key, paths) in
+                        settings_from_certificate_files(root, &source_folder)?.iter()
+                    {
                         if !config.document.contains_key(key) {
                             config.document.insert(key, paths.clone());
                             config.is_from_toml = false;

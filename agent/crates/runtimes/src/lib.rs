@@ -375,7 +375,10 @@ fn report_lines(
     file_outcomes: &[(PathBuf, &str)],
     next_steps: Option<String>,
 ) -> Vec<String> {
-    let files: Vec<&Path> = file_outcomes.iter().map(|(path, _)| path.as_path()).collect();
+    let files: Vec<&Path> = file_outcomes
+        .iter()
+        .map(|(path, _)| path.as_path())
+        .collect();
     let mut instructions = match next_steps {
         Some(steps) => steps,
         None => restart::instructions(root, runtime, &files),
@@ -433,7 +436,11 @@ fn registries_to_configure(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostP
         RuntimeKind::Docker => {
             let plain_http_hosts = docker::plain_http_registries(root, config, &args.no_proxy)?;
             intercepted
-                .chain(plain_http_hosts.iter().filter_map(|entry| entry.parse().ok()))
+                .chain(
+                    plain_http_hosts
+                        .iter()
+                        .filter_map(|entry| entry.parse().ok()),
+                )
                 .collect()
         }
         RuntimeKind::Crio => crio::mirrors(config)

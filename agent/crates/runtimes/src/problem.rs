@@ -166,9 +166,17 @@ impl SavedProblems {
     /// whether there were any. That takes a request of the runtime for the registry since the file
     /// was written, which the problem's `ConnectionEvidence` accepts. `trusted_registries` are
     /// those that the agent's configuration names.
-    pub fn drop_connected(&mut self, requests: &[RuntimeRequest], trusted_registries: &[HostPort]) -> bool {
+    pub fn drop_connected(
+        &mut self,
+        requests: &[RuntimeRequest],
+        trusted_registries: &[HostPort],
+    ) -> bool {
         let saved_at = self.saved_at;
-        let is_unnamed = |name: &str| trusted_registries.iter().all(|host| host.image_name_host() != name);
+        let is_unnamed = |name: &str| {
+            trusted_registries
+                .iter()
+                .all(|host| host.image_name_host() != name)
+        };
         self.drop_registries(|runtime, registry, evidence| {
             requests.iter().any(|request| {
                 let is_for_registry = request.registry == registry

@@ -291,10 +291,7 @@ fn plan_hosts_file(
     if !has_config_path || is_listed_under("mirrors") || is_listed_under("configs") {
         return Ok(None);
     }
-    let path = folder
-        .join("certs.d")
-        .join(&registry_name)
-        .join(HOSTS_FILE);
+    let path = folder.join("certs.d").join(&registry_name).join(HOSTS_FILE);
     let mut document = DocumentMut::new();
     document.insert(
         "server",
@@ -350,7 +347,9 @@ fn generated_hosts(settings: &Value, entry: &Map<String, Value>) -> DocumentMut 
         let without_scheme = endpoint
             .split_once("://")
             .map_or(endpoint.as_str(), |(_, without_scheme)| without_scheme);
-        let (authority, path) = without_scheme.split_once('/').unwrap_or((without_scheme, ""));
+        let (authority, path) = without_scheme
+            .split_once('/')
+            .unwrap_or((without_scheme, ""));
         // k3s uses a non-standard path verbatim; see its `normalizeEndpointAddress`.
         host.insert("override_path", value(!matches!(path, "" | "v2")));
         if settings["configs"][authority]["tls"]["insecure_skip_verify"] == true {
@@ -379,10 +378,7 @@ fn render_entry(indent: &str, name: &str, entry: &Map<String, Value>) -> String 
 /// Returns `text` with `entry` for the registry `name` at the start of `mirrors`.
 fn with_mirrors_entry(text: &str, name: &str, entry: &Map<String, Value>) -> Option<String> {
     let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let Some(mirrors_index) = lines
-        .iter()
-        .position(|line| line.starts_with("mirrors:"))
-    else {
+    let Some(mirrors_index) = lines.iter().position(|line| line.starts_with("mirrors:")) else {
         let end = if text.is_empty() || text.ends_with('\n') {
             ""
         } else {
@@ -418,12 +414,9 @@ fn with_mirrors_entry(text: &str, name: &str, entry: &Map<String, Value>) -> Opt
 fn with_endpoint(text: &str, name: &str, url: &str) -> Option<String> {
     let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
     // Returns the index of the first line after `start` that has `key`.
-    let key_after = |start: usize, key: &str| {
-        (start + 1..lines.len()).find(|index| is_key(lines[*index], key))
-    };
-    let mirrors_index = lines
-        .iter()
-        .position(|line| line.starts_with("mirrors:"))?;
+    let key_after =
+        |start: usize, key: &str| (start + 1..lines.len()).find(|index| is_key(lines[*index], key));
+    let mirrors_index = lines.iter().position(|line| line.starts_with("mirrors:"))?;
     let registry_index = key_after(mirrors_index, name)?;
     let endpoint_key_index = key_after(registry_index, "endpoint")?;
     let first_url_index =

@@ -24,7 +24,10 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, changed_files: &
         .find(|flavour| changed_files.contains(&&*rancher::registries_yaml_path(*flavour)));
     let step = match (runtime, k3s_or_rke2) {
         (RuntimeKind::Containerd, Some(flavour)) => {
-            format!("run `{}` (pods keep running)", flavour.restart_command(root))
+            format!(
+                "run `{}` (pods keep running)",
+                flavour.restart_command(root)
+            )
         }
         (RuntimeKind::Containerd, None) => {
             return "containerd reads hosts.toml at every pull: nothing has to be restarted"

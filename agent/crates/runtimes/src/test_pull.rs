@@ -38,7 +38,9 @@ pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
     let admin_client = probe::admin_port_client(setup);
     let served_before = served_bytes(&admin_client).await?;
     let program = pull_image(*runtime, image).await?;
-    let served_meanwhile = served_bytes(&admin_client).await?.saturating_sub(served_before);
+    let served_meanwhile = served_bytes(&admin_client)
+        .await?
+        .saturating_sub(served_before);
     if served_meanwhile == 0 {
         bail!(
             "{program} has pulled {image}, but nothing of it came through the agent. Either this \

@@ -125,7 +125,8 @@ pub(super) fn find(
     // The agent does not use the mirror, so the rest builds the error. `via` is the setting that
     // would make it use the mirror.
     let shown = file.display();
-    let base_url = base_url.filter(|base_url| base_url.path().split('/').any(|segment| segment == "v2"));
+    let base_url =
+        base_url.filter(|base_url| base_url.path().split('/').any(|segment| segment == "v2"));
     let Some(via) = base_url.map(url::redact) else {
         bail!(
             "{shown} uses {url} for images of {host}, but the agent cannot use it because its path \
@@ -189,7 +190,8 @@ fn headers(entry: &Table) -> Option<InlineTable> {
 
 /// Returns whether a host's entry turns off the verification of certificates.
 pub(super) fn skips_verify(entry: &Table) -> bool {
-    entry.get("skip_verify")
+    entry
+        .get("skip_verify")
         .is_some_and(|setting| setting.as_bool() != Some(false))
 }
 
@@ -209,7 +211,8 @@ fn has_capability(entry: &Table, capability: &str) -> bool {
 fn resolves_at_registry(url: &str, entry: &Table, registry: &HostPort) -> bool {
     url.is_empty()
         || has_capability(entry, "resolve")
-            && api_base_url(url, entry).is_some_and(|base_url| is_registry_itself(&base_url, registry))
+            && api_base_url(url, entry)
+                .is_some_and(|base_url| is_registry_itself(&base_url, registry))
 }
 
 /// Returns whether a base URL is that of the registry itself.
@@ -217,7 +220,8 @@ pub(super) fn is_registry_itself(base_url: &Uri, registry: &HostPort) -> bool {
     let named_host = base_url
         .authority()
         .and_then(|authority| authority.as_str().parse::<HostPort>().ok());
-    base_url.path() == "/v2" && named_host.is_some_and(|named_host| same_registry(&named_host, registry))
+    base_url.path() == "/v2"
+        && named_host.is_some_and(|named_host| same_registry(&named_host, registry))
 }
 
 /// Returns whether two base URLs are equal, apart from default ports and the case of the host.

@@ -88,7 +88,8 @@ fn transpose(states: [State; LANES]) -> [State; LANES] {
 #[inline]
 #[target_feature(enable = "avx2")]
 fn load_schedule(schedule: &mut Schedule, blocks: [&Block; LANES]) {
-    let byte_swap_mask: Words = cast([[3_u8, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12]; 2]);
+    let byte_swap_mask: Words =
+        cast([[3_u8, 2, 1, 0, 7, 6, 5, 4, 11, 10, 9, 8, 15, 14, 13, 12]; 2]);
     let (schedule_quarters, _) = schedule[..16].as_chunks_mut();
     for (quarter_index, words) in schedule_quarters.iter_mut().enumerate() {
         // Each iteration takes one quarter (four words) of every block, and transposes them into
@@ -99,7 +100,8 @@ fn load_schedule(schedule: &mut Schedule, blocks: [&Block; LANES]) {
         };
         // A row has four words of the block `lane` in its low half, and those of the block
         // `lane + 4` in its high half. The unpack instructions work on each half separately.
-        let row = |lane| _mm256_shuffle_epi8(cast([quarter(lane), quarter(lane + 4)]), byte_swap_mask);
+        let row =
+            |lane| _mm256_shuffle_epi8(cast([quarter(lane), quarter(lane + 4)]), byte_swap_mask);
         let a = row(0);
         let b = row(1);
         let c = row(2);
@@ -124,8 +126,14 @@ fn expand_schedule(schedule: &mut Schedule) {
     for round in 16..64 {
         let words_15_before = schedule[round - 15];
         let words_2_before = schedule[round - 2];
-        let sigma0 = xor(xor_of_rotations!(words_15_before, 7, 18), shift_right::<3>(words_15_before));
-        let sigma1 = xor(xor_of_rotations!(words_2_before, 17, 19), shift_right::<10>(words_2_before));
+        let sigma0 = xor(
+            xor_of_rotations!(words_15_before, 7, 18),
+            shift_right::<3>(words_15_before),
+        );
+        let sigma1 = xor(
+            xor_of_rotations!(words_2_before, 17, 19),
+            shift_right::<10>(words_2_before),
+        );
         schedule[round] = add(
             add(add(schedule[round - 16], schedule[round - 7]), sigma0),
             sigma1,

@@ -126,7 +126,8 @@ impl Sha256 {
     pub fn hash_recording_midstates(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
         let chunks = chunks.iter().map(AsRef::as_ref);
         let length = chunks.clone().map(<[u8]>::len).sum();
-        let Some(bytes_per_slice) = slice_length(length).filter(|_| self.pending_bytes() == 0) else {
+        let Some(bytes_per_slice) = slice_length(length).filter(|_| self.pending_bytes() == 0)
+        else {
             chunks.for_each(|chunk| self.update(chunk));
             return None;
         };
@@ -138,7 +139,8 @@ impl Sha256 {
                     starts[offset / bytes_per_slice] = state_to_bytes(self.state);
                 }
                 let head;
-                (head, chunk) = chunk.split_at(chunk.len().min(bytes_per_slice - offset % bytes_per_slice));
+                (head, chunk) =
+                    chunk.split_at(chunk.len().min(bytes_per_slice - offset % bytes_per_slice));
                 self.update(head);
                 offset += head.len();
             }
@@ -156,7 +158,8 @@ impl Sha256 {
     /// this hasher's current state.
     #[must_use]
     pub fn advance_by_midstates(&mut self, midstates: &Midstates) -> bool {
-        let starts_at_current_state = self.pending_bytes() == 0 && midstates.starts[0] == state_to_bytes(self.state);
+        let starts_at_current_state =
+            self.pending_bytes() == 0 && midstates.starts[0] == state_to_bytes(self.state);
         if starts_at_current_state {
             self.state = state_from_bytes(midstates.end);
             self.input_bytes += midstates.length as u64;
@@ -170,7 +173,8 @@ impl Sha256 {
         // The padding of FIPS 180-4, section 5.1.1: a one bit, zeros, and the length in bits.
         let encoded_bit_length = (self.input_bytes * 8).to_be_bytes();
         self.update(&[0x80]);
-        let zero_count = (2 * BLOCK_BYTES - encoded_bit_length.len() - self.pending_bytes()) % BLOCK_BYTES;
+        let zero_count =
+            (2 * BLOCK_BYTES - encoded_bit_length.len() - self.pending_bytes()) % BLOCK_BYTES;
         self.update(&[0; BLOCK_BYTES][..zero_count]);
         self.update(&encoded_bit_length);
         state_to_bytes(self.state)
@@ -185,7 +189,8 @@ impl Sha256 {
 /// Returns `None` if the piece ends within a block, or has fewer than eight blocks.
 fn slice_length(length: usize) -> Option<usize> {
     let blocks_per_slice = length / BLOCK_BYTES / LANES;
-    (blocks_per_slice > 0 && length.is_multiple_of(BLOCK_BYTES)).then_some(blocks_per_slice * BLOCK_BYTES)
+    (blocks_per_slice > 0 && length.is_multiple_of(BLOCK_BYTES))
+        .then_some(blocks_per_slice * BLOCK_BYTES)
 }
 
 fn state_to_bytes(state: State) -> StateBytes {

@@ -194,7 +194,10 @@ mod tests {
         let first = pool.concat_into_buffer(&[vec![1; CHUNK_BYTES], vec![2; 5]]);
         let slice = first.slice(CHUNK_BYTES - 1..CHUNK_BYTES + 1);
         drop(first);
-        assert_eq!((in_use_and_idle_chunks(&pool), &slice[..]), ([2, 0], &[1, 2][..]));
+        assert_eq!(
+            (in_use_and_idle_chunks(&pool), &slice[..]),
+            ([2, 0], &[1, 2][..])
+        );
         drop(slice);
         assert_eq!(in_use_and_idle_chunks(&pool), [0, 2]);
         let second = pool.concat_into_buffer(&[vec![3; CHUNK_BYTES + 1]]);

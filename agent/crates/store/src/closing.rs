@@ -42,6 +42,8 @@ impl DeletedOpenFileSpace {
 
 impl Drop for DeletedOpenFileShare {
     fn drop(&mut self) {
-        self.space.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.space
+            .total_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

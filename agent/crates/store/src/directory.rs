@@ -155,7 +155,9 @@ impl CacheDirectory {
             .map_err(|error| {
                 match error.kind() {
                     // The path is a dangling link or a file.
-                    io::ErrorKind::AlreadyExists => unusable_directory(path, NOT_A_DIRECTORY_MESSAGE),
+                    io::ErrorKind::AlreadyExists => {
+                        unusable_directory(path, NOT_A_DIRECTORY_MESSAGE)
+                    }
                     _ => StoreError::from_write(path, "making the directory", 0, error),
                 }
             })?;
@@ -195,8 +197,9 @@ impl CacheDirectory {
         let root = self.root().map_err(failed)?;
         self.create_subdirs(root.as_fd())?;
         let flags = OFlags::RDWR | OFlags::CREATE | FILE_FLAGS;
-        let file = require_regular_file(rustix::fs::openat(&root, WRITE_TEST_FILE, flags, FILE_MODE))
-            .map_err(failed)?;
+        let file =
+            require_regular_file(rustix::fs::openat(&root, WRITE_TEST_FILE, flags, FILE_MODE))
+                .map_err(failed)?;
         let written = file.write_all_at(b"\n", 0);
         let removed = rustix::fs::unlinkat(&root, WRITE_TEST_FILE, AtFlags::empty());
         written
@@ -291,7 +294,11 @@ impl CacheDirectory {
     ) -> io::Result<()> {
         let offset = format!("{} ", location.offset);
         let text = [offset.as_bytes(), location.path.as_os_str().as_bytes()].concat();
-        create_private_file(&self.existing_blob_dir(CacheArea::External, digest)?, &digest.hex())?.write_all_at(&text, 0)
+        create_private_file(
+            &self.existing_blob_dir(CacheArea::External, digest)?,
+            &digest.hex(),
+        )?
+        .write_all_at(&text, 0)
     }
 
     /// Returns in which held file an external blob's bytes are, or `None` for a runtime blob. A
@@ -368,7 +375,9 @@ impl CacheDirectory {
             Ok((data?, open(&journal)?))
         };
         match open_both(OFlags::RDWR) {
-            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => open_both(OFlags::RDONLY),
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                open_both(OFlags::RDONLY)
+            }
             outcome => outcome,
         }
     }
@@ -377,7 +386,10 @@ impl CacheDirectory {
     pub(super) fn create_data_and_journal(&self, digest: &Digest) -> io::Result<(File, File)> {
         let dir = self.clear_files(CacheArea::Partial, digest)?;
         let [data, journal] = file_names(CacheArea::Partial, digest);
-        Ok((create_private_file(&dir, &data)?, create_private_file(&dir, &journal)?))
+        Ok((
+            create_private_file(&dir, &data)?,
+            create_private_file(&dir, &journal)?,
+        ))
     }
 
     /// Creates an empty journal for an external blob, replacing any existing one.
@@ -520,7 +532,9 @@ fn require_private_dir(
 ) -> Result<OwnedFd, StoreError> {
     let unreadable = |errno: Errno| StoreError::unreadable(path, errno.into());
     let dir = match opened {
-        Err(Errno::LOOP | Errno::NOTDIR) => return Err(unusable_directory(path, NOT_A_DIRECTORY_MESSAGE)),
+        Err(Errno::LOOP | Errno::NOTDIR) => {
+            return Err(unusable_directory(path, NOT_A_DIRECTORY_MESSAGE));
+        }
         opened => opened.map_err(unreadable)?,
     };
     let stat = rustix::fs::fstat(&dir).map_err(unreadable)?;

@@ -193,7 +193,10 @@ pub(super) fn select_for_sweep(
     let mut non_relayed = without_relayed(remaining_blobs, limits, free_bytes);
     let pinned = non_relayed.extract_if(.., |blob| blob.pinned).collect();
     evicted.extend(select_lru(non_relayed, excess_bytes));
-    evicted.extend(select_lru(pinned, excess_bytes.saturating_sub(unpinned_bytes)));
+    evicted.extend(select_lru(
+        pinned,
+        excess_bytes.saturating_sub(unpinned_bytes),
+    ));
     evicted
 }
 
@@ -225,16 +228,22 @@ fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_
     let pinned_bytes: u64 = pinned.map(|blob| blob.bytes).sum();
     // The space that would be free if the cache held only its pinned blobs.
     let free_with_only_pinned = free_bytes.saturating_add(size_total(candidates) - pinned_bytes);
-    let allowance_bytes = limits.relay_allowance_bytes.max(free_with_only_pinned / LARGE_DISK_RELAY_DIVISOR);
+    let allowance_bytes = limits
+        .relay_allowance_bytes
+        .max(free_with_only_pinned / LARGE_DISK_RELAY_DIVISOR);
     let max_unpinned_bytes = limits.max_bytes.saturating_sub(pinned_bytes);
     // The allowance must not push the free space below the kubelet's threshold. If the free space
     // is below the threshold even without the unpinned blobs, that limit does not apply.
     let margin_bytes = limits.kubelet_threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
-    let max_bytes_for_kubelet = match free_with_only_pinned.checked_sub(limits.kubelet_threshold_bytes) {
-        Some(above_threshold) => above_threshold.saturating_sub(margin_bytes),
-        None => free_with_only_pinned,
-    };
-    allowance_bytes.min(free_with_only_pinned / RELAY_CAP_DIVISOR).min(max_unpinned_bytes).min(max_bytes_for_kubelet)
+    let max_bytes_for_kubelet =
+        match free_with_only_pinned.checked_sub(limits.kubelet_threshold_bytes) {
+            Some(above_threshold) => above_threshold.saturating_sub(margin_bytes),
+            None => free_with_only_pinned,
+        };
+    allowance_bytes
+        .min(free_with_only_pinned / RELAY_CAP_DIVISOR)
+        .min(max_unpinned_bytes)
+        .min(max_bytes_for_kubelet)
 }
 
 pub(super) fn size_total(candidates: &[EvictionCandidate]) -> u64 {
@@ -348,7 +357,8 @@ mod tests {
             min_free_bytes: 100,
             ..LIMITS
         };
-        let evicted_with_free_bytes = |free_bytes| ids(select_for_sweep(cache(), &pressured, free_bytes));
+        let evicted_with_free_bytes =
+            |free_bytes| ids(select_for_sweep(cache(), &pressured, free_bytes));
         assert_eq!(evicted_with_free_bytes(60), [2]);
         assert_eq!(evicted_with_free_bytes(59), [2, 1]);
     }
@@ -376,9 +386,17 @@ mod tests {
             max_blobs: 2,
             ..LIMITS
         };
-        let cache = [(1, 7, UNUSED), (2, 5, UNUSED), (3, 50, IN_USE), (4, 9, UNUSED)];
+        let cache = [
+            (1, 7, UNUSED),
+            (2, 5, UNUSED),
+            (3, 50, IN_USE),
+            (4, 9, UNUSED),
+        ];
         let cache = cache.map(|(id, idle_seconds, in_use)| blob(id, 0, idle_seconds, in_use));
-        assert_eq!(ids(select_for_sweep(cache.into(), &limits, AMPLE_FREE_BYTES)), [4, 1]);
+        assert_eq!(
+            ids(select_for_sweep(cache.into(), &limits, AMPLE_FREE_BYTES)),
+            [4, 1]
+        );
     }
 
     #[test]
@@ -468,7 +486,10 @@ mod tests {
         // `free` is the disk's free space in bytes.
         for (free, largest_fitting_bytes) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
             let fits = |bytes| select_to_fit(bytes, Vec::new(), &limits, free).is_some();
-            assert!(fits(largest_fitting_bytes) && !fits(largest_fitting_bytes + 1), "{free}");
+            assert!(
+                fits(largest_fitting_bytes) && !fits(largest_fitting_bytes + 1),
+                "{free}"
+            );
         }
     }
 
@@ -524,7 +545,10 @@ mod tests {
             blob(3, 30, 60, UNUSED),
             blob(4, 30, 7, UNUSED),
         ];
-        assert_eq!(ids(select_for_sweep(cache, &LIMITS, AMPLE_FREE_BYTES)), [1, 3]);
+        assert_eq!(
+            ids(select_for_sweep(cache, &LIMITS, AMPLE_FREE_BYTES)),
+            [1, 3]
+        );
         let poisoned = EvictionCandidate {
             is_worthless: true,
             ..blob(1, 0, 0, UNUSED)

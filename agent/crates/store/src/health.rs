@@ -61,7 +61,8 @@ impl Store {
             .limits(total_and_free.map_or(0, |(total, _)| total));
         // Disk pressure means that even an empty cache would leave no more than `min_free_bytes`
         // free.
-        let free_under_pressure = free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
+        let free_under_pressure =
+            free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
         // Disk pressure is not a fault if the runtime keeps its layers after unpacking them. A
         // kubelet lets a node run with less free space than `cache.min_free` may ask for, so disk
         // pressure is normal on such a node. The agent can still serve the images from the
@@ -180,7 +181,9 @@ impl Store {
                 let start = checked_up_to.map_or(Bound::Unbounded, Bound::Excluded);
                 let after_last_checked = index.range((start, Bound::Unbounded));
                 let wrapped_around = checked_up_to.iter().flat_map(|last| index.range(..=last));
-                let blobs = after_last_checked.chain(wrapped_around).map(|(_, blob)| blob);
+                let blobs = after_last_checked
+                    .chain(wrapped_around)
+                    .map(|(_, blob)| blob);
                 // A blob in use is skipped, because its open files work even after their deletion.
                 let unused = blobs.filter(|blob| !in_use(blob));
                 unused.take(CHECKED_PER_SWEEP).map(Arc::clone).collect()

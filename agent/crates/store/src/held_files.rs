@@ -49,7 +49,11 @@ impl Store {
     }
 
     /// Does the work of [`Self::replace_with_held_file`].
-    fn replace_with_held_file_blocking(&self, blob: &Blob, location: &FileLocation) -> Result<(), StoreError> {
+    fn replace_with_held_file_blocking(
+        &self,
+        blob: &Blob,
+        location: &FileLocation,
+    ) -> Result<(), StoreError> {
         let task = *blob.task();
         let geometry = *blob.geometry();
         let directory = &self.context.directory;

@@ -102,7 +102,9 @@ pub(super) fn read_record(
 ) -> Option<PieceProof> {
     let bytes: &[u8; RECORD_BYTES] = bytes.try_into().ok()?;
     let mut rest = JournalCursor(bytes);
-    if u32::from_le_bytes(rest.next_field()?) != piece.0 || !has_valid_checksum(task, geometry, bytes) {
+    if u32::from_le_bytes(rest.next_field()?) != piece.0
+        || !has_valid_checksum(task, geometry, bytes)
+    {
         return None;
     }
     let epoch = u64::from_le_bytes(rest.next_field()?);
@@ -228,7 +230,10 @@ mod tests {
             vec![(PieceIndex(1), proof(9))]
         );
         let record_of_piece_1 = encode_record(&task, &geometry, PieceIndex(1), &proof(9));
-        assert_eq!(read_record(&task, &geometry, PieceIndex(0), &record_of_piece_1), None);
+        assert_eq!(
+            read_record(&task, &geometry, PieceIndex(0), &record_of_piece_1),
+            None
+        );
     }
 
     proptest! {

@@ -158,7 +158,9 @@ impl BlobFiles {
     pub(super) fn allocate(&self) -> io::Result<()> {
         let length = self.geometry.length();
         self.truncate_to_blob_length()?;
-        match self.change_data_file(|file| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length)) {
+        match self.change_data_file(|file| {
+            rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length)
+        }) {
             Ok(()) => Ok(()),
             // This file system does not support preallocation.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
@@ -171,7 +173,8 @@ impl BlobFiles {
     /// Adds the disk space of the deleted data file to `space` until the file is closed, because
     /// only closing frees it.
     pub(super) fn count_space_until_closed(&self, space: &DeletedOpenFileSpace) {
-        self.deleted_file_space.get_or_init(|| space.add(&self.data));
+        self.deleted_file_space
+            .get_or_init(|| space.add(&self.data));
     }
 
     /// Records in the journal whether only ranges of the blob are wanted. Releases up to 0.2.0 drop
@@ -240,7 +243,9 @@ impl BlobFiles {
             ) {
                 Ok(0) => break,
                 // The read may run into the next piece, which may be in the write buffer instead.
-                Ok(_) => into.truncate(usize::try_from(location_end - offset).unwrap_or(usize::MAX)),
+                Ok(_) => {
+                    into.truncate(usize::try_from(location_end - offset).unwrap_or(usize::MAX))
+                }
                 Err(Errno::INTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -350,7 +355,11 @@ impl BlobFiles {
 
     /// Writes a piece to the buffer, and returns whether it fitted. The caller must not run two
     /// writes to one blob at the same time.
-    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, fill_limit: BufferFillLimit) -> bool {
+    pub(super) fn write_to_buffer(
+        &self,
+        verified: &VerifiedPiece,
+        fill_limit: BufferFillLimit,
+    ) -> bool {
         let piece = verified.piece();
         let buffer = self.buffer.get();
         let fits = buffer.is_some_and(|buffer| buffer.try_store(verified, fill_limit));

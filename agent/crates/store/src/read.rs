@@ -150,21 +150,26 @@ impl BlobReader {
     /// contains them. Waits until that piece is stored.
     async fn compare_streamed_with_stored(&mut self) -> Result<(), StoreError> {
         while !self.unverified_chunks.is_empty() {
-            let unverified_bytes: u64 =
-                self.unverified_chunks.iter().map(|bytes| bytes.len() as u64).sum();
+            let unverified_bytes: u64 = self
+                .unverified_chunks
+                .iter()
+                .map(|bytes| bytes.len() as u64)
+                .sum();
             let start = self.offset - unverified_bytes;
             let stored = self
                 .read_stored(self.blob.geometry().piece_at(start), start, self.offset)
                 .await?;
             let mut stored_rest = &stored[..];
             for streamed in &mut self.unverified_chunks {
-                let (stored_prefix, after_prefix) = stored_rest.split_at(streamed.len().min(stored_rest.len()));
+                let (stored_prefix, after_prefix) =
+                    stored_rest.split_at(streamed.len().min(stored_rest.len()));
                 if streamed.split_to(stored_prefix.len()) != stored_prefix {
                     return Err(StoreError::StreamedBytesDiffer);
                 }
                 stored_rest = after_prefix;
             }
-            self.unverified_chunks.retain(|streamed| !streamed.is_empty());
+            self.unverified_chunks
+                .retain(|streamed| !streamed.is_empty());
         }
         Ok(())
     }
@@ -179,7 +184,8 @@ impl BlobReader {
         // next piece is streamed.
         let stays_in_one_piece = self.unverified_chunks.is_empty()
             || self.blob.geometry().piece_at(self.offset - 1) == self.current_piece();
-        let is_withheld = self.starts_at_first_byte && self.current_piece() == self.blob.geometry().last();
+        let is_withheld =
+            self.starts_at_first_byte && self.current_piece() == self.blob.geometry().last();
         stays_in_one_piece
             && self.offset < self.end
             && !is_withheld
@@ -367,7 +373,9 @@ impl BlobReader {
         self.blob.with_state(|state| {
             // The lost piece was in the blob's new files. This reader still has the old, complete
             // ones.
-            if state.lost_piece_count() > self.lost_piece_count_at_start && self.has_replaced_files() {
+            if state.lost_piece_count() > self.lost_piece_count_at_start
+                && self.has_replaced_files()
+            {
                 return Ok(Some(state.lost_piece_count()));
             }
             state.ensure_usable()?;
@@ -390,8 +398,8 @@ impl BlobReader {
             if self.is_whole() {
                 state.whole_blob_reader_piece = Some(piece);
             }
-            let is_withheld =
-                verify_before_stream || self.starts_at_first_byte && piece == self.blob.geometry().last();
+            let is_withheld = verify_before_stream
+                || self.starts_at_first_byte && piece == self.blob.geometry().last();
             let may_be_served = state.status().is_verified() || !is_withheld;
             state.touch();
             if may_be_served && is_stored {

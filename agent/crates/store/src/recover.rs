@@ -63,7 +63,9 @@ fn classify(found: &DiskEntry) -> FileArrangement {
         DiskEntry {
             in_partial_directory,
             in_blobs_directory,
-        } if *in_partial_directory == missing_files(*in_blobs_directory) => FileArrangement::HalfMoved,
+        } if *in_partial_directory == missing_files(*in_blobs_directory) => {
+            FileArrangement::HalfMoved
+        }
         DiskEntry { .. } => FileArrangement::Orphaned,
     }
 }

@@ -308,7 +308,9 @@ impl BlobState {
     /// first piece after them. Returns `None` for other blobs, and without a reader.
     pub(super) fn advance_freed(&mut self) -> Option<PieceIndex> {
         let reader_piece = self.whole_blob_reader_piece.filter(|_| self.is_transient)?;
-        self.freed_before = self.freed_before.max(reader_piece.min(self.hashing.next_piece));
+        self.freed_before = self
+            .freed_before
+            .max(reader_piece.min(self.hashing.next_piece));
         Some(self.freed_before)
     }
 
@@ -326,7 +328,8 @@ impl BlobState {
         let is_being_hashed = self.hashing.hasher.is_none() && piece == self.hashing.next_piece;
         // If the hasher has consumed the piece, the hashing starts over. A thread that holds the
         // hasher notices the new generation in `end_hash_step`.
-        if piece < self.hashing.next_piece || is_being_hashed || self.status == BlobStatus::Complete {
+        if piece < self.hashing.next_piece || is_being_hashed || self.status == BlobStatus::Complete
+        {
             self.hashing.generation += 1;
             self.hashing.next_piece = PieceIndex(0);
             if self.hashing.hasher.is_some() || self.status == BlobStatus::Complete {
@@ -348,7 +351,10 @@ impl BlobState {
 
     /// Returns the next piece to hash, and the hasher unless a thread has it.
     pub(super) fn hash_position(&self) -> (PieceIndex, Option<BlobHasher>) {
-        (self.hashing.next_piece, self.hashing.hasher.as_deref().cloned())
+        (
+            self.hashing.next_piece,
+            self.hashing.hasher.as_deref().cloned(),
+        )
     }
 
     /// Takes the hasher for the next step of hashing the whole blob. The caller returns it with
@@ -369,7 +375,12 @@ impl BlobState {
 
     /// Puts the hasher back, and moves on to the next piece if `has_hashed_piece`. The result of a
     /// step from an older `generation` is discarded.
-    pub(super) fn end_hash_step(&mut self, generation: u64, hasher: BlobHasher, has_hashed_piece: bool) {
+    pub(super) fn end_hash_step(
+        &mut self,
+        generation: u64,
+        hasher: BlobHasher,
+        has_hashed_piece: bool,
+    ) {
         if generation != self.hashing.generation {
             if self.hashing.hasher.is_none() {
                 self.hashing.hasher = Some(Box::new(BlobHasher::new(&self.task_digest)));

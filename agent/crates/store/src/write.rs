@@ -120,10 +120,12 @@ impl Blob {
         writeback::begin_buffering(self, &files);
         *lock(&self.context.last_piece_received_at) = clock::now();
         let directory = self.context.directory.path();
-        let write_error = |error| StoreError::from_write(directory, "writing a piece", length, error);
+        let write_error =
+            |error| StoreError::from_write(directory, "writing a piece", length, error);
         // The piece is stored before the blob's state lists it, so the readers that wake up find it
         // in memory.
-        self.buffer_or_write(&files, verified).map_err(write_error)?;
+        self.buffer_or_write(&files, verified)
+            .map_err(write_error)?;
         match midstates {
             Some(midstates) => lock(&files.midstates).insert(piece, &proof.digest, &midstates),
             // Any earlier midstates of this piece may belong to damaged bytes.
@@ -174,7 +176,8 @@ impl Blob {
                 BufferFillLimit::Usual
             }
         });
-        let may_evict_others = !matches!(fill_limit, BufferFillLimit::Half | BufferFillLimit::Usual);
+        let may_evict_others =
+            !matches!(fill_limit, BufferFillLimit::Half | BufferFillLimit::Usual);
         while !files.write_to_buffer(&piece, fill_limit) {
             let has_made_room = may_evict_others
                 && files.is_buffer_open()

@@ -269,8 +269,8 @@ impl WritebackJob {
             return WritebackStep::Wait;
         }
         let redundancy_rule = context.redundancy_rule.get();
-        let is_redundant = may_skip_write
-            && redundancy_rule.is_some_and(|is_redundant| is_redundant(blob.task()));
+        let is_redundant =
+            may_skip_write && redundancy_rule.is_some_and(|is_redundant| is_redundant(blob.task()));
         if !is_redundant {
             WritebackStep::Write
         } else if idle_time >= write_delay {

@@ -129,12 +129,16 @@ impl AdminArgs {
                 ))
             });
         }
-        let mut response = self.send_with_retry(&method, path, body, token.as_deref()).await?;
+        let mut response = self
+            .send_with_retry(&method, path, body, token.as_deref())
+            .await?;
         if response.headers().contains_key(WWW_AUTHENTICATE)
             && token.is_none()
             && let Some(local_agent_token) = local_token::token(self.admin)
         {
-            response = self.send_with_retry(&method, path, body, Some(&local_agent_token)).await?;
+            response = self
+                .send_with_retry(&method, path, body, Some(&local_agent_token))
+                .await?;
         }
         let status = response.status();
         let response_body = response.into_body();

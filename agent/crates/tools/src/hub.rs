@@ -315,8 +315,11 @@ mod tests {
     #[test]
     fn the_token_can_be_forbidden() {
         for (disable_value, expected) in [("0", Some("Bearer t")), ("1", None), ("True", None)] {
-            let user =
-                read(&[(TOKEN_VARIABLE, "t\n"), (DISABLE_TOKEN_VARIABLE, disable_value)]).unwrap();
+            let user = read(&[
+                (TOKEN_VARIABLE, "t\n"),
+                (DISABLE_TOKEN_VARIABLE, disable_value),
+            ])
+            .unwrap();
             assert_eq!(user.authorization.as_deref(), expected);
         }
     }

@@ -119,10 +119,11 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
         ));
         return Ok(());
     }
-    let key_pair = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot create the key")?;
+    let key_pair =
+        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("cannot create the key")?;
     let staged_cert = stage_cert(&format!("{NAME_PREFIX}{}", host::name()), &key_pair)?;
-    let staged_key =
-        atomic_file::stage(&key_path, &key_pair.serialize_pem(), KEY_MODE).with_context(write_error)?;
+    let staged_key = atomic_file::stage(&key_path, &key_pair.serialize_pem(), KEY_MODE)
+        .with_context(write_error)?;
     // The key is replaced last, so that a failure leaves the old key intact. The old certificate
     // can be restored from its copies in trust stores.
     atomic_file::persist(staged_cert, &cert_path, args.overwrite).with_context(write_error)?;
@@ -223,7 +224,8 @@ fn name_constraints(hosts: &[HostPattern]) -> NameConstraints {
             IpAddr::from(Ipv6Addr::UNSPECIFIED),
         ] {
             excluded.push(GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(
-                unspecified, 0,
+                unspecified,
+                0,
             )));
         }
     }

@@ -15,7 +15,9 @@ pub fn listener_user_ids(address: SocketAddr) -> Vec<u32> {
     let tables = SOCKET_TABLES
         .iter()
         .filter_map(|path| fs::read_to_string(path).ok());
-    tables.flat_map(|table| listener_user_ids_in(&table, address)).collect()
+    tables
+        .flat_map(|table| listener_user_ids_in(&table, address))
+        .collect()
 }
 
 /// Like `listener_user_ids`, for the text of one table. The columns 1, 3 and 7, counted from 0,
@@ -72,7 +74,11 @@ mod tests {
             ("127.0.0.1:80", vec![33]),
             ("127.0.0.1:81", vec![34]),
         ] {
-            assert_eq!(listener_user_ids_in(table, address.parse().unwrap()), user_ids, "{address}");
+            assert_eq!(
+                listener_user_ids_in(table, address.parse().unwrap()),
+                user_ids,
+                "{address}"
+            );
         }
     }
 }

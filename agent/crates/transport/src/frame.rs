@@ -141,7 +141,9 @@ impl PeerStream {
         bytes: Bytes,
     ) -> Result<(), NetError> {
         let is_last = false;
-        self.sender.send_buffers([encode(message)?, bytes], is_last).await
+        self.sender
+            .send_buffers([encode(message)?, bytes], is_last)
+            .await
     }
 
     /// Sends a frame followed by raw bytes, and ends the sending direction; see
@@ -152,13 +154,17 @@ impl PeerStream {
         bytes: Bytes,
     ) -> Result<(), NetError> {
         let is_last = true;
-        self.sender.send_buffers([encode(message)?, bytes], is_last).await
+        self.sender
+            .send_buffers([encode(message)?, bytes], is_last)
+            .await
     }
 
     /// Sends raw bytes. Cancellation behaves as in [`FrameSender::send`].
     pub async fn send_bytes(&mut self, bytes: Bytes) -> Result<(), NetError> {
         let is_last = false;
-        self.sender.send_buffers([Bytes::new(), bytes], is_last).await
+        self.sender
+            .send_buffers([Bytes::new(), bytes], is_last)
+            .await
     }
 
     /// Ends the sending direction; see [`FrameSender::finish`].
@@ -226,13 +232,15 @@ impl FrameSender {
     /// with nothing sent. Any other error makes the stream unusable.
     pub async fn send<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
         let is_last = false;
-        self.send_buffers([encode(message)?, Bytes::new()], is_last).await
+        self.send_buffers([encode(message)?, Bytes::new()], is_last)
+            .await
     }
 
     /// Like [`Self::send`], but also ends the sending direction, in the same packet if it fits.
     pub async fn send_last<T: Serialize + Sync>(&mut self, message: &T) -> Result<(), NetError> {
         let is_last = true;
-        self.send_buffers([encode(message)?, Bytes::new()], is_last).await
+        self.send_buffers([encode(message)?, Bytes::new()], is_last)
+            .await
     }
 
     /// Ends the sending direction. Data that was sent still arrives, and then the peer's `receive`
@@ -269,7 +277,10 @@ impl FrameSender {
                 }
                 Ok(())
             }
-            SendHalf::Tcp(half) => half.write(&mut self.pending, is_last, self.is_unsplit).await,
+            SendHalf::Tcp(half) => {
+                half.write(&mut self.pending, is_last, self.is_unsplit)
+                    .await
+            }
         }
     }
 }
@@ -343,7 +354,8 @@ impl FrameReceiver {
 
     /// Reads until `received` has `len` bytes and no more.
     async fn receive_up_to(&mut self, len: usize) -> Result<(), NetError> {
-        self.received.reserve(len.saturating_sub(self.received.len()));
+        self.received
+            .reserve(len.saturating_sub(self.received.len()));
         while self.received.len() < len {
             let remaining = len - self.received.len();
             self.half.read(&mut self.received, remaining).await?;
@@ -386,8 +398,8 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, NetError> {
 
 /// Encodes a frame with its length prefix.
 pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, NetError> {
-    let mut frame =
-        postcard::to_extend(message, vec![0; LENGTH_PREFIX_BYTES]).map_err(|_| NetError::Malformed)?;
+    let mut frame = postcard::to_extend(message, vec![0; LENGTH_PREFIX_BYTES])
+        .map_err(|_| NetError::Malformed)?;
     let body_len = frame.len() - LENGTH_PREFIX_BYTES;
     if body_len > FRAME_BYTES_MAX {
         return Err(NetError::FrameTooLong { bytes: body_len });

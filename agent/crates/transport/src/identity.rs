@@ -89,7 +89,10 @@ fn build_certificate(
         &MEMBERSHIP_OID,
         content,
     )];
-    Ok(params.self_signed(key_pair).map_err(|_| CertifyError)?.into())
+    Ok(params
+        .self_signed(key_pair)
+        .map_err(|_| CertifyError)?
+        .into())
 }
 
 /// Returns the member that a certificate names, if its membership tag was made with one of the
@@ -250,7 +253,12 @@ mod tests {
         );
         let mut extended = good.to_vec();
         extended.push(0);
-        for bytes in [vec![], vec![0x30], good[..good.len() - 1].to_vec(), extended] {
+        for bytes in [
+            vec![],
+            vec![0x30],
+            good[..good.len() - 1].to_vec(),
+            extended,
+        ] {
             assert_eq!(
                 verify_member(&cluster_keys, &CertificateDer::from(bytes), &[]),
                 Err(CertificateRefusal::Unreadable)

@@ -273,7 +273,11 @@ impl Transport {
     }
 
     /// Opens a stream over TCP if `traffic_class` prefers that, and falls back to QUIC.
-    async fn open_for(&self, peer: Peer, traffic_class: TrafficClass) -> Result<PeerStream, NetError> {
+    async fn open_for(
+        &self,
+        peer: Peer,
+        traffic_class: TrafficClass,
+    ) -> Result<PeerStream, NetError> {
         if !selection::wants_tcp(self.shared.mode, traffic_class) {
             return self.open_quic(peer).await;
         }
@@ -329,7 +333,9 @@ impl Transport {
                 .send(QuicOpenRequest { peer, reply })
                 .await
                 .map_err(|_| NetError::TransportClosed)?;
-            let link = reply_receiver.await.map_err(|_| NetError::TransportClosed)??;
+            let link = reply_receiver
+                .await
+                .map_err(|_| NetError::TransportClosed)??;
             // This blocks only while the peer's stream limit is reached. `handshake_timeout` is
             // reused as the limit for that wait.
             match tokio::time::timeout(
@@ -382,8 +388,8 @@ fn bind_sockets(
     loop {
         attempts += 1;
         let server_config = quic::server_config(tls.server_config()?, timing)?;
-        let endpoint =
-            quic::endpoint(listen_address, server_config).map_err(|source| bind_error(listen_address, source))?;
+        let endpoint = quic::endpoint(listen_address, server_config)
+            .map_err(|source| bind_error(listen_address, source))?;
         if mode == TransportMode::Quic {
             return Ok((endpoint, None));
         }

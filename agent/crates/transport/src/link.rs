@@ -87,11 +87,7 @@ impl LiveConnections {
     /// Returns the counter of TCP reads for `peer`. It is part of `packets_received` until
     /// `remove_tcp` or `clear_tcp` removes the peer.
     pub(super) fn tcp_read_counter(&self, peer: NodeId) -> Arc<AtomicU64> {
-        lock(&self.tcp)
-            .entry(peer)
-            .or_default()
-            .read_count
-            .clone()
+        lock(&self.tcp).entry(peer).or_default().read_count.clone()
     }
 
     /// Records that `peer` is reachable over TCP.

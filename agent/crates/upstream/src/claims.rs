@@ -99,7 +99,10 @@ mod tests {
         let remaining_secs = |headers: &HeaderMap| {
             token_expires_in(headers, now).map(|remaining| remaining.as_secs())
         };
-        assert_eq!(remaining_secs(&token(r#"{"exp":1300,"sub":"x"}"#)), Some(300));
+        assert_eq!(
+            remaining_secs(&token(r#"{"exp":1300,"sub":"x"}"#)),
+            Some(300)
+        );
         assert_eq!(remaining_secs(&token(r#"{"exp":900}"#)), Some(0));
         for without_valid_expiry in [
             token("{}"),

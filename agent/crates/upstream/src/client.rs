@@ -103,8 +103,12 @@ impl UpstreamSettings {
                 port: None,
                 ..host.clone()
             };
-            let inherited = cas_by_host.get(&any_port.into()).cloned().unwrap_or_default();
-            cas_by_host.entry(host.clone().into())
+            let inherited = cas_by_host
+                .get(&any_port.into())
+                .cloned()
+                .unwrap_or_default();
+            cas_by_host
+                .entry(host.clone().into())
                 .or_insert(inherited)
                 .extend_from_slice(extra);
         }

@@ -112,7 +112,9 @@ impl Upstream {
     ) -> Result<RangeBody, UpstreamError> {
         let permit = self.acquire_permit(request).await?;
         let extra_headers = None;
-        let followed = self.request_blob(&Method::GET, request, extra_headers).await?;
+        let followed = self
+            .request_blob(&Method::GET, request, extra_headers)
+            .await?;
         let response = followed.require_success(request).await?;
         let headers = response.headers();
         if response.status() != StatusCode::OK || has_content_encoding(headers) {
@@ -339,7 +341,8 @@ impl RangeBody {
                 // Trailers are irrelevant for a blob.
                 Ok(Some(Ok(frame))) => self.buffered = frame.into_data().unwrap_or_default(),
             }
-            self.received_bytes_metric.inc_by(self.buffered.len() as u64);
+            self.received_bytes_metric
+                .inc_by(self.buffered.len() as u64);
             if self
                 .remaining
                 .is_some_and(|remaining| self.buffered.len() as u64 > remaining)

@@ -99,7 +99,11 @@ mod tests {
             let _open_request_guard = is_request_open.then_some(session.join_image_pull(now));
             session.accepted = Some(accepted.clone());
             session.join_image_pull(now + idle);
-            assert_eq!(session.accepted.is_some(), is_remembered, "{accepted:?} {idle:?}");
+            assert_eq!(
+                session.accepted.is_some(),
+                is_remembered,
+                "{accepted:?} {idle:?}"
+            );
         }
     }
 }

@@ -354,7 +354,11 @@ impl SignedInRead<'_> {
         };
         let cached = cached.map(AcceptedAuthorization::secret);
         let mut response = self.send_with_authorization(cached).await?;
-        let mut next = next_step(credential_kind, Step::Send(sent), Outcome::Status(response.status()));
+        let mut next = next_step(
+            credential_kind,
+            Step::Send(sent),
+            Outcome::Status(response.status()),
+        );
         while let Next::Take(step) = next {
             let result = self.take_step(step, cached, response.headers()).await;
             let outcome = match &result {
@@ -538,7 +542,10 @@ impl SignedInRead<'_> {
             // `scope` is ignored.
             token::url_without_scope(challenge)
         } else {
-            let name = self.registry_path().map(|path| path.name).unwrap_or_default();
+            let name = self
+                .registry_path()
+                .map(|path| path.name)
+                .unwrap_or_default();
             token::url_for_pull(challenge, &name)
         };
         let Some(realm) = realm else {

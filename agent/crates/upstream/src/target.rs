@@ -96,8 +96,16 @@ impl UpstreamTarget {
         let default_port_suffix = if is_https { ":443" } else { ":80" };
         let path = url.path_and_query().map_or("/", PathAndQuery::as_str);
         Uri::builder()
-            .scheme(if is_https { Scheme::HTTPS } else { Scheme::HTTP })
-            .authority(authority.strip_suffix(default_port_suffix).unwrap_or(&authority))
+            .scheme(if is_https {
+                Scheme::HTTPS
+            } else {
+                Scheme::HTTP
+            })
+            .authority(
+                authority
+                    .strip_suffix(default_port_suffix)
+                    .unwrap_or(&authority),
+            )
             .path_and_query(path)
             .build()
             .ok()

@@ -75,9 +75,11 @@ impl Upstream {
         });
         let mut delegated_request = request.clone();
         delegated_request.delegate(delegation.clone());
-        let mut attempt = pin!(maybe_done(
-            self.attempt_refresh(&refresh, delegated_request, ranges)
-        ));
+        let mut attempt = pin!(maybe_done(self.attempt_refresh(
+            &refresh,
+            delegated_request,
+            ranges
+        )));
         // The first caller starts its attempt here. All others wait, because a registry may lock
         // out a user who repeats a wrong password.
         refresh
@@ -101,7 +103,9 @@ impl Upstream {
         if refresh.is_refused.load(Ordering::Relaxed) {
             return None;
         }
-        let result = self.get_ranges_from_cached_target(&delegated_request, ranges).await;
+        let result = self
+            .get_ranges_from_cached_target(&delegated_request, ranges)
+            .await;
         let refusal = match &result {
             Ok(response) if is_refused_by_registry(response) => head_of(response),
             _ => return Some(result),

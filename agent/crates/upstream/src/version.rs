@@ -29,8 +29,13 @@ impl FileVersion {
         let strong_tag = headers
             .get(ETAG)
             .filter(|tag| tag.as_bytes().starts_with(b"\""));
-        let modified = || headers.get(LAST_MODIFIED).filter(|_| is_last_modified_strong(headers));
-        strong_tag.cloned()
+        let modified = || {
+            headers
+                .get(LAST_MODIFIED)
+                .filter(|_| is_last_modified_strong(headers))
+        };
+        strong_tag
+            .cloned()
             .map(Self::ETag)
             .or_else(|| modified().cloned().map(Self::LastModified))
     }
@@ -78,7 +83,8 @@ mod tests {
 
     #[test]
     fn only_strong_validators_identify_a_version() {
-        let with_strong_etag = response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
+        let with_strong_etag =
+            response(&[("etag", "\"a\""), ("last-modified", NOON), ("date", NOON)]);
         assert_eq!(
             FileVersion::from_response(&with_strong_etag),
             Some(FileVersion::ETag("\"a\"".parse().unwrap()))

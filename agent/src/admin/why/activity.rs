@@ -278,7 +278,10 @@ mod tests {
             lines.sort();
             lines
         };
-        assert_eq!(counts_and_messages("r.example/a:1"), ["1 x 404", "1 x no route"]);
+        assert_eq!(
+            counts_and_messages("r.example/a:1"),
+            ["1 x 404", "1 x no route"]
+        );
         assert!(counts_and_messages("other.example/a:1").is_empty());
         // Any success at the registry resolves the failure that concerns all of it.
         let is_layer_from_swarm = false;

@@ -193,7 +193,9 @@ impl Copier<'_> {
     /// Returns the path of the copy of the node's file `path`.
     fn copy_path(&self, path: &Path) -> anyhow::Result<PathBuf> {
         ensure!(
-            !path.components().any(|component| component == Component::ParentDir),
+            !path
+                .components()
+                .any(|component| component == Component::ParentDir),
             "its path contains `..`"
         );
         Ok(self.args.into.join(path.strip_prefix("/").unwrap_or(path)))
@@ -238,7 +240,10 @@ mod tests {
                 bin_dir: "/kubelet/bin".into(),
             };
             fs::create_dir_all(args.root.join("kubelet/bin")).unwrap();
-            Self { args, _directory: directory }
+            Self {
+                args,
+                _directory: directory,
+            }
         }
 
         fn write(&self, path: &str, text: &str) {

@@ -72,7 +72,8 @@ struct Occurrences<'a> {
 
 impl<'a> WhyReport<'a> {
     pub(super) fn new(queried_name: &'a str, query: &'a WhyQuery<'a>, view: &'a WhyView) -> Self {
-        let pulls_of_node = |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
+        let pulls_of_node =
+            |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
         let all_pulls = Vec::from_iter(view.nodes.iter().flat_map(pulls_of_node));
         let title = title(queried_name, query, &all_pulls);
         let has_several_names = sole_name(&all_pulls).is_none();
@@ -96,19 +97,23 @@ impl<'a> WhyReport<'a> {
         // A bypass of under 1 % of the pulled bytes is left out, because the small files of every
         // model bypass the swarm.
         let negligible_bytes = self.sum_over_rollout(|pull| pull.bytes) / 100;
-        incidents
-            .retain(|(incident, occurrences)| !incident.is_bypass() || occurrences.bytes >= negligible_bytes);
-        incidents.sort_by_key(|(incident, occurrences)| (incident.is_bypass(), Reverse(occurrences.last_at)));
+        incidents.retain(|(incident, occurrences)| {
+            !incident.is_bypass() || occurrences.bytes >= negligible_bytes
+        });
+        incidents.sort_by_key(|(incident, occurrences)| {
+            (incident.is_bypass(), Reverse(occurrences.last_at))
+        });
         incidents.truncate(INCIDENTS_MAX);
         let (above_pulls, below_pulls): (Vec<_>, Vec<_>) = incidents
             .iter()
             .partition(|(incident, occurrences)| self.outweighs_pulls(*incident, occurrences));
-        let describe =
-            |(incident, occurrences): &(Incident<'_>, Occurrences<'_>)| self.describe(*incident, occurrences);
+        let describe = |(incident, occurrences): &(Incident<'_>, Occurrences<'_>)| {
+            self.describe(*incident, occurrences)
+        };
         let mut lines = Vec::from_iter(above_pulls.into_iter().map(describe));
-        let retry_sentence = below_pulls
-            .iter()
-            .find_map(|(incident, occurrences)| self.describe_retried_failure(*incident, occurrences));
+        let retry_sentence = below_pulls.iter().find_map(|(incident, occurrences)| {
+            self.describe_retried_failure(*incident, occurrences)
+        });
         lines.extend(
             self.describe_pulls()
                 .map(|pulls| pulls + &retry_sentence.unwrap_or_default()),
@@ -277,7 +282,11 @@ impl<'a> WhyReport<'a> {
     /// Returns a sentence to add to the statement about the pulls, if `incident` is a failure that
     /// the latest rollout has had to retry. The duration of a pull does not include the failed
     /// attempts.
-    fn describe_retried_failure(&self, incident: Incident<'_>, occurrences: &Occurrences<'_>) -> Option<String> {
+    fn describe_retried_failure(
+        &self,
+        incident: Incident<'_>,
+        occurrences: &Occurrences<'_>,
+    ) -> Option<String> {
         let Incident::Failed(message) = incident else {
             return None;
         };

@@ -172,7 +172,8 @@ fn tunnelled_hosts_note(view: &WhyView) -> Option<String> {
 /// Lists the possible reasons why no node has a trace of the queried name.
 fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
     let mut failed_checks = report.view.nodes.iter().flat_map(|node| &node.problems);
-    let has_failed_runtime_check = failed_checks.any(|check| RUNTIME_CHECKS.contains(&check.name.as_str()));
+    let has_failed_runtime_check =
+        failed_checks.any(|check| RUNTIME_CHECKS.contains(&check.name.as_str()));
     let causes = match report.query {
         query if query.is_digest() => {
             return Some(

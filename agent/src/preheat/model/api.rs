@@ -78,7 +78,9 @@ impl<'a> ClusterCachedHubApi<'a> {
                     None => self.client.call_hub(url).await,
                 };
                 // An empty text clears the note, which ends the wait of the other nodes.
-                self.pulls.read_or_write_note(note_id, Some(Vec::new())).await;
+                self.pulls
+                    .read_or_write_note(note_id, Some(Vec::new()))
+                    .await;
                 return response;
             }
             while Instant::now() < deadline && self.is_claimed(note_id).await {
@@ -104,7 +106,9 @@ impl<'a> ClusterCachedHubApi<'a> {
         }
         // A random text tells this node's note from those of other nodes.
         let own_text = rand::random::<[u8; 16]>().to_vec();
-        self.pulls.read_or_write_note(note_id, Some(own_text.clone())).await;
+        self.pulls
+            .read_or_write_note(note_id, Some(own_text.clone()))
+            .await;
         sleep(SETTLE_TIME).await;
         let (current_text, _age) = self.pulls.read_or_write_note(note_id, None).await;
         // The note is empty if its home does not respond, or if another node has cleared it. This

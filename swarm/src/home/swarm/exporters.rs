@@ -80,7 +80,9 @@ impl<'a> Exporters<'a> {
     /// has it.
     pub(super) fn has_only_spared_holders(&self, piece: PieceIndex) -> bool {
         let holder_count = self.swarm.usable_holder_count(piece, self.call.distrusted);
-        self.spared.is_some_and(|spared| holder_count <= spared.count) && self.are_complete_holders_spared(piece)
+        self.spared
+            .is_some_and(|spared| holder_count <= spared.count)
+            && self.are_complete_holders_spared(piece)
     }
 
     /// Returns an exporter of `piece` that passes `is_eligible`. It chooses `preferred` if that
@@ -111,7 +113,8 @@ impl<'a> Exporters<'a> {
     /// Whether the holders of `piece` are busy with the imports of other zones.
     fn are_holders_busy(&self, piece: PieceIndex) -> bool {
         let holder_count = self.swarm.usable_holder_count(piece, self.call.distrusted);
-        self.swarm.zones.importing_zone_count(piece, self.call.now) >= holder_count * IMPORTS_PER_HOLDER
+        self.swarm.zones.importing_zone_count(piece, self.call.now)
+            >= holder_count * IMPORTS_PER_HOLDER
     }
 
     /// Whether the holders of the whole blob need not export `piece`, because another member has it

@@ -93,9 +93,11 @@ impl Swarm {
             .filter(|member| member.zone == caller.zone)
             .filter_map(|member| member.have.as_ref())
             .collect();
-        let mut available_in_zone =
-            self.zones
-                .pieces_in_zone(caller.zone, &pieces_of_distrusted, self.piece_count() as u32);
+        let mut available_in_zone = self.zones.pieces_in_zone(
+            caller.zone,
+            &pieces_of_distrusted,
+            self.piece_count() as u32,
+        );
         if let Some(have) = &caller.have {
             available_in_zone.add_all(have);
         }

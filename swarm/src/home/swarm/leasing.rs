@@ -74,8 +74,10 @@ impl LeaseRequest<'_> {
         let replaces_stuck_fetcher = leases.is_leased_excluding(first, self.distrusted)
             && !leases.is_leased_excluding(first, &ignored_fetchers);
         let is_first_and_last_request = self.is_last_request && !leases.has(self.caller);
-        let needs_several_pieces = replaces_stuck_fetcher || self.is_partial_read || is_first_and_last_request;
-        let is_single_piece = self.is_deferring || self.banned.contains(&self.caller) || !needs_several_pieces;
+        let needs_several_pieces =
+            replaces_stuck_fetcher || self.is_partial_read || is_first_and_last_request;
+        let is_single_piece =
+            self.is_deferring || self.banned.contains(&self.caller) || !needs_several_pieces;
         if is_single_piece {
             return Some(PieceRange { first, count: 1 });
         }
@@ -194,7 +196,12 @@ impl LeaseRequest<'_> {
 
     /// Returns the run length for a member that has not asked for a length.
     fn usual_piece_count(&self, free_piece_count: u32) -> u32 {
-        run_length(&self.swarm.tuning, &self.geometry, free_piece_count, self.cluster_size)
+        run_length(
+            &self.swarm.tuning,
+            &self.geometry,
+            free_piece_count,
+            self.cluster_size,
+        )
     }
 
     /// Whether the caller lacks `piece`, and neither a holder nor another home of the task (see the
@@ -222,7 +229,11 @@ impl LeaseRequest<'_> {
 
     /// Returns `members` together with the stuck fetchers.
     fn with_stuck(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        members.iter().chain(&self.stuck_fetchers).copied().collect()
+        members
+            .iter()
+            .chain(&self.stuck_fetchers)
+            .copied()
+            .collect()
     }
 }
 
@@ -360,8 +371,12 @@ impl Swarm {
         }
         self.leases.expire(now);
         *last_lease_id += 1;
-        self.leases
-            .grant_all_missing_pieces(LeaseId(*last_lease_id), node, pieces_without_holder, now)
+        self.leases.grant_all_missing_pieces(
+            LeaseId(*last_lease_id),
+            node,
+            pieces_without_holder,
+            now,
+        )
     }
 
     /// Whether the first fetcher is still fetching the first piece alone. Every client waits for

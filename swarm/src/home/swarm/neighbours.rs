@@ -53,10 +53,9 @@ impl Swarm {
                 .get(node)
                 .is_some_and(|member| member.has_registered_since_stall)
         };
-        neighbours
-            .extend(self.other_homes.members_to_introduce(caller, |node| {
-                !has_registered_here(node) && !hidden.contains(node)
-            }));
+        neighbours.extend(self.other_homes.members_to_introduce(caller, |node| {
+            !has_registered_here(node) && !hidden.contains(node)
+        }));
         neighbours
     }
 }

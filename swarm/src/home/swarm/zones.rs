@@ -81,7 +81,8 @@ impl Zones {
     /// The approximate memory that all zones use.
     pub(super) fn memory_bytes(&self, piece_count: usize) -> usize {
         let import_count: usize = self.0.values().map(|state| state.imports.len()).sum();
-        self.count() * piece_count * size_of::<u32>() + import_count * size_of::<(PieceIndex, Import)>()
+        self.count() * piece_count * size_of::<u32>()
+            + import_count * size_of::<(PieceIndex, Import)>()
     }
 
     /// The members of `zone`.
@@ -115,7 +116,12 @@ impl Zones {
 
     /// Returns the pieces that members of `zone` have. Some of those members do not count:
     /// `ignored` has the pieces of each of them.
-    pub(super) fn pieces_in_zone(&self, zone: Zone, ignored: &[&Bitmap], piece_count: u32) -> Bitmap {
+    pub(super) fn pieces_in_zone(
+        &self,
+        zone: Zone,
+        ignored: &[&Bitmap],
+        piece_count: u32,
+    ) -> Bitmap {
         let mut in_zone = Bitmap::new(piece_count);
         let counts = self.0.get(&zone).map(|state| &state.holder_counts);
         for (index, holders) in (0..).zip(counts.into_iter().flatten()) {

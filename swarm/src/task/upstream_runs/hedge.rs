@@ -59,10 +59,13 @@ impl Downloader {
             run.measured_from_piece = run.next_piece;
             let pieces_left = run.pieces.end().saturating_sub(run.next_piece);
             let is_slow = match self.upstream.usual_pieces_per_timeout {
-                Some(usual_pace) => usual_pace >= FAR_FASTER_FACTOR * pace.max(1) && pieces_left > 2 * pace,
+                Some(usual_pace) => {
+                    usual_pace >= FAR_FASTER_FACTOR * pace.max(1) && pieces_left > 2 * pace
+                }
                 None => {
                     pieces_left > 4 * pace
-                        && (self.neighbours.is_empty() || unrequested_piece_count <= 2 * pieces_left)
+                        && (self.neighbours.is_empty()
+                            || unrequested_piece_count <= 2 * pieces_left)
                 }
             };
             if is_slow && may_hedge {

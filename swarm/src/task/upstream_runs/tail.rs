@@ -94,7 +94,9 @@ impl Downloader {
         let usual_piece_count = long_run.pieces.count / self.tuning.fetchers_max as u32;
         // A *gap* is a series of uncovered pieces with a covered piece below it. Looking at one
         // piece more than `usual_piece_count` also finds a gap of exactly that length.
-        let lowest = tail_end.saturating_sub(usual_piece_count + 1).max(long_position);
+        let lowest = tail_end
+            .saturating_sub(usual_piece_count + 1)
+            .max(long_position);
         let mut downwards = (lowest..tail_end).rev().map(PieceIndex);
         let count = match downwards.find(|piece| self.start_of_covered(*piece).is_some()) {
             // A failed tail run has left this gap. To reach it, the long run would first have to

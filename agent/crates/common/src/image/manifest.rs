@@ -227,7 +227,8 @@ mod tests {
 
     #[test]
     fn a_manifest_that_a_registry_may_read_differently_is_refused() {
-        let empty_object_of_length = |bytes: usize| format!("{{{}}}", " ".repeat(bytes - "{}".len()));
+        let empty_object_of_length =
+            |bytes: usize| format!("{{{}}}", " ".repeat(bytes - "{}".len()));
         assert!(Manifest::parse(empty_object_of_length(MANIFEST_BYTES_MAX).as_bytes()).is_ok());
         for wrong in [
             r#"{"layers": [], "layers": []}"#,

@@ -223,7 +223,9 @@ impl MissRecord {
             message: self.message.clone(),
             requests: earlier.as_ref().map_or(0, |earlier| earlier.requests) + 1,
             last_at: self.last_at,
-            bypassed_bytes: earlier.map(|earlier| earlier.bypassed_bytes).unwrap_or_default(),
+            bypassed_bytes: earlier
+                .map(|earlier| earlier.bypassed_bytes)
+                .unwrap_or_default(),
         };
         let bytes = Arc::clone(&misses.bypassed_bytes);
         self.by_name.insert(name.to_owned(), misses);
@@ -355,7 +357,9 @@ impl MissLog {
         detail: &str,
         circumstance: Circumstance,
     ) -> BypassCounter {
-        self.counts_by_reason.get_or_create(&MissLabel { reason }).inc();
+        self.counts_by_reason
+            .get_or_create(&MissLabel { reason })
+            .inc();
         let mut records = lock(&self.records);
         let is_same = |record: &MissRecord| {
             record.reason == reason

@@ -53,7 +53,10 @@ impl RuntimeBypassLog {
             last_bypass_at: None,
             is_recurring: false,
         });
-        Self { seen, bypassed_bytes }
+        Self {
+            seen,
+            bypassed_bytes,
+        }
     }
 
     /// Records that a client receives a blob from this agent.
@@ -70,7 +73,8 @@ impl RuntimeBypassLog {
         if length >= BLOB_BYTES_MIN && seen.insert(digest) {
             let is_recent = |time: &SystemTime| *time + RECURRENCE_WINDOW > stored_at;
             let recent_bypass_at = seen.last_bypass_at.filter(is_recent);
-            let is_other_pull = recent_bypass_at.is_some_and(|time| time + SAME_PULL_GAP_MAX < stored_at);
+            let is_other_pull =
+                recent_bypass_at.is_some_and(|time| time + SAME_PULL_GAP_MAX < stored_at);
             seen.is_recurring = recent_bypass_at.is_some() && (seen.is_recurring || is_other_pull);
             seen.last_bypass_at = seen.last_bypass_at.max(Some(stored_at));
             self.bypassed_bytes.inc_by(length);
@@ -115,7 +119,8 @@ mod tests {
     #[test]
     fn a_bypass_counts_once_and_is_reported_until_a_blob_is_served() {
         let log = RuntimeBypassLog::new(Counter::default());
-        let [served, small, bypassed] = [1, 2, 3].map(|digest_byte| Digest::Sha256([digest_byte; 32]));
+        let [served, small, bypassed] =
+            [1, 2, 3].map(|digest_byte| Digest::Sha256([digest_byte; 32]));
         let at = SystemTime::now() - Duration::from_secs(1);
         log.record_stored(small, BLOB_BYTES_MIN - 1, at);
         assert_eq!(log.latest_bypass(), None);

@@ -91,10 +91,16 @@ impl Importer<'_> {
             "--port" => match port_or_zero(&value) {
                 // With 0, Dragonfly v1 chooses a port by itself, so `peer.listen` is left as it is.
                 Ok(0) => {}
-                Ok(port) => self.set("peer.listen", &v1_key, value_node, format!("0.0.0.0:{port}")),
-                Err(message) => self
-                    .reader
-                    .report_problem_at(&value_node.location, v1_key, message),
+                Ok(port) => self.set(
+                    "peer.listen",
+                    &v1_key,
+                    value_node,
+                    format!("0.0.0.0:{port}"),
+                ),
+                Err(message) => {
+                    self.reader
+                        .report_problem_at(&value_node.location, v1_key, message)
+                }
             },
             "--expiretime" => {
                 self.set("cache.idle", &v1_key, value_node, value);

@@ -300,7 +300,8 @@ impl GossipLoop {
         self.metrics
             .seeds
             .set(i64::try_from(self.bootstrap_addresses.found()).unwrap_or(i64::MAX));
-        self.membership.set_bootstrap_addresses(bootstrap_addresses, now());
+        self.membership
+            .set_bootstrap_addresses(bootstrap_addresses, now());
     }
 
     /// Checks which address families can reach other hosts. Networks may come up late or go down.
@@ -335,10 +336,9 @@ impl GossipLoop {
             .filter(|ip| ip.is_ipv4() || self.bound_address.is_ipv6())
             .take(ROUTE_LOOKUPS_MAX);
         let current = self.membership.me().gossip_address.ip();
-        if let Some(ip) = join_status::better_address(
-            current,
-            targets.filter_map(route::routable_source_address),
-        ) {
+        if let Some(ip) =
+            join_status::better_address(current, targets.filter_map(route::routable_source_address))
+        {
             tracing::info!(
                 %ip,
                 instead_of = %current,

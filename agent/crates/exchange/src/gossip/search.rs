@@ -151,7 +151,8 @@ impl HolderSearch {
                         complete_holders.insert(holder.member)
                     }
                     SearchProgress::Holder(holder) => {
-                        partial_holders.len() < PARTIAL_HOLDERS_MAX && partial_holders.insert(holder.member)
+                        partial_holders.len() < PARTIAL_HOLDERS_MAX
+                            && partial_holders.insert(holder.member)
                     }
                     _ => true,
                 };

@@ -71,7 +71,9 @@ impl GossipSocket {
     /// Sends a datagram, waiting only for space in the kernel's queue. Delivery is not confirmed.
     pub(super) async fn send(&self, to: SocketAddr, datagram: &[u8]) {
         let to = match to.ip() {
-            IpAddr::V4(ip) if self.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
+            IpAddr::V4(ip) if self.is_ipv6 => {
+                SocketAddr::new(ip.to_ipv6_mapped().into(), to.port())
+            }
             _ => to,
         };
         if let Err(error) = self.udp.send_to(datagram, to).await {

@@ -44,7 +44,8 @@ impl AgentView {
             .iter()
             .flat_map(|roster| roster.other_members.values().chain([&roster.me]));
         // Zone 0 means no zone.
-        members.filter(|member| member.zone != 0)
+        members
+            .filter(|member| member.zone != 0)
             .map(|member| (member.id, member.zone))
             .collect()
     }

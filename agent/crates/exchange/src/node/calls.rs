@@ -147,7 +147,10 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         // its calls before it ends.
         let in_progress_guard = pull.map(|pull| pull.calls.token());
         let mut outcome_future = Box::pin(async move {
-            let reply = dispatch(&*pull_tracker, home, call, |call| wire_tracker.call(home, call)).await;
+            let reply = dispatch(&*pull_tracker, home, call, |call| {
+                wire_tracker.call(home, call)
+            })
+            .await;
             drop(in_progress_guard);
             CallOutcome {
                 number,
@@ -157,10 +160,11 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         });
         // The call is polled once right here. If this node is the home, that puts the call in
         // `calls_to_own_home`, and the node answers it below before any other event.
-        let outcome_future: BoxFuture<'static, CallOutcome> = match (&mut outcome_future).now_or_never() {
-            Some(outcome) => Box::pin(ready(outcome)),
-            None => outcome_future,
-        };
+        let outcome_future: BoxFuture<'static, CallOutcome> =
+            match (&mut outcome_future).now_or_never() {
+                Some(outcome) => Box::pin(ready(outcome)),
+                None => outcome_future,
+            };
         self.calls.outgoing.push(outcome_future);
         if let Ok((call, caller)) = self.calls.calls_to_own_home.try_recv() {
             self.dispatch_call(self.node.id(), call, caller);

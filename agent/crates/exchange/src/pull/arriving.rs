@@ -210,7 +210,10 @@ mod tests {
         // Marks the piece as awaited, as a reader does that has run out of bytes. Then pushes
         // `chunk_count` chunks, and returns whether readers are woken.
         let mut wakes_after_chunks = |chunk_count| {
-            assert_eq!(arriving.chunk_or_mark_awaited(PieceIndex(0), u64::MAX), None);
+            assert_eq!(
+                arriving.chunk_or_mark_awaited(PieceIndex(0), u64::MAX),
+                None
+            );
             (0..chunk_count).for_each(|_| arrival.push(&chunk));
             let is_woken = wake_ups.has_changed().unwrap();
             wake_ups.mark_unchanged();

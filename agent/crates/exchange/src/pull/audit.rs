@@ -103,7 +103,11 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
                 pulls.sizes(),
             ));
             // A complete blob has matched its digest, so only the excerpt can be wrong.
-            let suspects = if is_complete { vec![excerpt] } else { blob_and_excerpt };
+            let suspects = if is_complete {
+                vec![excerpt]
+            } else {
+                blob_and_excerpt
+            };
             let wrong_copies = spawn_blocking(move || {
                 suspects
                     .iter()
@@ -156,7 +160,12 @@ fn assemble(excerpt: &Arc<Blob>, blob: Option<&Arc<Blob>>) -> Option<Slices> {
     for missing_pieces in PieceRange::gather(excerpt_pieces.missing()) {
         let missing_bytes = bytes_of(missing_pieces, geometry);
         let (blob, blob_pieces) = blob.as_ref()?;
-        if !has_range(blob.geometry(), blob_pieces, geometry.length(), &missing_bytes) {
+        if !has_range(
+            blob.geometry(),
+            blob_pieces,
+            geometry.length(),
+            &missing_bytes,
+        ) {
             return None;
         }
         slices.push((excerpt.clone(), offset..missing_bytes.start));

@@ -239,7 +239,9 @@ impl PullClients {
             queued.ready_at = ready_at;
             queued.has_failed = true;
             queued.is_being_probed = false;
-            let index = self.queue.partition_point(|other| other.ready_at <= ready_at);
+            let index = self
+                .queue
+                .partition_point(|other| other.ready_at <= ready_at);
             self.queue.insert(index, queued);
         }
     }
@@ -453,7 +455,10 @@ mod tests {
         for n in 0..3 * CLIENTS_MAX {
             clients.add(pull_client(&format!("r{n}")), now);
         }
-        assert_eq!((clients.queue.len(), next_host(&clients)), (CLIENTS_MAX, "r0"));
+        assert_eq!(
+            (clients.queue.len(), next_host(&clients)),
+            (CLIENTS_MAX, "r0")
+        );
         let probed = clients.start_probes(&pull_client("r0"), now, now);
         assert_eq!(probed.len(), CLIENTS_MAX - 1);
         assert!(
@@ -482,7 +487,10 @@ mod tests {
         assert_ne!(pause_key_of("r", one), pause_key_of("s", one));
         assert_ne!(pause_key_of("r", one), pull_client("r").pause_key);
         assert_eq!(pull_client("r").pause_key, pull_client("r").pause_key);
-        assert_ne!(pause_key_of("r", "Bearer opaque"), pause_key_of("r", "Bearer opaque"));
+        assert_ne!(
+            pause_key_of("r", "Bearer opaque"),
+            pause_key_of("r", "Bearer opaque")
+        );
     }
 
     #[test]

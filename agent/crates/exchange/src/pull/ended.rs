@@ -84,7 +84,9 @@ impl Pulls {
         // The snapshot of a part or segment has the byte counts of the whole file, so one snapshot
         // per file is enough.
         let mut seen_files = BTreeSet::new();
-        snapshots.retain(|snapshot| !snapshot.is_slice_of_file || seen_files.insert(snapshot.name.clone()));
+        snapshots.retain(|snapshot| {
+            !snapshot.is_slice_of_file || seen_files.insert(snapshot.name.clone())
+        });
         let to_summary = |snapshot: PullSnapshot| EndedPull {
             task: snapshot.task,
             short_name: snapshot.short_name,

@@ -124,7 +124,10 @@ impl FileDigestVerifier {
             if let Some(stored_midstates) = cached_part.blob.midstates(piece).await
                 && cached_part.blob.version() == cached_part.version
                 && stored_midstates.matches_bytes(&chunks)
-                && self.finish_hashing().await?.advance_by_midstates(&stored_midstates)
+                && self
+                    .finish_hashing()
+                    .await?
+                    .advance_by_midstates(&stored_midstates)
             {
                 continue;
             }

@@ -240,8 +240,9 @@ impl RequestedBlob {
             known.upstream_ignores_ranges = pulls.reads.upstream_ignores_ranges(*task);
             known.local_forms = vec![usual_form, Form::Excerpt];
             known.local_forms.retain(|form| self.is_cached(*form, rest));
-            known.usual_and_excerpt_upstream_bytes =
-                self.upstream_bytes(usual_form, rest).zip(self.upstream_bytes(Form::Excerpt, rest));
+            known.usual_and_excerpt_upstream_bytes = self
+                .upstream_bytes(usual_form, rest)
+                .zip(self.upstream_bytes(Form::Excerpt, rest));
         }
         known
     }

@@ -76,7 +76,9 @@ impl PullHistory {
     pub(super) fn last_name_of(&self, task: &TaskId) -> Option<String> {
         let task_text = task.to_string();
         let summaries = lock(&self.summaries);
-        let summary = summaries.iter().rfind(|summary| summary.task == task_text)?;
+        let summary = summaries
+            .iter()
+            .rfind(|summary| summary.task == task_text)?;
         Some(summary.name.clone())
     }
 }

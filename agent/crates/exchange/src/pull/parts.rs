@@ -113,7 +113,8 @@ mod tests {
         assert_eq!(parts.len(), 9);
         let (_, last_part_length) = parts[8];
         assert_eq!(last_part_length, 1);
-        let distinct_ids: std::collections::BTreeSet<_> = parts.iter().map(|(task, _)| task).collect();
+        let distinct_ids: std::collections::BTreeSet<_> =
+            parts.iter().map(|(task, _)| task).collect();
         assert_eq!(distinct_ids.len(), parts.len());
     }
 }

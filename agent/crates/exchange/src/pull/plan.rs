@@ -314,19 +314,22 @@ impl Planner<'_> {
             // unverified excerpt.
             return Ok(!known.is_verified_elsewhere);
         }
-        let Some((usual_upstream_bytes, excerpt_upstream_bytes)) = known.usual_and_excerpt_upstream_bytes else {
+        let Some((usual_upstream_bytes, excerpt_upstream_bytes)) =
+            known.usual_and_excerpt_upstream_bytes
+        else {
             return Ok(false);
         };
         let affordable_bytes = read.range_bytes() + read.range_bytes() / EXTRA_BYTES_DIVISOR;
         // A client that scans is expected to read on, and so to use the extra bytes. The usual form
         // may therefore fetch as many further extra bytes as the scan has read so far.
-        let is_usual_form_cheap = known
-            .scanned_bytes
-            .is_some_and(|scanned| usual_upstream_bytes <= excerpt_upstream_bytes.max(affordable_bytes + scanned));
+        let is_usual_form_cheap = known.scanned_bytes.is_some_and(|scanned| {
+            usual_upstream_bytes <= excerpt_upstream_bytes.max(affordable_bytes + scanned)
+        });
         // An excerpt that a member already has is used for a short range even if the usual form is
         // cheap.
         let is_excerpt_worthwhile = (!is_usual_form_cheap && !known.upstream_ignores_ranges)
-            || (read.range_bytes() <= sizes.short_tail_bytes_max && self.members_have(Form::Excerpt)?);
+            || (read.range_bytes() <= sizes.short_tail_bytes_max
+                && self.members_have(Form::Excerpt)?);
         Ok(is_excerpt_worthwhile && !self.members_have(usual_form)?)
     }
 
@@ -342,12 +345,18 @@ impl Planner<'_> {
             (Form::Excerpt, Failure::UpstreamIgnoresRanges) => {
                 Ok(Some(self.non_excerpt_form()?).filter(is_untried))
             }
-            (Form::Whole, Failure::NoRoom) if untried_parts_form.is_some() => Ok(untried_parts_form),
+            (Form::Whole, Failure::NoRoom) if untried_parts_form.is_some() => {
+                Ok(untried_parts_form)
+            }
             (_, Failure::NoRoom | Failure::Unavailable) if self.may_use_excerpt() => {
                 // Parts are tried too, because a member that lacks the cache space for a whole
                 // layer has that layer in parts.
                 let forms = [self.read.whole_download_form(self.sizes), Form::Excerpt];
-                for form in forms.into_iter().filter(is_untried).chain(untried_parts_form) {
+                for form in forms
+                    .into_iter()
+                    .filter(is_untried)
+                    .chain(untried_parts_form)
+                {
                     if self.cluster_has(form)? {
                         return Ok(Some(form));
                     }

@@ -296,7 +296,8 @@ async fn fetch(
 
 /// Returns the total size of the pieces that are in `pieces_now` but not in `pieces_before`.
 fn fetched_bytes(geometry: &Geometry, pieces_before: &Bitmap, pieces_now: &Bitmap) -> u64 {
-    pieces_now.iter()
+    pieces_now
+        .iter()
         .filter(|piece| !pieces_before.contains(*piece))
         .map(|piece| u64::from(geometry.piece_length(piece)))
         .sum()

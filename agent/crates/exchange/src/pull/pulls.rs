@@ -212,7 +212,8 @@ impl Pulls {
     /// pulling the task. Sends no request.
     pub(super) fn is_cached_or_announced(&self, task: &TaskId) -> bool {
         let stored = self.context.store.peek(task);
-        stored.is_some_and(|(_, pieces)| !pieces.is_empty()) || !self.announced_holders(task).is_empty()
+        stored.is_some_and(|(_, pieces)| !pieces.is_empty())
+            || !self.announced_holders(task).is_empty()
     }
 
     /// Chooses between two IDs of one file: `current`, which this release of darter gives it, and

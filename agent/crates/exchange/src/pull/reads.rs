@@ -163,7 +163,9 @@ impl Reads {
 
     pub(super) fn record_upstream_ignores_ranges(&self, task: TaskId) {
         let until = clock::now() + IGNORES_RANGES_TTL;
-        self.with_recent(task, |reads| reads.upstream_ignores_ranges_until = Some(until));
+        self.with_recent(task, |reads| {
+            reads.upstream_ignores_ranges_until = Some(until)
+        });
     }
 
     /// Returns whether the task has been streamed to a reader without being stored, because the
@@ -196,7 +198,9 @@ impl Reads {
     /// Makes `latest_audit_or_start` start a new audit, even if the task is fetched again and
     /// reaches the same numbers of stored pieces.
     pub(super) fn require_new_audit(&self, task: TaskId) {
-        self.with_recent(task, |reads| reads.stored_at_last_audit = StoredPieceCounts::default());
+        self.with_recent(task, |reads| {
+            reads.stored_at_last_audit = StoredPieceCounts::default()
+        });
     }
 
     /// Returns the blob that an excerpt belongs to, or `None` if that blob has not been read

@@ -27,7 +27,8 @@ impl Pulls {
         let request = RegisterRequest::new(task, Some(geometry), Some(stored_pieces));
         match self.context.tracker.register(home, request).await {
             Ok(response) => {
-                let home_requests_gossip = response.advertise && response.geometry == Some(geometry);
+                let home_requests_gossip =
+                    response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref()
                     && may_gossip
                     && home_requests_gossip

@@ -219,7 +219,10 @@ pub(super) async fn join_or_start(
     drop(start_guard);
     PullError::check_length(&handle.blob, demand.length)?;
     // The first demand for the whole blob has to claim the cache space for all of it.
-    if handle.began_with_ranges && demand.wants_whole_blob() && !running.is_pulling_whole_blob(&task) {
+    if handle.began_with_ranges
+        && demand.wants_whole_blob()
+        && !running.is_pulling_whole_blob(&task)
+    {
         let geometry = *handle.blob.geometry();
         pulls
             .open_blob_and_claim_space(task, geometry, demand.length)
@@ -300,7 +303,9 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
     if store.verifies_before_stream() || demand.wants_whole_blob() {
         return *length;
     }
-    let stored = store.peek(task).filter(|(stored_geometry, _)| *stored_geometry == geometry);
+    let stored = store
+        .peek(task)
+        .filter(|(stored_geometry, _)| *stored_geometry == geometry);
     let mut missing_bytes = 0;
     for range in demand.ranges {
         for piece in pieces_of(&geometry, range).iter() {

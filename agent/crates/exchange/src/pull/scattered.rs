@@ -31,7 +31,10 @@ const STORED_TOGETHER_BYTES_MAX: u32 = 256 << 10;
 impl Run {
     /// Fetches the ranges of a scattered run. If the upstream declines a request, the next has
     /// fewer ranges: first [`SHORT_HEADER_RANGES`], and then one.
-    pub(super) async fn fetch_scattered(&self, mut remaining: &[PieceRange]) -> Result<(), RunError> {
+    pub(super) async fn fetch_scattered(
+        &self,
+        mut remaining: &[PieceRange],
+    ) -> Result<(), RunError> {
         let server_limits = self.pulls.running.range_count_limits();
         let geometry = self.handle.blob.geometry();
         // A request whose headers are signed and so must be sent `verbatim`, as for S3, is only
@@ -48,7 +51,10 @@ impl Run {
         let mut may_save_limit = true;
         while remaining.len() > 1 && ranges_per_request > 1 {
             let (ranges, later) = remaining.split_at(ranges_per_request.min(remaining.len()));
-            let byte_ranges = ranges.iter().map(|range| bytes_of(*range, geometry)).collect();
+            let byte_ranges = ranges
+                .iter()
+                .map(|range| bytes_of(*range, geometry))
+                .collect();
             let response = multipart::fetch(
                 &self.pulls.context,
                 &self.upstream_request,
@@ -88,7 +94,10 @@ impl Run {
             }
         }
         let ranges = stream::iter(remaining.iter().copied().map(Ok).collect::<Vec<_>>());
-        ranges.try_for_each_concurrent(CONCURRENT_REQUESTS_MAX, |range| self.fetch_single_range(range))
+        ranges
+            .try_for_each_concurrent(CONCURRENT_REQUESTS_MAX, |range| {
+                self.fetch_single_range(range)
+            })
             .await
     }
 
@@ -118,7 +127,8 @@ impl Run {
         let mut body = pin!(body);
         let mut buffer = BytesMut::new();
         let mut progress_reported_at = clock::now();
-        let piece_count_max = (STORED_TOGETHER_BYTES_MAX / blob.geometry().piece_size().bytes()).max(1);
+        let piece_count_max =
+            (STORED_TOGETHER_BYTES_MAX / blob.geometry().piece_size().bytes()).max(1);
         for range in ranges {
             let PieceIndex(start) = range.first;
             for first in (start..range.end()).step_by(piece_count_max as usize) {
@@ -128,7 +138,9 @@ impl Run {
                 };
                 let length = darter_swarm::batch::length_in_bytes(blob.geometry(), pieces) as usize;
                 while buffer.len() < length {
-                    let bytes = self.receive(body.try_next(), &mut progress_reported_at).await?;
+                    let bytes = self
+                        .receive(body.try_next(), &mut progress_reported_at)
+                        .await?;
                     buffer.extend_from_slice(&bytes);
                 }
                 let bytes = vec![buffer.split_to(length).freeze()];

@@ -44,7 +44,8 @@ impl SplitTasks {
             let (task, length) = line.split_once(' ')?;
             Some((task.parse().ok()?, length.parse().ok()?))
         };
-        let parse = |_version, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
+        let parse =
+            |_version, body: &[u8]| str::from_utf8(body).ok()?.lines().map(parse_line).collect();
         Self {
             tasks: Mutex::new(FILE.read(directory, parse).unwrap_or_default()),
             is_save_scheduled: AtomicBool::new(false),

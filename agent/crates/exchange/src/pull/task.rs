@@ -243,7 +243,9 @@ impl PullIo {
                     self.start_session(peer, sender, receiver, own_offer);
                 }
             }
-            PullEvent::SessionDeclined(request_number) => node.handle_session_declined(request_number, now),
+            PullEvent::SessionDeclined(request_number) => {
+                node.handle_session_declined(request_number, now)
+            }
             PullEvent::Unreachable(request_number) => {
                 // A session could not be opened. Only a failed call to a home needs a reason.
                 let reason = String::new();

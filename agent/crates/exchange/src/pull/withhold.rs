@@ -149,10 +149,15 @@ mod tests {
                     (Ok(Bytes::new()), length),
                     (Err(()), length.saturating_sub(WITHHELD_BYTES)),
                 ] {
-                    let results = read_with_check(&bytes, chunk_bytes, std::future::ready(check.clone())).await;
+                    let results =
+                        read_with_check(&bytes, chunk_bytes, std::future::ready(check.clone()))
+                            .await;
                     assert_eq!(results.contains(&Err(())), check.is_err());
                     let passed = Vec::from_iter(results.into_iter().flatten().flatten());
-                    assert!(passed == bytes[..passed_length], "{length} by {chunk_bytes}");
+                    assert!(
+                        passed == bytes[..passed_length],
+                        "{length} by {chunk_bytes}"
+                    );
                 }
             }
         }

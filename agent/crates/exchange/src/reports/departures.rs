@@ -42,7 +42,8 @@ impl Departures {
     /// Records the members that the new `roster` no longer has, and whether a successor has joined.
     pub(super) fn update(&mut self, roster: Arc<Roster>) {
         let previous_members = self.roster.other_members.values();
-        let just_departed = previous_members.filter(|member| !roster.other_members.contains_key(&member.id));
+        let just_departed =
+            previous_members.filter(|member| !roster.other_members.contains_key(&member.id));
         self.departed_members
             .extend(just_departed.map(|member| (*member, Instant::now())));
         self.departed_members
@@ -52,8 +53,9 @@ impl Departures {
             .values()
             .filter(|member| !self.roster.other_members.contains_key(&member.id));
         if new_members.any(|new_member| {
-            self.recent()
-                .any(|(departed_member, _)| departed_member.gossip_address == new_member.gossip_address)
+            self.recent().any(|(departed_member, _)| {
+                departed_member.gossip_address == new_member.gossip_address
+            })
         }) {
             self.successor_joined_at = Some(Instant::now());
         }
@@ -62,7 +64,10 @@ impl Departures {
 
     /// Returns the members that have left, oldest first.
     pub(super) fn all(&self) -> Vec<Member> {
-        self.departed_members.iter().map(|(member, _)| *member).collect()
+        self.departed_members
+            .iter()
+            .map(|(member, _)| *member)
+            .collect()
     }
 
     /// Returns whether a successor is expected, or has joined too recently to have announced its

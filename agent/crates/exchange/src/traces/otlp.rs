@@ -112,7 +112,9 @@ impl TraceExporter {
                     "the collector does not accept traces; they are dropped until it does"
                 );
             }
-            Ok(()) if self.has_last_request_failed => tracing::info!("the collector accepts traces again"),
+            Ok(()) if self.has_last_request_failed => {
+                tracing::info!("the collector accepts traces again")
+            }
             _ => {}
         }
         self.has_last_request_failed = posted.is_err();

@@ -63,7 +63,10 @@ impl FactStore {
             {
                 let first_arrived_at = *first_arrived_at.get_or_insert_with(WallTime::now);
                 let clock_offset = facts.sender_clock_offset(asked_at, first_arrived_at);
-                add(scope, facts.into_receiver_time(clock_offset, first_arrived_at));
+                add(
+                    scope,
+                    facts.into_receiver_time(clock_offset, first_arrived_at),
+                );
             }
             Some(())
         };

@@ -217,7 +217,9 @@ async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>)
 fn followers(roster: &Roster) -> Vec<Member> {
     let higher_ids = roster.other_members.range(roster.me.id..);
     let ring = higher_ids.chain(roster.other_members.range(..roster.me.id));
-    ring.take(FOLLOWER_COUNT).map(|(_, member)| *member).collect()
+    ring.take(FOLLOWER_COUNT)
+        .map(|(_, member)| *member)
+        .collect()
 }
 
 fn warn_if_unsaved(result: std::io::Result<()>) {
@@ -267,7 +269,10 @@ mod tests {
 
         // The file is now encrypted only under secret 13.
         let with_former_secret = open(&[12]);
-        assert_eq!(with_former_secret.credentials_keys(), [credentials_key(&[12])]);
+        assert_eq!(
+            with_former_secret.credentials_keys(),
+            [credentials_key(&[12])]
+        );
         assert_eq!(*with_former_secret.own_key(), own_key);
     }
 }

@@ -631,7 +631,12 @@ mod tests {
     fn a_fact_that_is_about_to_be_read_is_evicted_last() {
         let mut table = FactTable::default();
         for number in 0..10 {
-            put(&mut table, "a", access(number), granted_at(1 + number as u64));
+            put(
+                &mut table,
+                "a",
+                access(number),
+                granted_at(1 + number as u64),
+            );
         }
         table.sizes.facts_bytes_max = table.bytes / 2;
         table.evict(|_| false, |_, subject| *subject == access(0));
@@ -645,7 +650,12 @@ mod tests {
         let grantee = Grantee::Credentials(hash(0));
         let files = |grantee| Subject::NarrowAccess(grantee, "files".into());
         put(&mut table, "a", files(grantee), granted_at(1));
-        put(&mut table, "a", files(Grantee::NoCredentials), granted_at(1));
+        put(
+            &mut table,
+            "a",
+            files(Grantee::NoCredentials),
+            granted_at(1),
+        );
         put(&mut table, "a", access(0), Fact::withdrawn(at(2)));
         assert!(table.get(&scope("a"), &files(grantee)).is_none());
         assert!(

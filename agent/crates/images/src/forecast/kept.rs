@@ -58,7 +58,8 @@ impl KeptImagesCheck<'_> {
             gaps.retain(|name, _| images.iter().any(|image| image.name == *name));
             if !images.is_empty() && Instant::now() >= next_query_at {
                 gaps = self.ask_cluster(&forecaster, images).await;
-                next_query_at = Instant::now() + QUERY_DELAY_PER_MEMBER * self.members.others().len() as u32;
+                next_query_at =
+                    Instant::now() + QUERY_DELAY_PER_MEMBER * self.members.others().len() as u32;
             }
             *lock(problem) = describe(&gaps);
         }

@@ -141,7 +141,12 @@ impl UnpackJob {
             return Ok(());
         };
         self.wait_for_pulls().await?;
-        if self.runtime.pulled_top_snapshots().await?.contains(&top_snapshot) {
+        if self
+            .runtime
+            .pulled_top_snapshots()
+            .await?
+            .contains(&top_snapshot)
+        {
             return Ok(());
         }
         let leased_client = self
@@ -183,7 +188,10 @@ impl UnpackJob {
     /// Checks that the disk whose free space is measured is containerd's. If the directory of the
     /// snapshots cannot be measured, this has containerd store a small blob, which must then appear
     /// in the configured directory of blobs.
-    async fn check_disk_is_containerds(&self, leased_client: &RuntimeClient) -> Result<(), JobError> {
+    async fn check_disk_is_containerds(
+        &self,
+        leased_client: &RuntimeClient,
+    ) -> Result<(), JobError> {
         if self.disks.can_measure_snapshots().await {
             return Ok(());
         }
@@ -216,15 +224,24 @@ impl UnpackJob {
         let copy_all = async {
             for step in missing {
                 let layer_error = |error| JobError::Layer(step.blob, error);
-                self.copy_layer(&leased_client, step).await.map_err(layer_error)?;
+                self.copy_layer(&leased_client, step)
+                    .await
+                    .map_err(layer_error)?;
                 copied_layers.add_permits(1);
             }
             Ok(())
         };
         let extract_all = async {
             for (done, step) in (layer_count - missing.len()..).zip(missing) {
-                state.send_replace(UnpackState::Working { done, layers: layer_count });
-                copied_layers.acquire().await.map_err(io::Error::other)?.forget();
+                state.send_replace(UnpackState::Working {
+                    done,
+                    layers: layer_count,
+                });
+                copied_layers
+                    .acquire()
+                    .await
+                    .map_err(io::Error::other)?
+                    .forget();
                 extract(&leased_client, &format!("{id}-{done}"), step).await?;
             }
             Ok(())
@@ -233,7 +250,10 @@ impl UnpackJob {
     }
 
     /// Returns the steps, one per layer, that follow the last layer whose snapshot exists.
-    async fn missing_steps<'a>(&self, steps: &'a [UnpackStep<'a>]) -> io::Result<&'a [UnpackStep<'a>]> {
+    async fn missing_steps<'a>(
+        &self,
+        steps: &'a [UnpackStep<'a>],
+    ) -> io::Result<&'a [UnpackStep<'a>]> {
         for (index, step) in steps.iter().enumerate().rev() {
             if self.runtime.has_snapshot(step.chain_id).await? {
                 return Ok(&steps[index + 1..]);
@@ -243,7 +263,11 @@ impl UnpackJob {
     }
 
     /// Copies a layer from the cache or from peers into containerd's content store.
-    async fn copy_layer(&self, leased_client: &RuntimeClient, step: &UnpackStep<'_>) -> io::Result<()> {
+    async fn copy_layer(
+        &self,
+        leased_client: &RuntimeClient,
+        step: &UnpackStep<'_>,
+    ) -> io::Result<()> {
         let task = step.layer.task;
         let length = step.layer.length;
         let mut attempts = 1;
@@ -268,7 +292,10 @@ impl UnpackJob {
         result.await.unwrap_or(Ok(()))
     }
 
-    async fn wait_until_leases_satisfy(&self, condition: impl Fn(&LeaseView) -> bool) -> io::Result<()> {
+    async fn wait_until_leases_satisfy(
+        &self,
+        condition: impl Fn(&LeaseView) -> bool,
+    ) -> io::Result<()> {
         while !condition(&self.list_leases().await?) {
             sleep(POLL_INTERVAL).await;
         }

@@ -62,7 +62,9 @@ impl LeaseView {
         }
         let ignores_ttl = is_disk_full || self.image_lease_ids(Duration::ZERO).len() > IMAGES_MAX;
         let expired = self.image_lease_ids(if ignores_ttl { Duration::ZERO } else { ttl });
-        let of_pulled = pulled_top_snapshots.iter().flat_map(|top| self.of_image(*top));
+        let of_pulled = pulled_top_snapshots
+            .iter()
+            .flat_map(|top| self.of_image(*top));
         let work = self.ids_with_prefix(WORK_PREFIX, Duration::ZERO);
         work.into_iter().chain(of_pulled).chain(expired).next()
     }
@@ -185,7 +187,11 @@ mod tests {
             let ttl = Duration::from_secs(ttl_seconds);
             let pulled = BTreeSet::from_iter(pulled_chain_id);
             let next = view(&leases).next_to_delete(ttl, &pulled, is_disk_full);
-            assert_eq!(next.as_deref(), next_deleted.map(|(id, _)| id), "{leases:?}");
+            assert_eq!(
+                next.as_deref(),
+                next_deleted.map(|(id, _)| id),
+                "{leases:?}"
+            );
         }
     }
 }

@@ -106,7 +106,9 @@ pub(super) async fn item(
         return AccessResult::MustForward;
     }
     if length.is_none() && by_get {
-        length = successful_head().await.and_then(|followed| followed.blob_length());
+        length = successful_head()
+            .await
+            .and_then(|followed| followed.blob_length());
     }
     match length {
         Some(length @ 1..) => AccessResult::Granted { length, headers },

@@ -121,7 +121,10 @@ mod tests {
             ("?auth_key=1&design=2", "?design=2"),
         ] {
             let url = format!("https://cdn.example/file{query}").parse().unwrap();
-            assert_eq!(without_scheme_and_signature(&url), format!("cdn.example/file{expected}"));
+            assert_eq!(
+                without_scheme_and_signature(&url),
+                format!("cdn.example/file{expected}")
+            );
         }
     }
 

@@ -206,7 +206,11 @@ impl PasswordHasher {
             at_registry: to_grantee(blake3::keyed_hash(key, identity_hash).into()),
             is_secret_retired: retired_keys.contains(key),
         };
-        self.current_keys.iter().chain(&retired_keys).map(name_under).collect()
+        self.current_keys
+            .iter()
+            .chain(&retired_keys)
+            .map(name_under)
+            .collect()
     }
 }
 

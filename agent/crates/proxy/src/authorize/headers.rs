@@ -39,7 +39,10 @@ pub(crate) fn default_blob_headers(digest: &Digest) -> HeaderMap {
 /// may be for a tag, which can move.
 pub(crate) fn default_manifest_headers(digest: &Digest, manifest_type: ManifestType) -> HeaderMap {
     let mut headers = default_blob_headers(digest);
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type(manifest_type)));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static(media_type(manifest_type)),
+    );
     headers.remove(CACHE_CONTROL);
     headers
 }
@@ -80,7 +83,9 @@ pub(crate) fn accepts(request_headers: &HeaderMap, manifest_type: ManifestType) 
 /// If not, a registry may give it one platform's manifest in place of an index.
 pub(crate) fn accepts_index_for(request_headers: &HeaderMap, manifest_type: ManifestType) -> bool {
     match manifest_type {
-        ManifestType::OciImage | ManifestType::OciIndex => accepts(request_headers, ManifestType::OciIndex),
+        ManifestType::OciImage | ManifestType::OciIndex => {
+            accepts(request_headers, ManifestType::OciIndex)
+        }
         _ => accepts(request_headers, ManifestType::DockerList),
     }
 }
@@ -97,5 +102,6 @@ pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
 
 /// Returns whether a response is HTML or any kind of XML, such as a package feed.
 pub(crate) fn is_html_or_xml(headers: &HeaderMap) -> bool {
-    list_elements(headers, &CONTENT_TYPE).any(|content_type| content_type.contains("html") || content_type.contains("xml"))
+    list_elements(headers, &CONTENT_TYPE)
+        .any(|content_type| content_type.contains("html") || content_type.contains("xml"))
 }

@@ -79,7 +79,11 @@ impl IssuedTokens {
         let mut tokens = self.0.lock();
         let now = Instant::now();
         let mut find = |repository_name| {
-            let key = (repository.registry.clone(), principal.credential, repository_name);
+            let key = (
+                repository.registry.clone(),
+                principal.credential,
+                repository_name,
+            );
             let found = tokens.get(&key).copied();
             found.filter(|(token, _)| now < token.expires + EXPIRED_TOKEN_TTL)
         };

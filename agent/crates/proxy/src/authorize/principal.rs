@@ -228,7 +228,10 @@ impl Principal {
     /// That time is when the client's token was issued, which precedes the request. So for an
     /// anonymous client the content is recorded twice: first at the grant's time, so that the grant
     /// covers it, and then at `sent_at`.
-    pub(crate) fn confirmation_times(&self, sent_at: Instant) -> impl Iterator<Item = Instant> + use<> {
+    pub(crate) fn confirmation_times(
+        &self,
+        sent_at: Instant,
+    ) -> impl Iterator<Item = Instant> + use<> {
         let anonymous_grant_at = self
             .identity
             .is_anonymous()
@@ -298,7 +301,10 @@ fn has_short_lived_password(headers: &HeaderMap) -> bool {
     let Some(user_and_password) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) else {
         return false;
     };
-    let user = user_and_password.split(|byte| *byte == b':').next().unwrap_or_default();
+    let user = user_and_password
+        .split(|byte| *byte == b':')
+        .next()
+        .unwrap_or_default();
     SHORT_LIVED_USERS.iter().any(|name| name.as_bytes() == user)
 }
 

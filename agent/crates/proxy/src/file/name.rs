@@ -370,8 +370,15 @@ mod tests {
             unfiltered_task,
             "a server may have read the other one"
         );
-        assert_eq!(task_with_filter(&["File"], from_operator), unfiltered_task, "the operator knows");
-        assert_eq!(task_with_filter(&["File", "a"], from_client), task_with_filter(&["a", "File"], from_client));
+        assert_eq!(
+            task_with_filter(&["File"], from_operator),
+            unfiltered_task,
+            "the operator knows"
+        );
+        assert_eq!(
+            task_with_filter(&["File", "a"], from_client),
+            task_with_filter(&["a", "File"], from_client)
+        );
     }
 
     #[test]

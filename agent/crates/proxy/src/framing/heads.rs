@@ -130,13 +130,17 @@ fn parse_head(bytes: &[u8], ambiguous: &AmbiguousFraming) -> Option<(usize, Scan
     let find = |name: HeaderName| request.headers.iter().find(|header| name == header.name);
     let next_state = match (find(TRANSFER_ENCODING), find(CONTENT_LENGTH)) {
         (Some(_), content_length) => {
-            ambiguous.seen.fetch_or(content_length.is_some(), Ordering::Relaxed);
+            ambiguous
+                .seen
+                .fetch_or(content_length.is_some(), Ordering::Relaxed);
             ScanState::Done
         }
         (None, None) => ScanState::Head(Vec::new()),
         // hyper rejects conflicting and non-numeric lengths.
         (None, Some(content_length)) => {
-            let body_length = str::from_utf8(content_length.value).ok().and_then(parse_decimal);
+            let body_length = str::from_utf8(content_length.value)
+                .ok()
+                .and_then(parse_decimal);
             body_length.map_or(ScanState::Done, ScanState::Body)
         }
     };
@@ -197,7 +201,11 @@ mod tests {
         ];
         for step in [1, 2, 3, 7, 64, 1 << 20] {
             for (text, is_expected) in &cases {
-                assert_eq!(is_ambiguity_detected(text, step), *is_expected, "{step} bytes at a time: {text}");
+                assert_eq!(
+                    is_ambiguity_detected(text, step),
+                    *is_expected,
+                    "{step} bytes at a time: {text}"
+                );
             }
         }
     }

@@ -22,13 +22,19 @@ const TRACE_ID_HEADER: HeaderName = HeaderName::from_static("x-amzn-trace-id");
 /// Splits a file's path into its repository and what follows `/resolve/`. An organisation or a
 /// repository may be called `resolve` too, and then the second `/resolve/` is the separator.
 pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
-    let split_at_resolve = |(slash_index, _)| Some((&path[..slash_index], path[slash_index..].strip_prefix("/resolve/")?));
+    let split_at_resolve = |(slash_index, _)| {
+        Some((
+            &path[..slash_index],
+            path[slash_index..].strip_prefix("/resolve/")?,
+        ))
+    };
     let mut splits = path.match_indices('/').filter_map(split_at_resolve);
     // A `/resolve/` belongs to the repository's name if another follows at once, or if what
     // precedes it is no name: an empty path, or a kind of repository such as `datasets`.
     let is_part_of_name = |(repository, rest): &(&str, &str)| {
         let last_segment = repository.rsplit('/').next().unwrap_or_default();
-        rest.starts_with("resolve/") || ["", "datasets", "spaces", "kernels"].contains(&last_segment)
+        rest.starts_with("resolve/")
+            || ["", "datasets", "spaces", "kernels"].contains(&last_segment)
     };
     let first = splits.next()?;
     match splits.next() {
@@ -118,7 +124,11 @@ pub(super) fn repository(path: &str) -> &str {
 }
 
 /// Returns whether this client follows a redirect, and would resume at its target.
-fn resumes_at_redirect_target(method: &Method, quirks: Quirks, request_headers: &HeaderMap) -> bool {
+fn resumes_at_redirect_target(
+    method: &Method,
+    quirks: Quirks,
+    request_headers: &HeaderMap,
+) -> bool {
     if method == Method::GET {
         return quirks.has(Quirk::ResumesAtRedirectTarget);
     }
@@ -128,7 +138,8 @@ fn resumes_at_redirect_target(method: &Method, quirks: Quirks, request_headers: 
         // huggingface_hub 0.20.3 follows a relative redirect, but then downloads the file without
         // its token. The quirk covers all versions before 0.21.
         // <https://github.com/huggingface/huggingface_hub/blob/v0.20.3/src/huggingface_hub/file_download.py>
-        return !(quirks.has(Quirk::DropsTokenOnRedirect) && request_headers.contains_key(AUTHORIZATION));
+        return !(quirks.has(Quirk::DropsTokenOnRedirect)
+            && request_headers.contains_key(AUTHORIZATION));
     }
     // A program that uses huggingface_hub can replace the library's `User-Agent`, so that the quirk
     // above is not detected. These two headers still reveal the library, because version 2.8.0
@@ -186,12 +197,14 @@ mod tests {
             let request = request.header(AUTHORIZATION, "Bearer t").body(()).unwrap();
             let (request, ()) = request.into_parts();
             assert_eq!(
-                url_at_named_commit(&request.uri, &response_headers).filter(|commit_url| *commit_url != request.uri
-                    && resumes_at_redirect_target(
-                        &request.method,
-                        Quirks::from_headers(&request.headers),
-                        &request.headers
-                    )),
+                url_at_named_commit(&request.uri, &response_headers).filter(
+                    |commit_url| *commit_url != request.uri
+                        && resumes_at_redirect_target(
+                            &request.method,
+                            Quirks::from_headers(&request.headers),
+                            &request.headers
+                        )
+                ),
                 is_redirected.then(|| url(&commit).parse().unwrap()),
                 "{method} {program} {revision}"
             );

@@ -80,7 +80,10 @@ pub(super) fn parse_file(url: &Uri, response_headers: &HeaderMap) -> Option<HubF
         Some(etag) => (etag, response_headers.get(LINKED_SIZE_HEADER)?),
         // The `ETag` and `Content-Length` of a redirect describe the redirect, and not the file.
         None if response_headers.contains_key(LOCATION) => return None,
-        None => (response_headers.get(ETAG)?, response_headers.get(CONTENT_LENGTH)?),
+        None => (
+            response_headers.get(ETAG)?,
+            response_headers.get(CONTENT_LENGTH)?,
+        ),
     };
     let length = size.to_str().ok()?.parse().ok()?;
     let bare_tag = etag

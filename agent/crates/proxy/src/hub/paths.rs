@@ -77,11 +77,17 @@ pub(super) fn is_file_listing_url(hub: &Endpoint, url: &Uri) -> bool {
 /// Returns the URL of the API call `call`, such as `tree/main`, about a repository.
 /// `repository_path` is the part of a file's URL path before `/resolve/`. `query` includes its
 /// question mark.
-pub(super) fn api_url(hub: &Endpoint, repository_path: &str, call: &str, query: &str) -> Option<Uri> {
+pub(super) fn api_url(
+    hub: &Endpoint,
+    repository_path: &str,
+    call: &str,
+    query: &str,
+) -> Option<Uri> {
     let name = repository_path.strip_prefix(hub.base_path())?;
     // A model's path has no kind (`/org/name`), and all others have one (`/datasets/org/name`). The
     // API's paths always have one.
-    let has_kind = REPOSITORY_KINDS.contains(&name.split('/').nth(1)?) && name.matches('/').count() > 1;
+    let has_kind =
+        REPOSITORY_KINDS.contains(&name.split('/').nth(1)?) && name.matches('/').count() > 1;
     let kind = if has_kind { "" } else { "/models" };
     hub.upstream_url(&format!("/api{kind}{name}/{call}"), query)
         .ok()

@@ -112,8 +112,13 @@ impl OutagePreparation {
             .send_without_body(&Method::GET, &upstream_request, follows_redirects)
             .await
             .ok()?;
-        let followed =
-            redirect::follow(hub, &self.services, &resource, &mut upstream_request, first_response);
+        let followed = redirect::follow(
+            hub,
+            &self.services,
+            &resource,
+            &mut upstream_request,
+            first_response,
+        );
         let mut response = forwarder.require_success(followed.await.ok()?).ok()?;
         if wants_listing {
             // The link to the next page must not lead a client's token to another server.

@@ -139,7 +139,8 @@ impl HubResource {
     /// to its commit. For such a request the agent waits longer too, because the branch may have
     /// moved since the hub's last response was saved.
     pub(super) fn silence_timeout(&self) -> Duration {
-        let response_names_commit = matches!(self.item, HubItem::RevisionDescription | HubItem::Refs);
+        let response_names_commit =
+            matches!(self.item, HubItem::RevisionDescription | HubItem::Refs);
         if response_names_commit && !file_url::is_commit(&self.revision) {
             SILENCE_TIMEOUT
         } else {

@@ -50,7 +50,9 @@ const HOP_HEADERS: [&str; 3] = [
 pub(super) fn strip(request: &mut Parts, inbound: &Inbound) {
     let may_have_passed_mesh = inbound.endpoints_only || request.headers.keys().any(is_mesh_header);
     let is_added_by_mesh = |name: &HeaderName| {
-        is_mesh_header(name) || identifies_workload(name) || may_have_passed_mesh && describes_hop(name)
+        is_mesh_header(name)
+            || identifies_workload(name)
+            || may_have_passed_mesh && describes_hop(name)
     };
     if !request.headers.keys().any(is_added_by_mesh) {
         return;
@@ -123,14 +125,25 @@ mod tests {
             "x-kuma-tags",
             "baggage sw8 sw8-correlation uberctx-pod",
         ] {
-            assert_eq!(remaining("/", &format!("{added} {others}"), NO_AUTHORIZATION, ON_OTHER_PORT), others);
+            assert_eq!(
+                remaining(
+                    "/",
+                    &format!("{added} {others}"),
+                    NO_AUTHORIZATION,
+                    ON_OTHER_PORT
+                ),
+                others
+            );
         }
     }
 
     #[test]
     fn a_gateways_headers_stay_except_on_the_pods_port() {
         let gateway = "x-forwarded-for x-forwarded-host x-forwarded-proto x-real-ip";
-        assert_eq!(remaining("/", gateway, NO_AUTHORIZATION, ON_OTHER_PORT), gateway);
+        assert_eq!(
+            remaining("/", gateway, NO_AUTHORIZATION, ON_OTHER_PORT),
+            gateway
+        );
         assert_eq!(remaining("/", gateway, NO_AUTHORIZATION, ON_PODS_PORT), "");
     }
 
@@ -141,9 +154,15 @@ mod tests {
             "/a?X-Amz-SignedHeaders=baggage%3Bhost%3Bx-envoy-own",
             "/a?x-goog-signedheaders=baggage;host;x-envoy-own",
         ] {
-            assert_eq!(remaining(url, names, NO_AUTHORIZATION, ON_PODS_PORT), "baggage x-envoy-own");
+            assert_eq!(
+                remaining(url, names, NO_AUTHORIZATION, ON_PODS_PORT),
+                "baggage x-envoy-own"
+            );
         }
         let auth = "AWS4-HMAC-SHA256 Credential=k/s,SignedHeaders=host;baggage, Signature=ab";
-        assert_eq!(remaining("/a", names, Some(auth), ON_PODS_PORT), "authorization baggage");
+        assert_eq!(
+            remaining("/a", names, Some(auth), ON_PODS_PORT),
+            "authorization baggage"
+        );
     }
 }

@@ -235,10 +235,7 @@ mod tests {
             (vec![direct_rule("/team/")], false),
             (vec![direct_rule("//cache/")], false),
             (vec![direct_rule("//r/v2/team/app/blobs")], false),
-            (
-                vec![swarm_rule("/app/"), direct_rule("/team/")],
-                true,
-            ),
+            (vec![swarm_rule("/app/"), direct_rule("/team/")], true),
         ] {
             for rest in [&blob, "manifests/1"] {
                 let url = |host| {
@@ -273,7 +270,10 @@ mod tests {
         let redirecting = [with_redirect(swarm_rule("/a/f"), "r")];
         let assorted = [
             with_https(direct_rule("^http://plain\\.example/")),
-            with_redirect(direct_rule("^http://old\\.example(:80)?/"), "new.example:5000"),
+            with_redirect(
+                direct_rule("^http://old\\.example(:80)?/"),
+                "new.example:5000",
+            ),
             with_redirect(with_https(swarm_rule("//both\\.example/")), "new.example"),
             swarm_rule("[?&]swarm=yes$"),
             swarm_rule("(?i)CASE"),
@@ -312,7 +312,12 @@ mod tests {
                 Some("https://plain.example/v2/"),
             ),
             (&assorted, "http://plainXexample/v2/", DIRECT, None),
-            (&assorted, "http://h/?to=http://plain.example/", DIRECT, None),
+            (
+                &assorted,
+                "http://h/?to=http://plain.example/",
+                DIRECT,
+                None,
+            ),
             (
                 &assorted,
                 "http://old.example/v2/a?b=c",

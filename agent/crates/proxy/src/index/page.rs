@@ -118,7 +118,11 @@ impl IndexPage {
         }
         // Only a link to a package adds its server to `LinkedHosts`. Other links may lead to help
         // pages, or be those of a sign-in page.
-        if digest.is_some() || PACKAGE_SUFFIXES.iter().any(|suffix| url.path().ends_with(suffix)) {
+        if digest.is_some()
+            || PACKAGE_SUFFIXES
+                .iter()
+                .any(|suffix| url.path().ends_with(suffix))
+        {
             self.hosts.servers.insert(server.to_owned(), ());
         }
         // `agent_path_prefix()` gives the start of the package's path on the agent. It encodes the

@@ -95,7 +95,10 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
 /// Returns the scheme for a package's server. Only the index's own server may be reached without
 /// TLS.
 pub(super) fn scheme_of<'a>(index: &'a Endpoint, server: &str) -> &'a str {
-    let is_index_server = index.url.authority().is_some_and(|authority| authority == server);
+    let is_index_server = index
+        .url
+        .authority()
+        .is_some_and(|authority| authority == server);
     match index.url.scheme_str() {
         Some(scheme) if is_index_server => scheme,
         _ => "https",

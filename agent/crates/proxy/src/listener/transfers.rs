@@ -44,7 +44,9 @@ impl TransferPurpose {
     pub(super) fn for_request<B>(client: IpAddr, request: &Request<B>) -> Self {
         let uri = request.uri();
         let path = uri.path();
-        let repository_end = REPOSITORY_END_MARKERS.iter().find_map(|marker| path.find(marker));
+        let repository_end = REPOSITORY_END_MARKERS
+            .iter()
+            .find_map(|marker| path.find(marker));
         let range = request.headers().get(RANGE);
         Self {
             job: hash((client, &path[..repository_end.unwrap_or(0)])),
@@ -112,7 +114,8 @@ impl DrainingJobs {
         let finished_count = purpose
             .download
             .and_then(|download| self.finished_by_download.get(&download));
-        self.jobs.contains(&purpose.job) && finished_count.is_none_or(|count| *count < DOWNLOAD_REPEATS_MAX)
+        self.jobs.contains(&purpose.job)
+            && finished_count.is_none_or(|count| *count < DOWNLOAD_REPEATS_MAX)
     }
 }
 
@@ -174,12 +177,14 @@ impl Transfers {
     #[must_use]
     pub fn is_idle_for(&self, period: Duration) -> bool {
         let state = self.state.borrow();
-        state.running_by_job.is_empty() && state.last_ended_at.is_none_or(|at| at.elapsed() >= period)
+        state.running_by_job.is_empty()
+            && state.last_ended_at.is_none_or(|at| at.elapsed() >= period)
     }
 
     /// Waits until no transfer is running, and no job is about to send its next request.
     pub async fn wait_until_idle(&self) {
-        self.wait_until(|state| state.running_by_job.is_empty()).await;
+        self.wait_until(|state| state.running_by_job.is_empty())
+            .await;
     }
 
     /// Waits for the jobs that were running at the first call. Jobs that appear within

@@ -66,10 +66,7 @@ impl ResponseGuard {
 
     /// Wraps the response body to track reads.
     pub(super) fn track<B>(self, body: B) -> TrackedBody<B> {
-        TrackedBody {
-            body,
-            guard: self,
-        }
+        TrackedBody { body, guard: self }
     }
 }
 

@@ -254,7 +254,9 @@ impl UpstreamMonitor {
                         || peer_probes.is_down_for_all_asked_members(request).await;
                 }
             }
-            metrics.misses.record_outage_extent(&host, is_down_for_others);
+            metrics
+                .misses
+                .record_outage_extent(&host, is_down_for_others);
         });
     }
 

@@ -129,23 +129,20 @@ impl OutcomeResolver {
         mut via_cache: Option<Arc<ClientRequest>>,
     ) -> RequestAndOutcome {
         loop {
-            let Attempt { request, result } = match self
-                .driver(direct_request, via_cache.take())
-                .run()
-                .await
-            {
-                FailoverResult::Upstream(attempt) => attempt,
-                FailoverResult::Stale {
-                    request,
-                    outcome,
-                    unfinished,
-                } => {
-                    for attempt in unfinished {
-                        self.finish_late(attempt);
+            let Attempt { request, result } =
+                match self.driver(direct_request, via_cache.take()).run().await {
+                    FailoverResult::Upstream(attempt) => attempt,
+                    FailoverResult::Stale {
+                        request,
+                        outcome,
+                        unfinished,
+                    } => {
+                        for attempt in unfinished {
+                            self.finish_late(attempt);
+                        }
+                        return (request, *outcome);
                     }
-                    return (request, *outcome);
-                }
-            };
+                };
             match self.open(&request, result).await {
                 Err(failure) if Arc::ptr_eq(&request, direct_request) => {
                     let outcome = self

@@ -56,7 +56,11 @@ pub(super) fn spawn_missing_blob_downloads(
     let blob_service = request.services.blobs.clone();
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
-    let job = ClusterJob::new(tag_homes, &request.repository, &format!("(complete) {digest}"));
+    let job = ClusterJob::new(
+        tag_homes,
+        &request.repository,
+        &format!("(complete) {digest}"),
+    );
     request.state.missing_blob_downloads.spawn(async move {
         if !job.try_claim(CLAIM_DURATION).await {
             return;

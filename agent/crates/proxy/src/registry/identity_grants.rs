@@ -90,7 +90,8 @@ pub(super) async fn renew_refused_password(
     let Some(identity) = &client_request.node_identity else {
         return false;
     };
-    if !node_identity::is_used_by(refused_request) || !status.is_some_and(may_mean_expired_password) {
+    if !node_identity::is_used_by(refused_request) || !status.is_some_and(may_mean_expired_password)
+    {
         return false;
     }
     match identity.explain_refusal(refused_request).await {
@@ -138,7 +139,11 @@ impl IdentityCheck {
     /// Returns `None` unless the node has an identity, the client has sent credentials that the
     /// agent does not know as the identity's, no setting makes the request a bypass, and the
     /// settings allow grants to be recorded.
-    fn new(request: &RegistryRequest<'_>, job_name: &str, manifest: Option<Digest>) -> Option<Self> {
+    fn new(
+        request: &RegistryRequest<'_>,
+        job_name: &str,
+        manifest: Option<Digest>,
+    ) -> Option<Self> {
         let client_request = request.client_request;
         let identity = client_request.node_identity.clone()?;
         let client_identity = request.principal().identity;
@@ -247,7 +252,9 @@ impl IdentityCheck {
                      secret in an outage"
                 );
                 let refused_identities = [OutageIdentity::Node];
-                self.authorizer.revoke(repository, &refused_identities).await;
+                self.authorizer
+                    .revoke(repository, &refused_identities)
+                    .await;
                 true
             }
             Ok(CheckResult::Unknown) | Err(_) => false,

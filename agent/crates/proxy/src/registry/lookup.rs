@@ -98,7 +98,9 @@ async fn find_in_order(
     // needs no other node's grant.
     let has_own_decision = match requested_digest.filter(|_| client_request.is_get()) {
         Some(digest) if needs_get_grant => own_grant_time(digest).is_some(),
-        Some(digest) => authorizer.has_cached_grant_or_refusal(repository, upstream_request, digest),
+        Some(digest) => {
+            authorizer.has_cached_grant_or_refusal(repository, upstream_request, digest)
+        }
         None => false,
     };
     // The host name of an untrusted registry may lead to another server on each node, so its grants
@@ -136,7 +138,13 @@ async fn find_in_order(
     };
     // Another member may say what a tag resolves to, but must not replace a requested digest.
     if requested_digest.is_none_or(|digest| digest == resolved_tag.digest) {
-        authorizer.record_grant_from_peer(repository, upstream_request, resolved_tag, granted_at, needs_get_grant);
+        authorizer.record_grant_from_peer(
+            repository,
+            upstream_request,
+            resolved_tag,
+            granted_at,
+            needs_get_grant,
+        );
         if let Some(served) = serve_resolved(request, resolved_tag, needs_get_grant).await? {
             // The member that got the grant may have resolved the tag up to `tag_ttl`
             // (`query.age_max`) before its grant, so the tag is recorded with that earlier time.
@@ -175,7 +183,11 @@ async fn find_with_own_grant(
 }
 
 /// Authorizes the client for the requested digest, and reads the manifest from the swarm.
-async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get_grant: bool) -> LookupResult {
+async fn find_by_digest(
+    request: &RegistryRequest<'_>,
+    digest: Digest,
+    needs_get_grant: bool,
+) -> LookupResult {
     let upstream_request = &request.client_request.upstream_request;
     let grant = authorize(request, upstream_request, digest, needs_get_grant).await?;
     let Some((length, headers)) = grant else {
@@ -191,10 +203,18 @@ async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get
 /// with the client's GET if that is needed for the grant anyway, and otherwise with a HEAD.
 /// Concurrent clients share the resolved digest regardless of credentials, because it grants no
 /// access.
-async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get_grant: bool) -> LookupResult {
+async fn find_by_tag(
+    request: &RegistryRequest<'_>,
+    query: &TagQuery,
+    needs_get_grant: bool,
+) -> LookupResult {
     let tags = &request.state.tags;
     let client_method = &request.client_request.method;
-    let method = if needs_get_grant { Method::GET } else { Method::HEAD };
+    let method = if needs_get_grant {
+        Method::GET
+    } else {
+        Method::HEAD
+    };
     // With `needs_get_grant`, `fetched` gets the registry's response to this client's GET. A
     // `Shared` outcome goes to all concurrent clients, and a `Private` one only to this client.
     // `Private(None)` means that the tag is not resolved and there is no failure to return. The
@@ -300,7 +320,11 @@ async fn get_by_digest(
     let fetch = async {
         let may_cache = true;
         match manifest::fetch(request, &Method::GET, upstream_request.clone(), may_cache).await {
-            Ok(served) if served.resolved_tag.is_some_and(|received| received.digest == digest) => {
+            Ok(served)
+                if served
+                    .resolved_tag
+                    .is_some_and(|received| received.digest == digest) =>
+            {
                 fetched = Some(served);
                 JoinOutcome::Shared(())
             }

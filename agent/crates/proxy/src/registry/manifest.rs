@@ -137,7 +137,8 @@ pub(super) async fn fetch(
     // The registry's own response grants the manifest, and the blobs that it lists.
     let authorizer = &request.services.authorizer;
     let client_upstream_request = &client_request.upstream_request;
-    if let Some((bytes, manifest_type)) = bytes_and_type.as_ref().filter(|_| method == Method::GET) {
+    if let Some((bytes, manifest_type)) = bytes_and_type.as_ref().filter(|_| method == Method::GET)
+    {
         let manifest = authorizer.record_manifest_blob_grants(
             repository,
             client_upstream_request,
@@ -160,10 +161,22 @@ pub(super) async fn fetch(
         request.services.monitor.record_served(&route_info);
     }
     if method == Method::HEAD {
-        authorizer.record_manifest_head(repository, client_upstream_request, resolved_tag, &headers, requested_at);
+        authorizer.record_manifest_head(
+            repository,
+            client_upstream_request,
+            resolved_tag,
+            &headers,
+            requested_at,
+        );
         return Ok(served);
     }
-    authorizer.record_manifest_get(repository, client_upstream_request, resolved_tag, &headers, requested_at);
+    authorizer.record_manifest_get(
+        repository,
+        client_upstream_request,
+        resolved_tag,
+        &headers,
+        requested_at,
+    );
     if may_cache && let Some(task) = request.task(resolved_tag.digest) {
         request
             .services

@@ -256,8 +256,7 @@ async fn run_test(
         }
     };
     retain_only_credentials(&mut test.headers);
-    if test.may_ignore_password && status_with(HeaderMap::new()).await != StatusCode::UNAUTHORIZED
-    {
+    if test.may_ignore_password && status_with(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
         return None;
     }
     match status_with(test.headers).await {

@@ -126,7 +126,8 @@ mod tests {
             (429, "retry-after", "3600", false),
         ] {
             let quotas = Quotas::new();
-            let [requested, other] = ["hub/app", "app"].map(|name| repository("cache.example", name));
+            let [requested, other] =
+                ["hub/app", "app"].map(|name| repository("cache.example", name));
             let response = Response::builder().status(status).header(name, value);
             quotas.record(&requested, &Method::GET, &response.body(()).unwrap());
             quotas.record(&requested, &Method::HEAD, &Response::new(()));

@@ -297,7 +297,11 @@ fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
     };
     client_request.pull_through_cache_request.is_some()
         || client_request.is_upstream_trusted
-            && request.state.images.as_ref().is_some_and(has_shared_repository)
+            && request
+                .state
+                .images
+                .as_ref()
+                .is_some_and(has_shared_repository)
 }
 
 /// Returns the challenges for the root (`/v2/`), if this node has seen the registry's challenges,

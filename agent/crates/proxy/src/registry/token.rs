@@ -487,7 +487,9 @@ impl TokenForm {
         });
         form.has_only_known_credentials &= password.is_some() && !has_authorization_header;
         if let Some(password) = password {
-            form.upstream_request.headers.insert(AUTHORIZATION, password);
+            form.upstream_request
+                .headers
+                .insert(AUTHORIZATION, password);
         }
         form
     }

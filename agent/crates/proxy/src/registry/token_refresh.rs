@@ -51,7 +51,8 @@ pub(crate) fn revoke_on_refused_refresh(
         .upstream
         .on_refused_refresh(move |request, refusal| {
             let services_and_route = weak_services.upgrade().and_then(|services| {
-                let route_info = route_info_for(&services, &request, refusal.headers(), &outage_policies)?;
+                let route_info =
+                    route_info_for(&services, &request, refusal.headers(), &outage_policies)?;
                 Some((services, route_info))
             });
             Box::pin(async move {

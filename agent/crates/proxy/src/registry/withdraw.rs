@@ -180,8 +180,7 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
             // A block is recorded only if the retest was denied too. Forgetting needs less
             // evidence, because any client's HEAD restores what was forgotten.
             let is_blocked = result == Retest::Denied && is_refused_get(request, &denial);
-            let forget_at =
-                |alias| forget_item_or_tag(alias, &denial, refused_digest, is_blocked);
+            let forget_at = |alias| forget_item_or_tag(alias, &denial, refused_digest, is_blocked);
             join_all(aliases.iter().map(forget_at)).await;
         }
         (Retest::Moved, Some(tag)) => {
@@ -235,7 +234,11 @@ pub(super) async fn forget_pushed_or_deleted(request: &RegistryRequest<'_>) {
     // A push by digest names its tags in the query.
     let query = form_urlencoded::parse(client_request.url().query().unwrap_or_default().as_bytes());
     let tags_in_query = query.filter_map(|(name, tag)| (name == "tag").then_some(tag));
-    let tags = request.tag().map(Cow::from).into_iter().chain(tags_in_query);
+    let tags = request
+        .tag()
+        .map(Cow::from)
+        .into_iter()
+        .chain(tags_in_query);
     let tags: Vec<_> = tags.take(PUSHED_TAGS_MAX).collect();
     let deleted = request
         .item_by_digest()
@@ -392,7 +395,9 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
     if refused_digest.is_none() && known_facts.iter().all(|fact| fact.value().is_none()) {
         return Retest::Denied;
     }
-    let Some(response_head) = repeat_with_only_credentials(request, &request.client_request.method).await else {
+    let Some(response_head) =
+        repeat_with_only_credentials(request, &request.client_request.method).await
+    else {
         return Retest::Inconclusive;
     };
     if matches!(response_head.status.as_u16(), 403 | 404 | 410 | 412 | 451) {
@@ -410,7 +415,10 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
 
 /// Requests the client's URL again, with none of its headers except its credentials. Returns the
 /// response's status and headers.
-async fn repeat_with_only_credentials(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts> {
+async fn repeat_with_only_credentials(
+    request: &RegistryRequest<'_>,
+    method: &Method,
+) -> Option<Parts> {
     let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
     let forwarder = &request.services.forwarder;
     let follows_redirects = true;

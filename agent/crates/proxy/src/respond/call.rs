@@ -62,7 +62,8 @@ impl DownloadMetrics {
             match &chunk {
                 Some(Ok(bytes)) => {
                     self.metrics.files.bytes.inc_by(bytes.len() as u64);
-                    remaining_bytes = remaining_bytes.map(|count| count.saturating_sub(bytes.len() as u64));
+                    remaining_bytes =
+                        remaining_bytes.map(|count| count.saturating_sub(bytes.len() as u64));
                 }
                 // `Cut` means that the body is truncated.
                 Some(Err(_)) => self.failure = Some(FileFailure::Cut),

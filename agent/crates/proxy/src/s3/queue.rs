@@ -50,7 +50,9 @@ impl RangeQueues {
     /// passed.
     pub(super) async fn wait_for_slot(&self, signer: &str) -> AbortOnDropHandle<()> {
         let new_queue = || Arc::new(Semaphore::new(SIGNER_SLOTS));
-        let queue = self.slots_by_signer.get_or_insert(signer.to_owned(), new_queue);
+        let queue = self
+            .slots_by_signer
+            .get_or_insert(signer.to_owned(), new_queue);
         let signer_slot = queue.clone().acquire_owned().await;
         // A signer's only range needs no slot of the node, so other signers cannot block it.
         let is_only_range = queue.available_permits() == SIGNER_SLOTS - 1;

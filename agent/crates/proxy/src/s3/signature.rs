@@ -77,12 +77,15 @@ impl<'a> Signature<'a> {
     }
 
     fn from_url(url: &Uri) -> Option<Self> {
-        let seconds_in = |name| Some(Duration::from_secs(query_parameter(url, name)?.parse().ok()?));
+        let seconds_in = |name| {
+            Some(Duration::from_secs(
+                query_parameter(url, name)?.parse().ok()?,
+            ))
+        };
         let expiry = match query_parameter(url, "X-Amz-SignedHeaders") {
             Some(header_list) if lists_range_header(&header_list) => return None,
-            Some(_) => {
-                parse_date(&query_parameter(url, "X-Amz-Date")?)?.checked_add(seconds_in("X-Amz-Expires")?)
-            }
+            Some(_) => parse_date(&query_parameter(url, "X-Amz-Date")?)?
+                .checked_add(seconds_in("X-Amz-Expires")?),
             // A signature of version 2 has an absolute expiry.
             None => SystemTime::UNIX_EPOCH.checked_add(seconds_in("Expires")?),
         };
@@ -187,9 +190,21 @@ mod tests {
                 signature("", false, 7),
             ),
             (presigned_covering("host%3Brange"), vec![], None),
-            (presigned_covering("host"), vec![authorization("host;range")], None),
-            (String::new(), vec![authorization("range"), authorization("range")], None),
-            (String::new(), vec![authorization("range") + ",Credential=b"], None),
+            (
+                presigned_covering("host"),
+                vec![authorization("host;range")],
+                None,
+            ),
+            (
+                String::new(),
+                vec![authorization("range"), authorization("range")],
+                None,
+            ),
+            (
+                String::new(),
+                vec![authorization("range") + ",Credential=b"],
+                None,
+            ),
             (String::new(), vec!["AWS k:ab".to_owned()], None),
             (format!("Signature=a&Expires={}", u64::MAX), vec![], None),
         ] {

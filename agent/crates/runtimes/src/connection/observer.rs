@@ -136,7 +136,11 @@ impl Observer {
 
 /// Adds the registry of each connection to `heard_registries`: `registry` if the port has one, and
 /// otherwise the one that the request names.
-async fn listen(listener: TcpListener, registry: Option<HostPort>, heard_registries: SharedRegistrySet) {
+async fn listen(
+    listener: TcpListener,
+    registry: Option<HostPort>,
+    heard_registries: SharedRegistrySet,
+) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let registry = match &registry {
             Some(registry) => Some(registry.clone()),

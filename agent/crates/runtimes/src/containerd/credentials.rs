@@ -44,20 +44,21 @@ impl NodeCredentials {
         settings: &ContainerdSettings,
         config: &Config,
     ) -> anyhow::Result<Self> {
-        let credentials = settings
-            .credentials()
-            .into_iter()
-            .filter_map(|(host_or_url, auth_table)| {
-                let without_scheme = host_or_url
-                    .split_once("://")
-                    .map_or(host_or_url, |(_, rest)| rest);
-                let host: HostPort = without_scheme.split('/').next()?.parse().ok()?;
-                // containerd looks credentials up by the host that it contacts, so for Docker Hub
-                // only `DOCKER_HUB_API_HOST` matches.
-                let is_used =
-                    registry_name(&host) != DOCKER_HUB_NAME || host.host == DOCKER_HUB_API_HOST;
-                is_used.then_some((host, basic_header(auth_table)?))
-            });
+        let credentials =
+            settings
+                .credentials()
+                .into_iter()
+                .filter_map(|(host_or_url, auth_table)| {
+                    let without_scheme = host_or_url
+                        .split_once("://")
+                        .map_or(host_or_url, |(_, rest)| rest);
+                    let host: HostPort = without_scheme.split('/').next()?.parse().ok()?;
+                    // containerd looks credentials up by the host that it contacts, so for Docker Hub
+                    // only `DOCKER_HUB_API_HOST` matches.
+                    let is_used =
+                        registry_name(&host) != DOCKER_HUB_NAME || host.host == DOCKER_HUB_API_HOST;
+                    is_used.then_some((host, basic_header(auth_table)?))
+                });
         Ok(Self {
             credentials: credentials.collect(),
             sealer: Some(PasswordSealer::new(&darter_proxy::settings::proxy(
@@ -139,7 +140,9 @@ fn basic_header(auth_table: &Item) -> Option<HeaderValue> {
         (None, Some(token)) => format!(":{token}").into_bytes(),
         (None, None) => STANDARD.decode(text("auth")?).ok()?,
     };
-    format!("Basic {}", STANDARD.encode(user_and_password)).parse().ok()
+    format!("Basic {}", STANDARD.encode(user_and_password))
+        .parse()
+        .ok()
 }
 
 /// Sets or removes the sealed credentials in the agent's entry, unless the operator has put an
@@ -156,8 +159,9 @@ pub(super) fn set_in_agent_entry(entry: &mut Table, credentials: Option<&str>) -
             .as_str()
             .is_some_and(|value| value.starts_with(SEALED_PASSWORD_PREFIX))
     };
-    let is_set_by_operator =
-        |(name, header): (&str, &Item)| name.eq_ignore_ascii_case(AUTHORIZATION_HEADER) && !is_sealed(header);
+    let is_set_by_operator = |(name, header): (&str, &Item)| {
+        name.eq_ignore_ascii_case(AUTHORIZATION_HEADER) && !is_sealed(header)
+    };
     if headers.iter().any(is_set_by_operator) {
         return false;
     }

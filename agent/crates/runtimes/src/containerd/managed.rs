@@ -78,7 +78,9 @@ fn add_bypass_causes(
     let root = &setup.root;
     let url = setup.agent_url();
     let name = system.name;
-    let config = root.read(Path::new(system.config_file))?.unwrap_or_default();
+    let config = root
+        .read(Path::new(system.config_file))?
+        .unwrap_or_default();
     let mut is_agent_named = config.contains(&url);
     for folder in root.entries(Path::new(system.hosts_dir))? {
         if !root.locate(&folder).is_dir() {

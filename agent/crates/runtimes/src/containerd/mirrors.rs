@@ -65,8 +65,8 @@ pub(super) fn hosts_lookup_if_table_suffices(
         let next_steps = format!("registry.mirrors in {path} names the agent: nothing was written");
         // containerd applies the wildcard only to registries without an entry of their own.
         let bypassing_entries = mirrors.iter().map(|(name, _)| name);
-        let bypassing_entries =
-            bypassing_entries.filter(|name| setup.includes_unnamed_registries && !is_agent_first(name));
+        let bypassing_entries = bypassing_entries
+            .filter(|name| setup.includes_unnamed_registries && !is_agent_first(name));
         let notes = bypassing_entries.map(|name| {
             format!(
                 "left out: {name}. Its own entry in registry.mirrors does not begin with the \

@@ -121,8 +121,9 @@ impl ContainerdSettings {
             .files
             .iter()
             .rposition(|file| file.plugin_settings().is_some());
-        let applies =
-            |(index, file): &(usize, ConfigFile)| Some(*index) == last_configuring_index || file.plugin_settings().is_none();
+        let applies = |(index, file): &(usize, ConfigFile)| {
+            Some(*index) == last_configuring_index || file.plugin_settings().is_none()
+        };
         Self {
             files: self
                 .files

@@ -95,10 +95,9 @@ pub(super) fn plan(
         plan.notes.push(format!("left out: {name}. {cause}"));
         // `_default` would shadow the registry's directory, which lies in a later directory of
         // `config_path`. A link beside `_default` keeps the registry's settings in effect.
-        if let Some(source_folder) = settings
-            .inherited_from()
-            .filter(|source_folder| !is_default_in_last_folder && !source_folder.ends_with(DEFAULT_FOLDER))
-        {
+        if let Some(source_folder) = settings.inherited_from().filter(|source_folder| {
+            !is_default_in_last_folder && !source_folder.ends_with(DEFAULT_FOLDER)
+        }) {
             plan.files
                 .push(DesiredFile::link(settings.folder.clone(), source_folder));
         }
@@ -107,9 +106,18 @@ pub(super) fn plan(
         &upstream::for_default_folder(&default_settings.document),
         setup.tls_cert(),
     );
-    insert_agent_entry_first(&default_hosts_file, &mut default_settings.document, &agent_url, entry)?;
+    insert_agent_entry_first(
+        &default_hosts_file,
+        &mut default_settings.document,
+        &agent_url,
+        entry,
+    )?;
     let text = default_settings.document.to_string();
-    plan.files.push(DesiredFile::merged(default_hosts_file, text, default_settings.mode));
+    plan.files.push(DesiredFile::merged(
+        default_hosts_file,
+        text,
+        default_settings.mode,
+    ));
     // Some versions of containerd take the whole list in `config_path` for one path, so `_default`
     // gets a link below that path too. It belongs to no single registry.
     let registry = None;
@@ -124,7 +132,10 @@ pub(super) fn plan(
 /// directory may be /etc/docker/certs.d, where dockerd would read `_default` too, and then ignore
 /// its own mirrors. Finally, it goes into the first one if any directory before the last has a
 /// `_default` already.
-fn find_default_settings(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Result<HostsConfig> {
+fn find_default_settings(
+    setup: &RuntimeSetup<'_>,
+    lookup: &HostsLookup,
+) -> anyhow::Result<HostsConfig> {
     let root = &setup.root;
     let settings = lookup.find(root, DEFAULT_FOLDER)?;
     let has_docker = DOCKER_PATHS
@@ -139,7 +150,9 @@ fn find_default_settings(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyh
             && source_folder.is_none_or(|source_folder| source_folder.parent() == Some(last_folder))
     };
     match lookup.folders.last() {
-        Some(last_folder) if may_use_last(last_folder) => HostsConfig::find(root, last_folder, &[], DEFAULT_FOLDER),
+        Some(last_folder) if may_use_last(last_folder) => {
+            HostsConfig::find(root, last_folder, &[], DEFAULT_FOLDER)
+        }
         _ => Ok(settings),
     }
 }
@@ -162,7 +175,8 @@ fn problem_with_default(settings: &HostsConfig, agent_url: &str) -> Option<Probl
             ),
         ));
     }
-    let (url, table) = first_host(&settings.document, agent_url).filter(|(url, _)| !url.is_empty())?;
+    let (url, table) =
+        first_host(&settings.document, agent_url).filter(|(url, _)| !url.is_empty())?;
     Some(Problem::new(
         format!(
             "{} uses {} for all registries, and the agent would bypass it",
@@ -204,7 +218,12 @@ fn reason_to_skip(
     registry: &HostPort,
     settings: &HostsConfig,
 ) -> Option<&'static str> {
-    if registry.host == "localhost" || registry.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+    if registry.host == "localhost"
+        || registry
+            .host
+            .parse()
+            .is_ok_and(|ip: IpAddr| ip.is_loopback())
+    {
         return Some("It is on this host");
     }
     let paths = [settings.folder.clone(), settings.folder.join(HOSTS_FILE)];
@@ -226,7 +245,8 @@ fn reason_to_skip(
     // If the first host is a mirror, no reason is returned here. Adding the agent then calls
     // `upstream::find`, which fails with its own reason if the agent would bypass that mirror.
     if !url.is_empty()
-        && !api_base_url(url, table).is_some_and(|base| upstream::is_registry_itself(&base, registry))
+        && !api_base_url(url, table)
+            .is_some_and(|base| upstream::is_registry_itself(&base, registry))
     {
         return None;
     }

@@ -19,7 +19,8 @@ pub(super) fn token(admin_address: SocketAddr) -> Option<String> {
     // key.
     let variables = env_variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
-    let is_local = admin_address.port() == config.admin.listen.port() && host::has_address(admin_address.ip());
+    let is_local =
+        admin_address.port() == config.admin.listen.port() && host::has_address(admin_address.ip());
     // Another user could listen on the port while the agent is down, and must not get the token.
     // The agent's user is taken to be the owner of the cache directory.
     let agent_uid = fs::metadata(&config.cache.dir).ok()?.uid();

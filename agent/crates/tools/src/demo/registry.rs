@@ -342,10 +342,7 @@ async fn serve(stream: TcpStream, state: Arc<RegistryState>) {
     }
 }
 
-async fn serve_http(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-    state: Arc<RegistryState>,
-) {
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send, state: Arc<RegistryState>) {
     let service = hyper::service::service_fn(|request| {
         let state = Arc::clone(&state);
         async move {

@@ -127,7 +127,9 @@ impl DemoReport {
         let unread_bytes = self
             .registry_bytes
             .checked_sub(self.agents_registry_bytes());
-        unread_bytes.is_some_and(|bytes| bytes <= self.aborted_responses.saturating_mul(ABORT_LOSS_BYTES_MAX))
+        unread_bytes.is_some_and(|bytes| {
+            bytes <= self.aborted_responses.saturating_mul(ABORT_LOSS_BYTES_MAX)
+        })
     }
 
     /// Returns whether all checks passed.
@@ -233,7 +235,10 @@ impl DemoReport {
                     .values()
                     .filter(|&&bytes| bytes > 0)
                     .count();
-                row.push(format!("{} ({peers})", format_mebibytes(agent.all_peer_bytes())));
+                row.push(format!(
+                    "{} ({peers})",
+                    format_mebibytes(agent.all_peer_bytes())
+                ));
             }
             row.extend([agent.cold.table_cell(), agent.warm.table_cell()]);
             table.push(row);
@@ -247,7 +252,11 @@ impl fmt::Display for DemoReport {
         let wide = self.table(PeerColumns::OnePerPeer);
         let narrow = || self.table(PeerColumns::OneForAll);
         writeln!(f, "{}", if wide.fits() { wide } else { narrow() })?;
-        writeln!(f, "image             {:>12}", format_mebibytes(self.image_bytes))?;
+        writeln!(
+            f,
+            "image             {:>12}",
+            format_mebibytes(self.image_bytes)
+        )?;
         let counted = self.registry_bytes;
         let reported = self.agents_registry_bytes();
         let agree = if !self.counts_agree() {
@@ -353,10 +362,19 @@ mod tests {
     #[test]
     fn every_failed_check_is_reported() {
         assert!(problems_after(|_| {}).is_empty());
-        assert_eq!(problems_after(|report| report.registry_bytes = 305).len(), 1);
+        assert_eq!(
+            problems_after(|report| report.registry_bytes = 305).len(),
+            1
+        );
         // 307 / 300 exceeds `REGISTRY_OVER_IMAGE_MAX`, and 307 also differs from the agents' count.
-        assert_eq!(problems_after(|report| report.registry_bytes = 307).len(), 2);
-        assert_eq!(problems_after(|report| report.warm_registry_bytes = 1).len(), 1);
+        assert_eq!(
+            problems_after(|report| report.registry_bytes = 307).len(),
+            2
+        );
+        assert_eq!(
+            problems_after(|report| report.warm_registry_bytes = 1).len(),
+            1
+        );
         let failed = || PullResult {
             elapsed: Duration::ZERO,
             failure: Some("cut".to_owned()),

@@ -126,7 +126,9 @@ impl ChecksumVerifier {
         for (expected, hasher) in &self.checksums {
             let got = match hasher {
                 ChecksumHasher::Digest(hasher) => ExpectedChecksum::Digest(hasher.clone().finish()),
-                ChecksumHasher::Md5(hasher) => ExpectedChecksum::Md5(hasher.clone().finalize().into()),
+                ChecksumHasher::Md5(hasher) => {
+                    ExpectedChecksum::Md5(hasher.clone().finalize().into())
+                }
                 ChecksumHasher::Length => ExpectedChecksum::Length(self.hashed_bytes),
             };
             if got != *expected {

@@ -296,7 +296,10 @@ impl Dfget {
             .locallimit
             .or(config.file_rate_limit)
             .or(Some(DEFAULT_LOCAL_LIMIT));
-        options.minrate = options.minrate.or(config.min_rate).or(Some(DEFAULT_MIN_RATE));
+        options.minrate = options
+            .minrate
+            .or(config.min_rate)
+            .or(Some(DEFAULT_MIN_RATE));
         options.totallimit = options.totallimit.or(config.total_rate_limit);
         options.home = options.home.take().or(config.work_home);
     }
@@ -405,7 +408,8 @@ impl Dfget {
         // A model's URL may change here, to point at the hub that the agent is configured to use.
         let source = source.with_agent_hub_as_default(&self.options.agent).await;
         let source = &source.map_err(setup_error)?;
-        let mut context = GetContext::new(source, &self.options, &user_agent_suffix).map_err(setup_error)?;
+        let mut context =
+            GetContext::new(source, &self.options, &user_agent_suffix).map_err(setup_error)?;
         if self.pattern == Pattern::Source {
             context.bypass_agent();
         }
@@ -451,11 +455,13 @@ impl Dfget {
         match run_interruptibly(fetch, self.options.timeout).await {
             Ok(Ok(fetched)) => Ok((fetched.bytes, reason_code(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),
-            Err(interruption @ (Interruption::TimedOut | Interruption::Stopped)) => Err(DfgetError {
-                code: DfgetCode::DownloadFailed,
-                reason: 0,
-                message: interruption.to_string(),
-            }),
+            Err(interruption @ (Interruption::TimedOut | Interruption::Stopped)) => {
+                Err(DfgetError {
+                    code: DfgetCode::DownloadFailed,
+                    reason: 0,
+                    message: interruption.to_string(),
+                })
+            }
         }
     }
 

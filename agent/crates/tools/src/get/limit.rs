@@ -56,7 +56,8 @@ impl GetLimits {
             .into_iter()
             .filter(|rate| *rate > 0)
             .min();
-        self.effective_rate.store(rate.unwrap_or(0), Ordering::Relaxed);
+        self.effective_rate
+            .store(rate.unwrap_or(0), Ordering::Relaxed);
         self.limit.record_bytes(bytes as u64);
         self.limit.wait_for_capacity().await;
     }

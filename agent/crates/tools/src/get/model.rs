@@ -241,7 +241,9 @@ impl ApiClient<'_> {
             .upstream
             .request_with_retries(&Method::GET, url, headers)
             .await;
-        let response = sent.map_err(|error| outage_error(explain(&error)))?.response;
+        let response = sent
+            .map_err(|error| outage_error(explain(&error)))?
+            .response;
         if !response.status().is_success() {
             return Err(ApiError {
                 message: self.error_message(

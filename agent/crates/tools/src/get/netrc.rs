@@ -161,13 +161,19 @@ mod tests {
              machine h.example\n  login you\n  password yours # a comment\ndefault login d \
              password d\n";
         assert_eq!(find_pair(file, "h.example", None), pair("me", "p w\"x"));
-        assert_eq!(find_pair(file, "h.example", Some("you")), pair("you", "yours"));
+        assert_eq!(
+            find_pair(file, "h.example", Some("you")),
+            pair("you", "yours")
+        );
         assert_eq!(find_pair(file, "elsewhere.h.example", None), pair("d", "d"));
         assert_eq!(
             find_pair("machine h password only", "h", None),
             pair("", "only")
         );
-        assert_eq!(find_pair("machine h login only", "h", None), pair("only", ""));
+        assert_eq!(
+            find_pair("machine h login only", "h", None),
+            pair("only", "")
+        );
         assert_eq!(
             find_pair("machine ::1 login a password b", "[::1]", None),
             pair("a", "b")
@@ -176,7 +182,10 @@ mod tests {
             "macdef m\n machine h login mac password mac\n\nmachine h login a account x password b";
         assert_eq!(find_pair(file, "h", None), pair("a", "b"));
         assert_eq!(find_pair("machine h login a password b", "i", None), None);
-        assert_eq!(find_pair("machine h login a password b", "h", Some("c")), None);
+        assert_eq!(
+            find_pair("machine h login a password b", "h", Some("c")),
+            None
+        );
         assert_eq!(find_pair("", "h", None), None);
         assert_eq!(
             find("machine h\nlogin \"a password b", "h", None),

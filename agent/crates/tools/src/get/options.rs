@@ -334,7 +334,8 @@ fn basic_authorization(url: &Url) -> Option<HeaderValue> {
         return None;
     }
     let user_and_password = [decoded(user), b":".to_vec(), decoded(password)].concat();
-    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(user_and_password))).ok()?;
+    let mut value =
+        HeaderValue::try_from(format!("Basic {}", STANDARD.encode(user_and_password))).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
@@ -512,8 +513,14 @@ mod tests {
             args.options.resume_key(&args.source.url)
         };
         let first_key = resume_key_of("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig");
-        assert_eq!(resume_key_of("http://h/f?Expires=4&v=1&Sig=y -f Sig&Expires"), first_key);
-        assert_ne!(resume_key_of("http://h/f?v=2&Expires=3&Sig=x -f Expires&Sig"), first_key);
+        assert_eq!(
+            resume_key_of("http://h/f?Expires=4&v=1&Sig=y -f Sig&Expires"),
+            first_key
+        );
+        assert_ne!(
+            resume_key_of("http://h/f?v=2&Expires=3&Sig=x -f Expires&Sig"),
+            first_key
+        );
         assert_ne!(
             resume_key_of("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig -i other"),
             first_key

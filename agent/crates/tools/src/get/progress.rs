@@ -248,9 +248,12 @@ impl<'a> ProgressReporter<'a> {
                 bar.tick();
             }
             MeterDisplay::Lines(lines) => {
-                if let Some(line) =
-                    lines.line_if_due(Instant::now(), done_bytes, total_bytes, self.meter.peer_percent())
-                {
+                if let Some(line) = lines.line_if_due(
+                    Instant::now(),
+                    done_bytes,
+                    total_bytes,
+                    self.meter.peer_percent(),
+                ) {
                     let _ = writeln!(std::io::stderr(), "{line}");
                 }
             }
@@ -295,7 +298,8 @@ impl ProgressLines {
         if elapsed < self.interval {
             return None;
         }
-        let bytes_per_second = (done_bytes.saturating_sub(earlier_bytes) as f64 / elapsed.as_secs_f64()) as u64;
+        let bytes_per_second =
+            (done_bytes.saturating_sub(earlier_bytes) as f64 / elapsed.as_secs_f64()) as u64;
         self.last_line = (now, done_bytes);
         self.interval = (self.interval * 2).min(LINE_INTERVAL_MAX);
         let mut line = match total_bytes {
@@ -307,7 +311,9 @@ impl ProgressLines {
             ),
         };
         line += &format!(", {}/s", ByteSize(bytes_per_second));
-        if let Some(left) = total_bytes.saturating_sub(done_bytes).checked_div(bytes_per_second)
+        if let Some(left) = total_bytes
+            .saturating_sub(done_bytes)
+            .checked_div(bytes_per_second)
             && total_bytes > 0
         {
             line += &format!(", {left} s left");
@@ -328,7 +334,12 @@ mod tests {
         let start = Instant::now();
         let mut lines = ProgressLines::new(start);
         let mut line_at = |seconds: u64, done_bytes, total_bytes, peer_percent| {
-            lines.line_if_due(start + Duration::from_secs(seconds), done_bytes, total_bytes, peer_percent)
+            lines.line_if_due(
+                start + Duration::from_secs(seconds),
+                done_bytes,
+                total_bytes,
+                peer_percent,
+            )
         };
         assert_eq!(line_at(9, 1 << 20, 100 << 20, None), None);
         assert_eq!(

@@ -357,8 +357,10 @@ impl Transfer<'_> {
             sink.write(frame).await?;
             self.limits.throttle(frame_bytes).await;
             if window_time >= RATE_WINDOW {
-                let window_bytes_min = self.options.minrate.unwrap_or(0) as f64 * window_time.as_secs_f64();
-                if matches!(route, FetchRoute::Agent(_)) && (window_bytes as f64) < window_bytes_min {
+                let window_bytes_min =
+                    self.options.minrate.unwrap_or(0) as f64 * window_time.as_secs_f64();
+                if matches!(route, FetchRoute::Agent(_)) && (window_bytes as f64) < window_bytes_min
+                {
                     return Err(AttemptError::Broken(format!(
                         "{} was slower than --minrate",
                         server_name()
@@ -373,7 +375,12 @@ impl Transfer<'_> {
 
 /// Returns whether a 206 response is for the same version and length as the partial file, and
 /// covers the range from `position` to the end.
-fn continues_partial_file(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &FileSink) -> bool {
+fn continues_partial_file(
+    headers: &HeaderMap,
+    position: u64,
+    version: &FileVersion,
+    sink: &FileSink,
+) -> bool {
     let Some((range, file_length)) = content_range(headers) else {
         return false;
     };

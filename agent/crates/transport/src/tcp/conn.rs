@@ -191,7 +191,8 @@ impl Conn {
             .map(Bytes::len)
             .sum::<usize>()
             .min(CHUNK_BYTES_MAX);
-        self.send_queue.push_back(ChunkKind::Data.header(chunk_bytes));
+        self.send_queue
+            .push_back(ChunkKind::Data.header(chunk_bytes));
         let mut remaining_bytes = chunk_bytes;
         for buffer in buffers.iter_mut() {
             let taken = buffer.split_to(buffer.len().min(remaining_bytes));

@@ -121,7 +121,10 @@ impl TcpSendHalf {
         is_last: bool,
         poll_keep_alives: bool,
     ) -> Result<(), NetError> {
-        let Self { shared, has_unsent_bytes } = self;
+        let Self {
+            shared,
+            has_unsent_bytes,
+        } = self;
         poll_fn(|cx| {
             let written = shared.poll(|conn| {
                 if poll_keep_alives && let Poll::Ready(Err(error)) = conn.poll_control(cx) {
@@ -138,7 +141,8 @@ impl TcpSendHalf {
     /// Ends the direction. If a `write` has left bytes unsent, closes the connection instead.
     pub(crate) fn finish(&mut self) {
         let has_passed_all_data = !self.has_unsent_bytes;
-        self.shared.with(|conn| conn.end_sending(has_passed_all_data));
+        self.shared
+            .with(|conn| conn.end_sending(has_passed_all_data));
     }
 
     /// Waits until the peer has received all data, has asked this side to stop sending, or has sent
@@ -161,7 +165,11 @@ impl TcpRecvHalf {
         destination: &mut impl BufMut,
         bytes_max: usize,
     ) -> Result<bool, NetError> {
-        poll_fn(|cx| self.shared.poll(|conn| conn.poll_read(cx, destination, bytes_max))).await
+        poll_fn(|cx| {
+            self.shared
+                .poll(|conn| conn.poll_read(cx, destination, bytes_max))
+        })
+        .await
     }
 }
 

@@ -123,7 +123,10 @@ impl DatagramTunnels {
     /// `remote` is open.
     pub fn send(&self, remote: SocketAddr, datagram: &[u8]) -> bool {
         let tunnels = lock(&self.by_remote);
-        let Some(tunnel) = tunnels.get(&remote).filter(|tunnel| !tunnel.queue.is_closed()) else {
+        let Some(tunnel) = tunnels
+            .get(&remote)
+            .filter(|tunnel| !tunnel.queue.is_closed())
+        else {
             return false;
         };
         if let Ok(length) = u16::try_from(datagram.len()) {
@@ -145,7 +148,8 @@ impl DatagramTunnels {
         let mut tunnels = lock(&self.by_remote);
         tunnels.retain(|_, tunnel| !tunnel.queue.is_closed());
         let same_direction = || {
-            tunnels.iter()
+            tunnels
+                .iter()
                 .filter(|(_, tunnel)| tunnel.is_accepted == is_accepted)
         };
         let accepted_from_same_host =
@@ -213,7 +217,10 @@ async fn read_datagrams(
 }
 
 /// Writes the queued datagrams, as many as are ready with each system call.
-async fn write_datagrams(mut writer: WriteHalf<'_>, queued: &mut mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
+async fn write_datagrams(
+    mut writer: WriteHalf<'_>,
+    queued: &mut mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
     let mut datagrams = Vec::new();
     while queued.recv_many(&mut datagrams, SEND_QUEUE_DATAGRAMS).await > 0 {
         let bytes = datagrams.concat();
@@ -250,9 +257,15 @@ mod tests {
         dialled.write_all(&largest).await.unwrap();
         assert_eq!(received.recv().await, Some((remote, largest)));
         assert!(tunnels.send(remote, b"ab"));
-        assert_eq!(dialled.read_u32().await.unwrap().to_be_bytes(), *b"\0\x02ab");
+        assert_eq!(
+            dialled.read_u32().await.unwrap().to_be_bytes(),
+            *b"\0\x02ab"
+        );
 
-        dialled.write_u16(DATAGRAM_BYTES_MAX as u16 + 1).await.unwrap();
+        dialled
+            .write_u16(DATAGRAM_BYTES_MAX as u16 + 1)
+            .await
+            .unwrap();
         let closed = timeout(TIMING.silence_timeout / 2, dialled.read_u8())
             .await
             .unwrap();

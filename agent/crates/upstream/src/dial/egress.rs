@@ -25,7 +25,9 @@ impl Egress {
     /// Returns the `Proxy-Authorization` for plain HTTP requests to `server`.
     pub fn proxy_authorization(&self, server: &Server) -> Option<HeaderValue> {
         let is_https = false;
-        let proxy = self.proxies.select(is_https, server.host(), server.port())?;
+        let proxy = self
+            .proxies
+            .select(is_https, server.host(), server.port())?;
         proxy.basic_auth().cloned()
     }
 

@@ -271,7 +271,11 @@ mod tests {
             "127.0.0.1:65002",
             "127.0.0.2:65002",
         ] {
-            assert_eq!(check_socket_address(own), Err(RefusedAddress::ThisAgent), "{own}");
+            assert_eq!(
+                check_socket_address(own),
+                Err(RefusedAddress::ThisAgent),
+                "{own}"
+            );
         }
         // 192.0.2.0/24 is reserved for documentation, so this host has no address there.
         for other in [

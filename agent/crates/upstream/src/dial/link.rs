@@ -41,7 +41,10 @@ impl UpstreamStream {
     /// `timeout`. A host that is merely slow to respond still acknowledges them.
     pub(crate) fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
         let socket = self.socket();
-        sockopt::set_tcp_user_timeout(socket, u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX))?;
+        sockopt::set_tcp_user_timeout(
+            socket,
+            u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
+        )?;
         sockopt::set_tcp_keepidle(socket, timeout)?;
         sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
         sockopt::set_socket_keepalive(socket, true)?;

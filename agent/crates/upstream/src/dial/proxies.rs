@@ -96,9 +96,11 @@ impl Proxies {
                 .unwrap_or(entry);
             match entry.trim_start_matches('.').parse::<HostPort>() {
                 Ok(host) if host.port.is_some() => {
-                    no_proxy_with_port.extend([false, true].map(|matches_subdomains| HostPattern {
-                        host: host.clone(),
-                        matches_subdomains,
+                    no_proxy_with_port.extend([false, true].map(|matches_subdomains| {
+                        HostPattern {
+                            host: host.clone(),
+                            matches_subdomains,
+                        }
                     }));
                 }
                 // To the matcher, `*` covers only host names. The two networks cover all IP
@@ -223,7 +225,10 @@ mod tests {
             // curl ignores this spelling, because a request header can set it in a CGI script.
             (&[("HTTP_PROXY", "http://a:3128")], [None, None]),
             (&[("http_proxy", "http://a:3128/")], [None, proxy_a.clone()]),
-            (&[("ALL_PROXY", "https://b")], [proxy_b.clone(), proxy_b.clone()]),
+            (
+                &[("ALL_PROXY", "https://b")],
+                [proxy_b.clone(), proxy_b.clone()],
+            ),
             (
                 &[("all_proxy", "https://b"), ("http_proxy", "a:3128")],
                 [proxy_b.clone(), proxy_a.clone()],

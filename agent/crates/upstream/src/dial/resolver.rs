@@ -52,7 +52,9 @@ impl Resolver {
         match ClusterDns::read(resolv_conf) {
             Ok(cluster) => Self {
                 cluster: Some(cluster),
-                hosts_file_names: names_in_hosts_file(&fs::read_to_string(HOSTS_FILE).unwrap_or_default()),
+                hosts_file_names: names_in_hosts_file(
+                    &fs::read_to_string(HOSTS_FILE).unwrap_or_default(),
+                ),
             },
             Err(error) => {
                 tracing::warn!(

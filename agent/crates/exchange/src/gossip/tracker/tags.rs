@@ -81,7 +81,10 @@ impl TagHomes for GossipTracker {
     }
 
     async fn tell(&self, tag: TagId, update: TagUpdate) -> bool {
-        let homes = self.homes(&tag.home_key()).into_iter().take(NOTIFIED_HOME_COUNT);
+        let homes = self
+            .homes(&tag.home_key())
+            .into_iter()
+            .take(NOTIFIED_HOME_COUNT);
         let replies =
             join_all(homes.map(|home| self.call_with_timeout(home, Call::TellTag { tag, update })));
         replies.await.first().is_some_and(Option::is_some)

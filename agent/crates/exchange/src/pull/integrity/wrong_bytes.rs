@@ -222,7 +222,12 @@ pub(in crate::pull) async fn notify(
     // An agent that a hot restart has replaced has neither the cache nor connections to the
     // members, so its successor handles the notice.
     if pulls.successor.is_set() {
-        return Box::pin(pulls.successor.send_damage_notice(*task, member_count, notice)).await;
+        return Box::pin(
+            pulls
+                .successor
+                .send_damage_notice(*task, member_count, notice),
+        )
+        .await;
     }
     let own_reply = handle_notice(pulls, &notice).await;
     notify_others(pulls, task, member_count, |_| notice.clone()).await || own_reply

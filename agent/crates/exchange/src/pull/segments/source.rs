@@ -209,7 +209,8 @@ impl SegmentedFile {
                 let blob = if let Some(existing) = existing {
                     existing
                 } else {
-                    self.store_segment(segment_offset, &bytes, undelivered).await?
+                    self.store_segment(segment_offset, &bytes, undelivered)
+                        .await?
                 };
                 lock(undelivered).insert(segment_offset, blob);
                 // The last segment may contain only the padding byte, and `next_offset` then equals
@@ -222,7 +223,8 @@ impl SegmentedFile {
                 return store.await;
             }
             // Read the next segment while this one is stored.
-            let ((), next_bytes) = tokio::try_join!(store, self.read_segment(&mut body, next_offset))?;
+            let ((), next_bytes) =
+                tokio::try_join!(store, self.read_segment(&mut body, next_offset))?;
             bytes = next_bytes;
         }
     }

@@ -141,7 +141,11 @@ mod tests {
             checksum: Some(7),
         };
         let blob_length = 9;
-        let read = TaskRead::from(BlobRequest::whole(task, blob_length, upstream_request.clone()));
+        let read = TaskRead::from(BlobRequest::whole(
+            task,
+            blob_length,
+            upstream_request.clone(),
+        ));
         let blob = json!({
             "task": task,
             "length": 9,

@@ -59,7 +59,10 @@ impl Subnet {
         // next.
         static NEXT: AtomicU8 = AtomicU8::new(0);
         for third_octet in THIRD_OCTETS.map(|_| NEXT.fetch_add(1, Ordering::Relaxed)) {
-            match TcpListener::bind((loopback_address(Some(third_octet), REGISTRY_LAST_OCTET), CLAIM_PORT)) {
+            match TcpListener::bind((
+                loopback_address(Some(third_octet), REGISTRY_LAST_OCTET),
+                CLAIM_PORT,
+            )) {
                 Ok(claim) => {
                     return Ok(Self {
                         third_octet: Some(third_octet),

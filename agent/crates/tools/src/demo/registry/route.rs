@@ -282,11 +282,7 @@ fn blob(
 }
 
 /// Creates the body for a range of a blob, and counts the response in the registry's statistics.
-fn range_stream(
-    state: &RegistryState,
-    served: &Arc<ServedBlob>,
-    range: Range<u64>,
-) -> RangeStream {
+fn range_stream(state: &RegistryState, served: &Arc<ServedBlob>, range: Range<u64>) -> RangeStream {
     let digest = served.blob.digest();
     let is_corrupt = lock(&state.corrupt).contains(&digest);
     RangeStream {

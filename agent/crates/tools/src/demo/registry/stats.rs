@@ -226,10 +226,19 @@ mod tests {
     fn repeats_are_what_was_sent_twice() {
         assert_eq!(stats_after_sending(&[]).repeated_bytes(), 0);
         assert_eq!(stats_after_sending(&[0..10, 10..20]).repeated_bytes(), 0);
-        assert_eq!(stats_after_sending(&[10..20, 0..10, 30..30]).repeated_bytes(), 0);
+        assert_eq!(
+            stats_after_sending(&[10..20, 0..10, 30..30]).repeated_bytes(),
+            0
+        );
         assert_eq!(stats_after_sending(&[0..10, 5..20]).repeated_bytes(), 5);
-        assert_eq!(stats_after_sending(&[0..100, 10..20, 15..30]).repeated_bytes(), 25);
-        assert_eq!(stats_after_sending(&[0..100, 0..100, 0..100]).repeated_bytes(), 200);
+        assert_eq!(
+            stats_after_sending(&[0..100, 10..20, 15..30]).repeated_bytes(),
+            25
+        );
+        assert_eq!(
+            stats_after_sending(&[0..100, 0..100, 0..100]).repeated_bytes(),
+            200
+        );
     }
 
     #[test]

@@ -27,7 +27,10 @@ struct DemoClaims {
 /// Returns the body of a token service's response, with a new token.
 pub(super) fn new_token_response_body(registry_started_at: Instant, lifetime: Duration) -> String {
     let expires_at = SystemTime::from(WallTime::now()) + lifetime;
-    let exp = expires_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let exp = expires_at
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     let claims = serde_json::json!(DemoClaims {
         made: registry_started_at.elapsed().as_millis() as u64,
         exp
@@ -39,7 +42,11 @@ pub(super) fn new_token_response_body(registry_started_at: Instant, lifetime: Du
 }
 
 /// Returns whether an `Authorization` header has an unexpired token.
-pub(super) fn is_valid(authorization: Option<&str>, lifetime: Duration, registry_started_at: Instant) -> bool {
+pub(super) fn is_valid(
+    authorization: Option<&str>,
+    lifetime: Duration,
+    registry_started_at: Instant,
+) -> bool {
     let claims = authorization
         .and_then(|authorization| authorization.strip_prefix("Bearer ")?.split('.').nth(1));
     let claims = claims.and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());

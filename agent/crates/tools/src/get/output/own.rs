@@ -40,7 +40,8 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
     };
     let metadata = file.metadata()?;
     // A hard link could be to any of the user's files.
-    let is_own_file = metadata.is_file() && metadata.nlink() <= 1 && is_current_user(metadata.uid(), path);
+    let is_own_file =
+        metadata.is_file() && metadata.nlink() <= 1 && is_current_user(metadata.uid(), path);
     Ok(if is_own_file {
         ExistingFile::Own(file)
     } else {

@@ -414,7 +414,9 @@ mod tests {
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let version = FileVersion::ETag(HeaderValue::from_static("\"1\""));
         let (mut partial_file, _) = PartialFile::open(&target, "u").unwrap();
-        partial_file.truncate_and_begin(Some(&version), Some(9)).unwrap();
+        partial_file
+            .truncate_and_begin(Some(&version), Some(9))
+            .unwrap();
         fs::remove_file(&partial_file.path).unwrap();
         partial_file.keep_on_drop = false;
         drop(partial_file);

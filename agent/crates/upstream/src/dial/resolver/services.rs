@@ -98,8 +98,8 @@ impl ClusterDns {
             let (namespace, rest) = name.trim_end_matches('.').split_once('.')?;
             Some((namespace.to_owned(), rest.strip_prefix("svc.")?.to_owned()))
         });
-        let (namespace, domain) =
-            namespace_and_domain.ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
+        let (namespace, domain) = namespace_and_domain
+            .ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
         let (local_domain, search_domains) = (None, Vec::new());
         let servers =
             ResolverConfig::from_parts(local_domain, search_domains, config.name_servers().into());
@@ -137,7 +137,9 @@ impl ClusterDns {
         }
         let name = match host.split_once('.') {
             None => format!("{host}.{namespace}.svc.{domain}"),
-            Some((_, rest)) if rest.contains('.') || PUBLIC_TOP_LEVEL_DOMAINS.contains(&rest) => return None,
+            Some((_, rest)) if rest.contains('.') || PUBLIC_TOP_LEVEL_DOMAINS.contains(&rest) => {
+                return None;
+            }
             Some(_) => format!("{host}.svc.{domain}"),
         };
         Some(ServiceName::Possible(name))
