@@ -50,9 +50,9 @@ use tokio_util::task::TaskTracker;
 use self::context::HoldContext;
 use self::disk::FolderDisk;
 use self::entry::HeldEntry;
-use self::mounts::MountTable;
+use self::mounts::MountTableSource;
 pub use self::status::{HoldList, HoldStatus};
-pub(crate) use self::view::{EntryView, views};
+pub(crate) use self::view::{EntryView, collect_entry_views};
 use crate::preheat::PreheatContext;
 
 /// Maintains the entries for as long as the returned future is polled, and removes those that are
@@ -77,7 +77,7 @@ pub fn run(
     // Evicts blobs from the cache, to free `bytes` for a folder on the same file system.
     let evict_from_cache =
         move |directory: &Path, bytes| store.evict_for_directory(directory, bytes);
-    let mount_table = MountTable(config.cache.mount_table.clone());
+    let mount_table = MountTableSource(config.cache.mount_table.clone());
     let disk = FolderDisk::new(
         root,
         config.cache.min_free,

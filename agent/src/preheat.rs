@@ -275,8 +275,8 @@ impl Preheats {
             error_msg: error.to_owned(),
             bytes: progress.total_bytes.load(Ordering::Relaxed),
             done: progress.received_bytes.load(Ordering::Relaxed),
-            nodes: progress.nodes.load(Ordering::Relaxed),
-            nodes_done: progress.nodes_done.load(Ordering::Relaxed),
+            nodes: progress.node_count.load(Ordering::Relaxed),
+            nodes_done: progress.done_node_count.load(Ordering::Relaxed),
             unpack: lock(&progress.unpack).clone(),
             notice: lock(&progress.notice).clone(),
         })

@@ -105,7 +105,7 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
                 let update = SourceUpdate {
                     source,
                     seeds: round.seeds,
-                    complete: round.all_queries_answered,
+                    all_queries_answered: round.all_queries_answered,
                 };
                 if updates.send(update).await.is_err() {
                     return;

@@ -81,7 +81,10 @@ impl SeedIndex {
     }
 
     /// Returns the addresses of the sources for which `include` returns `true`.
-    pub(crate) fn found(&self, include: impl Fn(&SourceId) -> bool) -> BTreeSet<SocketAddr> {
+    pub(crate) fn addresses_of_sources(
+        &self,
+        include: impl Fn(&SourceId) -> bool,
+    ) -> BTreeSet<SocketAddr> {
         let addresses = self
             .sources
             .iter()

@@ -279,7 +279,7 @@ impl SeedCollector {
 
     /// Applies a source's update, and publishes what has changed.
     fn apply(&mut self, update: SourceUpdate) {
-        if update.complete {
+        if update.all_queries_answered {
             self.pending_sources.remove(&update.source);
         }
         let mut seeds = update.seeds;
@@ -289,7 +289,7 @@ impl SeedCollector {
         let changed_union = self.index.apply(update.source, seeds);
         let found = self
             .index
-            .found(|source| !self.optional_sources.contains(source));
+            .addresses_of_sources(|source| !self.optional_sources.contains(source));
         let results_changed = self.results.send_if_modified(|results| {
             let empty_changed = if is_unexpectedly_empty {
                 results.empty_sources.insert(update.source)

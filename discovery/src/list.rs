@@ -118,7 +118,7 @@ impl SeedList {
         let update = SourceUpdate {
             source: self.source,
             seeds: self.seeds(),
-            complete: are_all_resolved,
+            all_queries_answered: are_all_resolved,
         };
         // `resolve_names_for` detects a dropped receiver.
         let _ = self.updates.send(update).await;

@@ -17,7 +17,7 @@ pub(crate) struct SourceUpdate {
     pub(crate) seeds: BTreeSet<SocketAddr>,
     /// Whether all of the source's queries were answered. The first complete update tells the
     /// `SeedCollector` that start-up need not wait for this source any longer.
-    pub(crate) complete: bool,
+    pub(crate) all_queries_answered: bool,
 }
 
 /// Formats an error with its causes, skipping the causes whose text an outer error already

@@ -185,7 +185,7 @@ mod tests {
         let update = receiver.recv().await.unwrap();
         let expected = ["10.0.0.1:8002", "[fd00::1]:8002"].map(|seed| seed.parse().unwrap());
         assert_eq!(
-            (update.source, update.seeds, update.complete),
+            (update.source, update.seeds, update.all_queries_answered),
             (SourceId(3), BTreeSet::from(expected), true)
         );
         *reply.lock().unwrap() = (200, "# two lines\n10.0.0.2:8002\n".to_owned());

@@ -221,9 +221,12 @@ fn write_if_newer<T>(
 
 /// Evicts the least recently updated author, preferring one that neither has nor pulls the task.
 fn evict_author(authors: &mut LruMap<NodeId, AuthorRecord>) {
-    let oldest = authors.oldest_first().next().map(|(node, _)| *node);
+    let oldest = authors
+        .least_recently_used_first()
+        .next()
+        .map(|(node, _)| *node);
     let oldest_without_task = authors
-        .oldest_first()
+        .least_recently_used_first()
         .find(|(_, record)| record.quarters().is_none())
         .map(|(node, _)| *node);
     if let Some(node) = oldest_without_task.or(oldest) {

@@ -68,7 +68,7 @@ impl Isolation {
 
     /// The end of the current or latest isolation period, unless a member has responded since.
     #[must_use]
-    pub fn until(&self) -> Option<Instant> {
+    pub fn period_end(&self) -> Option<Instant> {
         self.period_end
     }
 

@@ -109,7 +109,7 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
     }
 
     /// Every entry, least recently used first.
-    pub(crate) fn oldest_first(&self) -> impl Iterator<Item = (&K, &V)> {
+    pub(crate) fn least_recently_used_first(&self) -> impl Iterator<Item = (&K, &V)> {
         self.keys_by_last_use
             .values()
             .filter_map(|key| self.entries.get_key_value(key))

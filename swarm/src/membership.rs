@@ -378,8 +378,8 @@ impl Membership {
         let schedule_due = self.schedule.due().filter(|_| !self.departure.is_leaving());
         [
             self.timers.next_deadline(),
-            self.datagrams.fallback.due(),
-            self.death_reports.due(),
+            self.datagrams.fallback.next_repeat_at(),
+            self.death_reports.next_due_at(),
             self.rejoin.due_at(),
             self.departure.next_announcement_at(),
             schedule_due,
@@ -437,7 +437,7 @@ impl Membership {
         while let Some(notification) = self.foca_output.to_notify() {
             self.handle_notification(notification, now);
         }
-        while let Some(event) = self.accepted_events.next() {
+        while let Some(event) = self.accepted_events.try_next() {
             self.events.push_back(MembershipEvent::Event(event));
         }
     }

@@ -92,7 +92,7 @@ pub struct Node {
     turns: BTreeMap<TurnTicket, UploadTurn>,
     /// The calls to homes, and the requests to open a session, that await a response.
     requests: BTreeMap<RequestNumber, OpenRequest>,
-    last_request: RequestNumber,
+    last_request_number: RequestNumber,
     reachability: Reachability,
     /// Notices from a late pulse that this process was frozen or starved of CPU.
     own_stall_detector: OwnStallDetector,
@@ -119,7 +119,7 @@ impl Node {
             uploads: Uploads::new(&tuning),
             turns: BTreeMap::new(),
             requests: BTreeMap::new(),
-            last_request: RequestNumber(0),
+            last_request_number: RequestNumber(0),
             reachability: Reachability::default(),
             own_stall_detector: OwnStallDetector::default(),
             next_pulse: now + IDLE_PULSE,

@@ -62,11 +62,11 @@ pub const CONSECUTIVE_LAYERS_MIN: usize = 3;
 
 /// Limit on the manifests tracked across all clients. At the limit, the least recently used one is
 /// evicted. A manifest of a hundred layers takes about 10 KiB.
-const IMAGES_MAX: usize = 256;
+const MANIFESTS_MAX: usize = 256;
 
 /// How long an unused manifest is tracked. This matches the time for which a client that was served
 /// a manifest may read the blobs that it lists.
-const IMAGE_IDLE: Duration = Duration::from_secs(60);
+const IDLE_MANIFEST_TTL: Duration = Duration::from_secs(60);
 
 /// How long a prefetch continues after the client has requested a later layer. Concurrent requests
 /// may arrive out of order, so the request for the skipped layer may still come.
@@ -92,7 +92,7 @@ pub struct LayerRequest {
     /// The `id` of the [`ListedManifest`] that lists the layer.
     manifest_id: u64,
     /// The layer's index in that manifest.
-    layer: usize,
+    layer_index: usize,
 }
 
 /// An action for the caller.
@@ -124,7 +124,7 @@ pub enum PrefetchAction<T> {
 pub struct PrefetchPlanner<C, T> {
     /// One entry for each client and each manifest that the client was served, least recently used
     /// first.
-    images: VecDeque<ListedManifest<C, T>>,
+    manifests: VecDeque<ListedManifest<C, T>>,
     /// The prefetches of evicted manifests, which must still be stopped.
     orphaned_prefetches: Vec<PrefetchId>,
     /// Prefetched bytes that no client has read, and that `take_wasted_bytes` has yet to return.
@@ -138,7 +138,7 @@ pub struct PrefetchPlanner<C, T> {
 impl<C, T> Default for PrefetchPlanner<C, T> {
     fn default() -> Self {
         Self {
-            images: VecDeque::new(),
+            manifests: VecDeque::new(),
             orphaned_prefetches: Vec::new(),
             wasted_bytes: 0,
             last_id: 0,
@@ -166,10 +166,10 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                     .eq(layers.iter().copied())
         };
         let manifest = match self
-            .images
+            .manifests
             .iter()
             .position(is_same)
-            .and_then(|index| self.images.remove(index))
+            .and_then(|index| self.manifests.remove(index))
         {
             Some(manifest) => ListedManifest {
                 order,
@@ -196,9 +196,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 }
             }
         };
-        self.images.push_back(manifest);
-        if self.images.len() > IMAGES_MAX
-            && let Some(evicted) = self.images.pop_front()
+        self.manifests.push_back(manifest);
+        if self.manifests.len() > MANIFESTS_MAX
+            && let Some(evicted) = self.manifests.pop_front()
         {
             self.evict(evicted);
         }
@@ -218,10 +218,10 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         let lists_blob = |manifest: &ListedManifest<C, T>| {
             manifest.client == *client && manifest.layers.iter().any(|layer| layer.task == task)
         };
-        let index = self.images.iter().rposition(lists_blob)?;
-        let mut manifest = self.images.remove(index)?;
+        let index = self.manifests.iter().rposition(lists_blob)?;
+        let mut manifest = self.manifests.remove(index)?;
         let request = manifest.record_request(task, is_whole_blob, template, now);
-        self.images.push_back(manifest);
+        self.manifests.push_back(manifest);
         request
     }
 
@@ -229,9 +229,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     pub fn record_first_piece(&mut self, request: LayerRequest) {
         if let Some(layer) = self
             .manifest_mut(request.manifest_id)
-            .and_then(|manifest| manifest.layers.get_mut(request.layer))
+            .and_then(|manifest| manifest.layers.get_mut(request.layer_index))
         {
-            layer.streaming = true;
+            layer.has_received_piece = true;
         }
     }
 
@@ -240,7 +240,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         let Some(manifest) = self.manifest_mut(request.manifest_id) else {
             return;
         };
-        if let Some(layer) = manifest.layers.get_mut(request.layer) {
+        if let Some(layer) = manifest.layers.get_mut(request.layer_index) {
             layer.open_requests = layer.open_requests.saturating_sub(1);
         }
         manifest.last_used = now;
@@ -301,7 +301,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             return Some(PrefetchAction::Stop { id });
         }
         if let Some(id) = self
-            .images
+            .manifests
             .iter_mut()
             .find_map(|manifest| manifest.next_to_stop(now))
         {
@@ -311,7 +311,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             return None;
         }
         // The most recent client is the most likely to be still pulling its image.
-        for manifest in self.images.iter_mut().rev() {
+        for manifest in self.manifests.iter_mut().rev() {
             let Some(template) = manifest.request_template.clone() else {
                 continue;
             };
@@ -346,7 +346,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     /// cancelled layer counts only after [`times::STALE`], because its client may still request it.
     pub fn take_wasted_bytes(&mut self, now: Instant) -> u64 {
         let layers = self
-            .images
+            .manifests
             .iter_mut()
             .flat_map(|manifest| &mut manifest.layers);
         let confirmed_waste = layers.filter_map(|layer| {
@@ -378,7 +378,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 .filter_map(|layer| layer.wasted_bytes_and_time)
                 .map(|(_, since)| since + times::STALE);
             let idle_deadline =
-                (manifest.open_requests() == 0).then_some(manifest.last_used + IMAGE_IDLE);
+                (manifest.open_requests() == 0).then_some(manifest.last_used + IDLE_MANIFEST_TTL);
             skip_times
                 .map(|since| since + SKIP_GRACE)
                 .chain(waste_deadlines)
@@ -386,7 +386,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 .chain(idle_deadline)
                 .min()
         };
-        self.images
+        self.manifests
             .iter()
             .filter_map(manifest_deadline)
             .chain(self.recheck_at)
@@ -394,19 +394,19 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     }
 
     fn running_prefetch_count(&self) -> usize {
-        let layers = self.images.iter().flat_map(|manifest| &manifest.layers);
+        let layers = self.manifests.iter().flat_map(|manifest| &manifest.layers);
         layers
             .filter(|layer| layer.prefetch.is_some_and(|started| started.running))
             .count()
     }
 
     fn manifest_mut(&mut self, id: u64) -> Option<&mut ListedManifest<C, T>> {
-        self.images.iter_mut().find(|manifest| manifest.id == id)
+        self.manifests.iter_mut().find(|manifest| manifest.id == id)
     }
 
     fn prefetched_layer_mut(&mut self, id: PrefetchId) -> Option<&mut ListedLayer> {
         let layers = self
-            .images
+            .manifests
             .iter_mut()
             .flat_map(|manifest| &mut manifest.layers);
         layers
@@ -415,9 +415,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     }
 
     fn evict_idle(&mut self, now: Instant) {
-        while let Some(index) = self.images.iter().position(|manifest| {
-            manifest.open_requests() == 0 && now >= manifest.last_used + IMAGE_IDLE
-        }) && let Some(manifest) = self.images.remove(index)
+        while let Some(index) = self.manifests.iter().position(|manifest| {
+            manifest.open_requests() == 0 && now >= manifest.last_used + IDLE_MANIFEST_TTL
+        }) && let Some(manifest) = self.manifests.remove(index)
         {
             self.evict(manifest);
         }

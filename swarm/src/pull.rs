@@ -152,7 +152,7 @@ impl Pull {
         let quarters = if is_verified {
             QUARTERS_ALL
         } else {
-            quarters(self.downloader.have()).min(QUARTERS_ALL - 1)
+            quarters(self.downloader.stored_pieces()).min(QUARTERS_ALL - 1)
         };
         let is_gossiped = self
             .gossiped_quarters
@@ -171,7 +171,7 @@ impl Pull {
         Offer {
             task: self.downloader.id(),
             geometry: Some(self.downloader.geometry()),
-            have: Some(self.downloader.have().clone()).filter(|have| !have.is_empty()),
+            have: Some(self.downloader.stored_pieces().clone()).filter(|have| !have.is_empty()),
             // Receivers ignore this field. It stays for the wire format.
             home: None,
         }
@@ -199,7 +199,7 @@ impl Pull {
     #[must_use]
     pub fn holder_count(&self) -> usize {
         let offers_all_missing_pieces = |(_, offered): &(NodeId, &Bitmap)| {
-            let mut together = self.downloader.have().clone();
+            let mut together = self.downloader.stored_pieces().clone();
             together.add_all(offered);
             together.is_full()
         };

@@ -16,7 +16,7 @@ const DELIVERY_TO_WAIT_RATIO: u32 = 4;
 
 /// Limit on the run length that a fetcher can ask for. It leaves most of a large blob to other
 /// fetchers.
-pub(crate) const BYTES_MAX: u64 = 128 << 20;
+pub(crate) const REQUESTED_BYTES_MAX: u64 = 128 << 20;
 
 /// The shortest time over which a rate is computed. A shorter measurement counts as this long.
 const ELAPSED_MIN: Duration = times::REPEAT_DELAY_MIN;
@@ -28,7 +28,7 @@ const LENGTH_REQUEST_BASE: u32 = 1 << 31;
 
 /// Returns the number of bytes that a run needs to amortise its time to first byte. The measured
 /// response has begun after `time_to_first_byte`, and then delivered `bytes` within `elapsed`.
-pub(crate) fn estimate(
+pub(crate) fn estimate_run_bytes(
     previous_estimate: u64,
     time_to_first_byte: Duration,
     bytes: u64,
@@ -46,7 +46,7 @@ pub(crate) fn estimate(
     } else {
         0
     };
-    run_bytes.max(estimate_min).min(BYTES_MAX)
+    run_bytes.max(estimate_min).min(REQUESTED_BYTES_MAX)
 }
 
 /// Appends the request for a lease of at least `piece_count` pieces to the `lacking` ranges of a
@@ -80,7 +80,8 @@ mod tests {
             (0, 125, 64, 50, 128),
         ] {
             let [wait, elapsed] = [wait_ms, elapsed_ms].map(Duration::from_millis);
-            let run_bytes = estimate(previous_mib << 20, wait, delivered_mib << 20, elapsed);
+            let run_bytes =
+                estimate_run_bytes(previous_mib << 20, wait, delivered_mib << 20, elapsed);
             assert_eq!(run_bytes >> 20, expected_mib, "{wait:?}, {elapsed:?}");
         }
     }

@@ -22,7 +22,7 @@ const SCATTERED_FLAG: PieceRange = PieceRange {
 };
 
 /// Puts the flag of a scattered pull in front of the `lacking` runs of a `PullPiece` call.
-pub(crate) fn append_flag(lacking: &mut Vec<PieceRange>) {
+pub(crate) fn prepend_flag(lacking: &mut Vec<PieceRange>) {
     lacking.insert(0, SCATTERED_FLAG);
 }
 
@@ -37,7 +37,10 @@ pub(crate) fn runs_if_scattered(lacking: &[PieceRange]) -> Option<&[PieceRange]>
 /// Returns the pieces of a lease for `span`: the first piece of `span`, and those of its pieces
 /// that lie in `runs`. The first piece is always included, because it may be an urgent piece that
 /// `runs` does not list. If `runs` does list it, it is returned twice.
-pub(crate) fn leased(span: PieceRange, runs: &[PieceRange]) -> impl Iterator<Item = PieceIndex> {
+pub(crate) fn leased_pieces(
+    span: PieceRange,
+    runs: &[PieceRange],
+) -> impl Iterator<Item = PieceIndex> {
     let clip_to_span =
         move |run: &PieceRange| run.first.0.max(span.first.0)..run.end().min(span.end());
     let pieces = runs.iter().flat_map(clip_to_span).map(PieceIndex);

@@ -32,7 +32,7 @@ pub const TAGS_MAX: usize = 4096;
 /// Limit on variants per tag. Each container runtime sends an `Accept` header of its own, and there
 /// are about this many runtimes. The limit also applies to the variants of a tag's grants. At the
 /// limit, the least recently used variant is evicted.
-pub const ACCEPTS_MAX: usize = 8;
+pub const VARIANTS_MAX: usize = 8;
 
 /// Maximum manifest length. Registries reject larger ones.
 pub const MANIFEST_LENGTH_MAX: u64 = 4 * 1024 * 1024;
@@ -196,7 +196,7 @@ pub struct TagCache {
 
 #[derive(Debug)]
 struct TagEntry {
-    accepts: LruMap<AcceptHash, TagVariant>,
+    variants: LruMap<AcceptHash, TagVariant>,
 }
 
 #[derive(Debug, Default)]
@@ -252,7 +252,7 @@ impl TagCache {
         let variant = self
             .tags
             .get_or_insert_with(tag, TagEntry::new)
-            .accepts
+            .variants
             .get_or_insert_with(accepts, TagVariant::default);
         if let Some((meaning, age)) = variant
             .cached
@@ -297,7 +297,7 @@ impl TagCache {
     ) -> Option<(ResolvedTag, Duration)> {
         self.tags
             .peek(&tag)?
-            .accepts
+            .variants
             .peek(&accepts)?
             .cached
             .as_ref()?
@@ -323,7 +323,7 @@ impl TagCache {
                     .is_some_and(|at| now.saturating_duration_since(*at) <= age);
                 let entry = self.tags.get_or_insert_with(tag, TagEntry::new);
                 let variant = entry
-                    .accepts
+                    .variants
                     .get_or_insert_with(accepts, TagVariant::default);
                 let is_newer_than_cached = variant
                     .cached
@@ -345,7 +345,7 @@ impl TagCache {
                 let variant = self
                     .tags
                     .get_mut(&tag)
-                    .and_then(|entry| entry.accepts.get_mut(&accepts));
+                    .and_then(|entry| entry.variants.get_mut(&accepts));
                 if let Some(variant) = variant
                     && variant.clear_asker(from)
                 {
@@ -364,7 +364,7 @@ impl TagCache {
 impl TagEntry {
     fn new() -> Self {
         Self {
-            accepts: LruMap::new(ACCEPTS_MAX),
+            variants: LruMap::new(VARIANTS_MAX),
         }
     }
 }

@@ -95,12 +95,12 @@ pub struct Downloader {
     /// The fewest pieces that a batch should have, unless its sender is slow.
     pieces_per_batch_min: u32,
     /// Whether the cluster has several zones.
-    has_zones: bool,
+    has_several_zones: bool,
     pieces: Pieces,
     neighbours: BTreeMap<NodeId, Neighbour>,
     /// The state of the calls to the current home.
     link: HomeLink,
-    upstream: UpstreamRuns,
+    upstream_runs: UpstreamRuns,
     turn_requests: TurnRequests,
     readers: Readers,
     stalled: StalledPieces,
@@ -110,7 +110,7 @@ pub struct Downloader {
     /// a result waits for `poll_upstream_won_trial` to take it.
     has_upstream_won_trial: Option<bool>,
     /// How long each peer may be silent before its requests fail.
-    timeouts: SilenceEstimator,
+    silence_timeouts: SilenceEstimator,
     unannounced: UnannouncedPieces,
     alarm: Alarm,
     actions: VecDeque<Action>,
@@ -163,8 +163,8 @@ impl Downloader {
             geometry,
             is_scattered: false,
             pieces_per_batch_min: 1,
-            has_zones: false,
-            upstream: UpstreamRuns::new(&stored_pieces, now),
+            has_several_zones: false,
+            upstream_runs: UpstreamRuns::new(&stored_pieces, now),
             pieces: Pieces::new(stored_pieces),
             neighbours: BTreeMap::new(),
             link: HomeLink::new(homes, now),
@@ -173,7 +173,7 @@ impl Downloader {
             stalled: StalledPieces::default(),
             trial: TrialState::Idle,
             has_upstream_won_trial: None,
-            timeouts: SilenceEstimator::default(),
+            silence_timeouts: SilenceEstimator::default(),
             unannounced: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
             actions: VecDeque::new(),
@@ -203,7 +203,7 @@ impl Downloader {
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
     /// Neither helps if the agent's own bandwidth limit is what makes the run or the peers slow.
     pub fn set_may_replace_slow_sources(&mut self, may_replace_slow: bool) {
-        self.upstream.may_replace_slow_sources = may_replace_slow;
+        self.upstream_runs.may_replace_slow_sources = may_replace_slow;
     }
 
     /// Returns how many runs this node may open at this pull's upstream, in addition to the one
@@ -212,10 +212,10 @@ impl Downloader {
     pub fn extra_runs_max(&self) -> usize {
         // The following flag is set when the upstream's rate limits have brought this node down to
         // one run.
-        if self.upstream.advice.is_limited_to_one_run {
+        if self.upstream_runs.advice.is_limited_to_one_run {
             0
         } else {
-            self.upstream.upstream_runs_max.max(2) - 1
+            self.upstream_runs.upstream_runs_max.max(2) - 1
         }
     }
 
@@ -227,7 +227,7 @@ impl Downloader {
 
     /// The pieces that are verified and stored.
     #[must_use]
-    pub fn have(&self) -> &Bitmap {
+    pub fn stored_pieces(&self) -> &Bitmap {
         self.pieces.stored()
     }
 
@@ -288,7 +288,7 @@ impl Downloader {
         // A Register lists the runs in progress, and the home grants leases for them, which
         // `move_to_new_leases` attaches to the runs. The home does not know of a run that began
         // after the Register was sent.
-        let has_run_started_since = |sent_at| self.upstream.has_run_started_since(sent_at);
+        let has_run_started_since = |sent_at| self.upstream_runs.has_run_started_since(sent_at);
         let is_current_home =
             self.link
                 .record_registered(home, self.pieces.stored(), has_run_started_since, now);
@@ -296,9 +296,11 @@ impl Downloader {
             // If the upstream ignores ranges, the Register may have asked for a lease on the whole
             // blob (`no_ranges`).
             self.start_whole_if_leased(&response.leases, now);
-            let stop_actions = self.upstream.move_to_new_leases(home, &response.leases);
+            let stop_actions = self
+                .upstream_runs
+                .move_to_new_leases(home, &response.leases);
             self.actions.extend(stop_actions);
-            self.connect_to(&response.neighbours, now);
+            self.open_sessions_with(&response.neighbours, now);
         }
         self.advance(now);
     }
@@ -346,8 +348,8 @@ impl Downloader {
             } => {
                 // `Added` wraps a field that a home of an earlier release does not send.
                 let Added(pause) = paused;
-                self.upstream.apply_pause(pause, now);
-                self.connect_to(&neighbours, now);
+                self.upstream_runs.apply_pause(pause, now);
+                self.open_sessions_with(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.
                 let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
                 // If the node's limit on runs kept the last call from asking for a lease, and now
@@ -376,7 +378,7 @@ impl Downloader {
         let is_current_home = self.link.record_report_piece_response(home, now);
         if let Some(lease) = lease {
             let stop_actions = self
-                .upstream
+                .upstream_runs
                 .apply_lease_state((home, lease), response.lease);
             self.actions.extend(stop_actions);
             if is_current_home && response.lease == LeaseState::Over {
@@ -427,7 +429,7 @@ impl Downloader {
             .map(|(peer, _)| *peer);
         awaited_neighbours
             .chain(self.link.awaited_home())
-            .chain(self.timeouts.timed_out())
+            .chain(self.silence_timeouts.timed_out())
             .collect()
     }
 
@@ -444,18 +446,18 @@ impl Downloader {
         let gap_start = [
             neighbour_silent_since,
             self.link.mark_alive(peer, now),
-            self.timeouts.take_last_seen_if_timed_out(peer),
+            self.silence_timeouts.take_last_seen_if_timed_out(peer),
         ]
         .into_iter()
         .flatten()
         .min();
         if let Some(gap_start) = gap_start
             && self
-                .timeouts
+                .silence_timeouts
                 .record_gap(peer, now.saturating_duration_since(gap_start), now)
         {
             for (peer, neighbour) in &mut self.neighbours {
-                neighbour.set_silence_timeout(self.timeouts.timeout(*peer, times::SILENCE));
+                neighbour.set_silence_timeout(self.silence_timeouts.timeout(*peer, times::SILENCE));
             }
         }
         // The deadlines for silence have moved, so the next wake-up must be computed again.
@@ -504,7 +506,7 @@ impl Downloader {
     /// next run.
     pub fn handle_uploaded(&mut self, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
-            self.upstream.record_upload(piece);
+            self.upstream_runs.record_upload(piece);
         }
         self.advance(now);
     }
@@ -575,13 +577,13 @@ impl Downloader {
     /// requested from peers, runs continue and expired waits end.
     fn advance(&mut self, now: Instant) {
         self.alarm.record_advance(now);
-        self.upstream.partial_read_reader_count = if self.is_partial_read() {
+        self.upstream_runs.partial_read_reader_count = if self.is_partial_read() {
             self.readers.waiting.len()
         } else {
             0
         };
         if self.is_complete() {
-            self.upstream.stop_all(&mut self.actions);
+            self.upstream_runs.stop_all(&mut self.actions);
             for (peer, neighbour) in &mut self.neighbours {
                 if neighbour.clear_turn_request() {
                     self.actions
@@ -596,7 +598,7 @@ impl Downloader {
         self.announce_pieces(now);
         self.drive_exporter_sessions(now);
         self.drive_fallback(now);
-        self.drive_turn_requests(now);
+        self.request_due_turns(now);
         self.drive_runs(now);
         self.drive_link(now);
     }
@@ -658,7 +660,7 @@ impl Downloader {
             .filter_map(|waiting| self::stall::fallback_deadline(waiting.since, now));
         [
             Some(latest_deadline),
-            self.unannounced.due(),
+            self.unannounced.due_at(),
             self.alarm.stall_grace_end(now),
         ]
         .into_iter()
@@ -666,8 +668,8 @@ impl Downloader {
         .chain(request_deadlines)
         .chain(fallback_deadlines)
         .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
-        .chain(self.link.deadlines(&self.timeouts, now))
-        .chain(self.upstream.deadlines(now))
+        .chain(self.link.deadlines(&self.silence_timeouts, now))
+        .chain(self.upstream_runs.deadlines(now))
         .min()
         .unwrap_or(latest_deadline)
     }
@@ -675,7 +677,7 @@ impl Downloader {
     /// Announces the new pieces to neighbours when that is due, or immediately if the task is
     /// complete.
     fn announce_pieces(&mut self, now: Instant) {
-        let is_due = self.unannounced.due().is_some_and(|at| at <= now);
+        let is_due = self.unannounced.due_at().is_some_and(|at| at <= now);
         let is_last_announcement = self.is_complete() && !self.unannounced.is_empty();
         if !is_due && !is_last_announcement {
             return;
@@ -683,7 +685,7 @@ impl Downloader {
         let pieces = self.unannounced.take();
         // Skip neighbours that already have all of these pieces.
         let lacks_any = |neighbour: &Neighbour| {
-            neighbour.has_session() && pieces.iter().any(|piece| !neighbour.has(*piece))
+            neighbour.has_session() && pieces.iter().any(|piece| !neighbour.offers(*piece))
         };
         let peers: Vec<NodeId> = self
             .neighbours

@@ -32,7 +32,7 @@ pub const TURNS_AHEAD: usize = 1;
 
 /// Limit on queued peers per task: all neighbours, plus some that the home has sent to this node as
 /// a holder.
-pub const QUEUE_PER_TASK: usize = 64;
+pub const QUEUED_PEERS_PER_TASK_MAX: usize = 64;
 
 /// Limit on the entries of `Uploads::served_pieces`. Exceeding it clears all of them.
 const SERVED_COUNTERS_MAX: usize = 8192;
@@ -101,7 +101,7 @@ struct UploadRequest {
     task: TaskId,
     peer: NodeId,
     /// The number of pieces that the peer holds. Fewer means higher priority.
-    holds: u32,
+    peer_piece_count: u32,
     /// The piece that was suggested to the peer, or that it chose.
     piece: Option<PieceIndex>,
     /// An upper bound on the size of the chosen piece, or zero until the peer has chosen.
@@ -153,7 +153,9 @@ impl Uploads {
             self.requests_for(&task)
                 .filter(|request| request.state == UploadState::Waiting)
         };
-        if waiting().count() >= QUEUE_PER_TASK || waiting().any(|request| request.peer == peer) {
+        if waiting().count() >= QUEUED_PEERS_PER_TASK_MAX
+            || waiting().any(|request| request.peer == peer)
+        {
             return None;
         }
         // A peer holds at least the pieces that this node has served it, whatever it claims.
@@ -170,7 +172,7 @@ impl Uploads {
             UploadRequest {
                 task,
                 peer,
-                holds: peer_piece_count,
+                peer_piece_count: peer_piece_count,
                 piece: None,
                 piece_bytes: 0,
                 state: UploadState::Waiting,
@@ -428,7 +430,9 @@ impl Uploads {
                 + penalty
         };
         candidates
-            .min_by_key(|(ticket, request)| (queue_position(request), request.holds, **ticket))
+            .min_by_key(|(ticket, request)| {
+                (queue_position(request), request.peer_piece_count, **ticket)
+            })
             .map(|(ticket, _)| *ticket)
     }
 }

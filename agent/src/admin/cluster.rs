@@ -177,7 +177,8 @@ impl AdminState {
             && !self.tracker.is_isolated();
         let is_config_applied = values("config").all(|hash| self.hold.has_applied_config(hash));
         let commander = self.commander.as_ref();
-        let mut views = hold::views(&self.hold, commander, knows_all_members, age_max).await;
+        let mut views =
+            hold::collect_entry_views(&self.hold, commander, knows_all_members, age_max).await;
         if !is_config_applied {
             views.iter_mut().for_each(EntryView::mark_list_outdated);
         }

@@ -70,7 +70,7 @@ pub(super) struct NodeHealth {
     /// The failed starts, reloads and hot restarts, each as the name of its check and a message.
     pub(super) degradations: Vec<(&'static str, String)>,
     /// The address on which the agent serves its clients.
-    pub(super) proxy: SocketAddr,
+    pub(super) proxy_address: SocketAddr,
     /// The number of transfers that the agent waits for, if it is stopping.
     pub(super) draining_transfer_count: Option<usize>,
     /// The value of `node.cluster`, the cluster's name.
@@ -92,7 +92,7 @@ pub(super) struct NodeHealth {
     /// The registries that have refused a client whose request came through a *mirror port*: a port
     /// of the agent that serves one registry to CRI-O or podman. Such a client then bypasses the
     /// agent.
-    pub(super) refusing: Vec<String>,
+    pub(super) registries_refusing_at_mirror: Vec<String>,
     /// The mirror ports for which CRI-O has credentials.
     pub(super) mirrors_with_credentials: Vec<SocketAddr>,
     /// A sentence that names the runtimes that have used this agent, or `None` if none has.
@@ -104,11 +104,11 @@ pub(super) struct NodeHealth {
     pub(super) has_runtime_skipped_agent: bool,
     /// The registry that has most recently asked a client for credentials, unless it has accepted a
     /// client since.
-    pub(super) challenger: Option<String>,
+    pub(super) registry_demanding_credentials: Option<String>,
     /// The faults in the container runtime's configuration.
     pub(super) runtime_problems: Option<String>,
     /// Requests for images that failed or that the swarm should have served, newest first.
-    pub(super) missed: Vec<MissRecord>,
+    pub(super) problem_misses: Vec<MissRecord>,
     /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or could
     /// not be served during an outage.
     pub(super) images_problem: Option<String>,
@@ -250,7 +250,7 @@ impl NodeHealth {
         Self {
             ready: admin.readiness.is_set(),
             degradations: admin.degradations.failures(),
-            proxy: admin.proxy_address,
+            proxy_address: admin.proxy_address,
             draining_transfer_count: transfers
                 .stopping
                 .is_cancelled()
@@ -262,7 +262,7 @@ impl NodeHealth {
             blind_tunnel_bytes,
             trusted_registries: admin.trusted_registries.clone(),
             hijack_hosts: admin.hijack_hosts.clone(),
-            refusing: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
+            registries_refusing_at_mirror: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
             images_problem: admin.images.problem(),
             hold_problem: admin.hold.problem(),
             credential_provider_problem: admin.proxy.credential_provider_problem(),
@@ -270,9 +270,9 @@ impl NodeHealth {
             runtime_summary: runtime::describe_last_use(&admin.metrics.runtime_requests.latest()),
             is_runtime_configured: configured_at.is_some(),
             has_runtime_skipped_agent: bypassed_at.is_some(),
-            challenger: misses.last_host_demanding_credentials(),
+            registry_demanding_credentials: misses.last_host_demanding_credentials(),
             runtime_problems,
-            missed: other_misses
+            problem_misses: other_misses
                 .into_iter()
                 .filter(|record| {
                     record.is_problem(fits_any_blob)
@@ -300,7 +300,7 @@ pub(super) struct HealthCheck {
 impl NodeHealth {
     /// Runs all checks, and returns their results in the order of the report.
     pub(super) fn run_checks(&self) -> Vec<HealthCheck> {
-        let mut proxy_message = format!("listens on {}", self.proxy);
+        let mut proxy_message = format!("listens on {}", self.proxy_address);
         if let Some(count) = self.draining_transfer_count {
             proxy_message += &format!(
                 "; it stops when its {count} transfers have ended, or after the time in `drain`"
@@ -556,9 +556,9 @@ impl NodeHealth {
         if self.has_runtime_skipped_agent {
             let image = None;
             let remedy = advice::use_the_agent(image);
-            let cause = match &self.challenger {
+            let cause = match &self.registry_demanding_credentials {
                 _ if self.runtime_problems.is_some() => "The check `runtime` says why".to_owned(),
-                _ if !self.missed.is_empty() => "The check `requests` says why".to_owned(),
+                _ if !self.problem_misses.is_empty() => "The check `requests` says why".to_owned(),
                 Some(host) => format!(
                     "{host} wants a login, and the runtime may have one that it does \
                      not send to the agent. {remedy}"
@@ -572,14 +572,14 @@ impl NodeHealth {
                 "the container runtime got layers without this agent. {cause}"
             ));
         }
-        if !self.refusing.is_empty() {
+        if !self.registries_refusing_at_mirror.is_empty() {
             return Err(format!(
                 "{} has refused podman or CRI-O at this agent's mirror. Either the image does \
                  not exist, or it is private and bypasses this agent. To share private images, \
                  make the agent CRI-O's proxy, as docs/runtimes.md shows. Never give CRI-O \
                  credentials for the mirror: every pod on the node could then pull private images \
                  without a pull secret",
-                abbreviated_list(&self.refusing)
+                abbreviated_list(&self.registries_refusing_at_mirror)
             ));
         }
         Ok(match &self.runtime_summary {
@@ -598,7 +598,7 @@ impl NodeHealth {
 
     /// Checks that no recent request for an image has failed or bypassed the swarm.
     fn check_requests(&self) -> CheckResult {
-        if self.missed.is_empty() {
+        if self.problem_misses.is_empty() {
             return Ok("recent pulls show no problem on this node".to_owned());
         }
         let line = |record: &MissRecord| {
@@ -612,13 +612,13 @@ impl NodeHealth {
             format!("{what} {outcome}: {} (at {last})", record.message)
         };
         let mut lines: Vec<_> = self
-            .missed
+            .problem_misses
             .iter()
             .take(LISTED_MISSES_MAX)
             .map(line)
             .collect();
-        if self.missed.len() > LISTED_MISSES_MAX {
-            let more = self.missed.len() - LISTED_MISSES_MAX;
+        if self.problem_misses.len() > LISTED_MISSES_MAX {
+            let more = self.problem_misses.len() - LISTED_MISSES_MAX;
             lines.push(format!(
                 "and {more} more, which `darter why IMAGE` explains"
             ));

@@ -137,7 +137,11 @@ impl AdminState {
     /// Returns the recent pulls of this agent and its predecessors, newest first.
     pub(super) fn recent_pulls(&self) -> Vec<EndedPull> {
         let predecessor_pulls = self.predecessor_history.pulls.iter().cloned();
-        let pulls = self.pulls.ended().into_iter().chain(predecessor_pulls);
+        let pulls = self
+            .pulls
+            .ended_summaries()
+            .into_iter()
+            .chain(predecessor_pulls);
         pulls.take(PULLS_MAX).collect()
     }
 

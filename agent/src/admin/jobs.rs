@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::preheats::{error_response, read_json, reply};
+use super::preheats::{error_response, json_response, read_json};
 use super::response::AdminResponse;
 use crate::preheat::{self, PreheatPhase, PreheatStartOutcome, PreheatStatus, Preheats};
 
@@ -110,7 +110,7 @@ pub(super) fn handles(path: &str) -> bool {
 pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
     if path == HARBOR_HEALTH_PATH {
-        return reply(StatusCode::OK, &"OK");
+        return json_response(StatusCode::OK, &"OK");
     }
     let job_number = path
         .strip_prefix("/oapi/v1/jobs/")
@@ -126,7 +126,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
                 preheats.find_full_id(&id_prefix)
             });
             match preheat_id.and_then(|id| preheats.status_of(&id)) {
-                Some(status) => reply(StatusCode::OK, &job_reply(&status)),
+                Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
                 None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
             }
         }
@@ -150,7 +150,7 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
         // started.
         Ok(PreheatStartOutcome::Started(id) | PreheatStartOutcome::RecentlySucceeded(id)) => {
             match preheats.status_of(&id) {
-                Some(status) => reply(StatusCode::OK, &job_reply(&status)),
+                Some(status) => json_response(StatusCode::OK, &job_reply(&status)),
                 None => error_response(
                     StatusCode::NOT_FOUND,
                     "the job was dropped immediately; try again",

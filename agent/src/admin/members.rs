@@ -57,7 +57,7 @@ pub(crate) struct MemberDetails {
 
 /// Lists this node, then the other members by address, then the bootstrap addresses without a
 /// member.
-pub(super) fn views(
+pub(super) fn member_views(
     roster: &Roster,
     bootstrap_addresses: &BTreeSet<SocketAddr>,
     name_of: impl Fn(&NodeId) -> Option<MemberName>,
@@ -167,7 +167,8 @@ mod tests {
                 zone: "room-1".to_owned(),
             })
         };
-        let views = serde_json::to_value(views(&roster, &bootstrap_addresses, name)).unwrap();
+        let views =
+            serde_json::to_value(member_views(&roster, &bootstrap_addresses, name)).unwrap();
         let entry_json = |last: u8, state: &str| {
             json!({
                 "state": state, "gossip": format!("10.0.0.{last}:8002"),

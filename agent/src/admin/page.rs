@@ -16,7 +16,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 
-use super::response::{AdminResponse, TEXT, reply};
+use super::response::{AdminResponse, TEXT_CONTENT_TYPE, reply};
 use super::state::AdminState;
 
 /// The path of the server-sent events from `feed`.
@@ -82,7 +82,11 @@ fn respond_with_file_or_events(
     admin: &Arc<AdminState>,
 ) -> AdminResponse {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut response = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "read-only\n");
+        let mut response = reply(
+            StatusCode::METHOD_NOT_ALLOWED,
+            TEXT_CONTENT_TYPE,
+            "read-only\n",
+        );
         response
             .headers_mut()
             .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
@@ -94,7 +98,7 @@ fn respond_with_file_or_events(
     }
     let Some(events) = feed::events(admin) else {
         let message = "Too many pages are open for this agent. Close one.\n";
-        return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, message);
+        return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT_CONTENT_TYPE, message);
     };
     let events = StreamBody::new(events.map(|event| Ok(Frame::data(event))));
     let mut response = Response::new(events.boxed_unsync());

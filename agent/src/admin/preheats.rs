@@ -38,13 +38,13 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
         return jobs::handle(request, preheats).await;
     }
     if path == PING_PATH {
-        return reply(StatusCode::OK, &"OK");
+        return json_response(StatusCode::OK, &"OK");
     }
     let id = path.strip_prefix("/preheats/").filter(|id| !id.is_empty());
     match (request.method().clone(), id) {
         (Method::POST, None) => start(request, preheats).await,
         (Method::GET, Some(id)) => match preheats.status_of(id) {
-            Some(status) => reply(StatusCode::OK, &status),
+            Some(status) => json_response(StatusCode::OK, &status),
             None if preheats.was_cancelled(id) => {
                 let message = format!("{id} doesn't exists: {}", preheat::CANCELLED_MESSAGE_SUFFIX);
                 error_response(StatusCode::NOT_FOUND, &message)
@@ -53,7 +53,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
         },
         (Method::DELETE, Some(id)) if preheats.cancel_and_forget(id) => {
             let is_deleted = true;
-            reply(StatusCode::OK, &is_deleted)
+            json_response(StatusCode::OK, &is_deleted)
         }
         (Method::DELETE, Some(id)) => not_found(id),
         _ => error_response(
@@ -106,7 +106,7 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
                 id: Some(id),
                 ..PreheatReply::default()
             };
-            reply(StatusCode::CREATED, &started)
+            json_response(StatusCode::CREATED, &started)
         }
         // The status and the message are Dragonfly v1's, and Harbor treats that status as a
         // success.
@@ -117,7 +117,7 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
                 message: Some(format!("preheat task already exists, id:{id}")),
                 id: Some(id),
             };
-            reply(status, &already_succeeded)
+            json_response(status, &already_succeeded)
         }
         Err(refusal) => error_response(refusal.status(), &refusal.to_string()),
     }
@@ -134,10 +134,10 @@ pub(super) fn error_response(status: StatusCode, message: &str) -> AdminResponse
         code: Some(status.as_u16()),
         message: Some(message.to_owned()),
     };
-    reply(status, &error)
+    json_response(status, &error)
 }
 
-pub(super) fn reply(status: StatusCode, body: &impl Serialize) -> AdminResponse {
+pub(super) fn json_response(status: StatusCode, body: &impl Serialize) -> AdminResponse {
     // Serialising fails for a map whose keys are not strings, and no response has such a map.
     let body = serde_json::to_string(body).unwrap_or_default();
     super::response::reply(status, "application/json", body)

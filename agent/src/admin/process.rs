@@ -35,13 +35,13 @@ pub(super) struct BuildInfo {
     arch: &'static str,
     os: &'static str,
     /// Serialized as the commit ID. That ID is known only at run time, so the field stores nothing,
-    /// which lets `VERSION` be a constant.
+    /// which lets `BUILD_INFO` be a constant.
     #[serde(serialize_with = "commit")]
     commit: (),
 }
 
 /// The version of this program.
-pub(super) const VERSION: BuildInfo = BuildInfo {
+pub(super) const BUILD_INFO: BuildInfo = BuildInfo {
     version: env!("CARGO_PKG_VERSION"),
     arch: std::env::consts::ARCH,
     os: std::env::consts::OS,

@@ -9,7 +9,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use serde::Serialize;
 
-pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 pub(super) type AdminResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
@@ -19,7 +19,7 @@ pub(super) fn json(value: &impl Serialize) -> AdminResponse {
         Ok(json) => reply(StatusCode::OK, "application/json", json),
         Err(_) => reply(
             StatusCode::INTERNAL_SERVER_ERROR,
-            TEXT,
+            TEXT_CONTENT_TYPE,
             "cannot encode the response\n",
         ),
     }

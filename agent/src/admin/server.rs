@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::access::{AccessDenied, AdminClientAddresses};
 use super::health::NodeHealth;
 use super::outages::OutagesView;
-use super::response::{AdminResponse, TEXT, json, reply};
+use super::response::{AdminResponse, TEXT_CONTENT_TYPE, json, reply};
 use super::state::AdminState;
 use super::{members, missed, page, preheats, process, tasks};
 
@@ -172,7 +172,7 @@ impl AdminState {
             Ok(()) => reply(StatusCode::OK, OPENMETRICS_CONTENT_TYPE, text),
             Err(_) => reply(
                 StatusCode::INTERNAL_SERVER_ERROR,
-                TEXT,
+                TEXT_CONTENT_TYPE,
                 "cannot encode the metrics\n",
             ),
         }
@@ -273,7 +273,7 @@ impl AdminState {
             .map(|gossip| gossip.roster().borrow().clone());
         let name = |node: &NodeId| self.member_names.as_ref()?.get(node);
         roster
-            .map(|roster| members::views(&roster, &self.bootstrap_addresses(), name))
+            .map(|roster| members::member_views(&roster, &self.bootstrap_addresses(), name))
             .unwrap_or_default()
     }
 
@@ -328,9 +328,9 @@ impl AdminState {
             // gets its place.
             if self.is_yielding_to_new_pod.load(Ordering::Relaxed) {
                 let text = "making room for the new pod\n";
-                return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);
+                return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT_CONTENT_TYPE, text);
             }
-            return reply(status, TEXT, format!("{word}\n"));
+            return reply(status, TEXT_CONTENT_TYPE, format!("{word}\n"));
         }
         // The report reveals the cluster's members, and the hosts that this node's users contact.
         match self
@@ -342,12 +342,16 @@ impl AdminState {
                     self.refresh_bootstrap_addresses(),
                     self.refresh_runtime_problems()
                 );
-                reply(status, TEXT, NodeHealth::collect(self).to_string())
+                reply(
+                    status,
+                    TEXT_CONTENT_TYPE,
+                    NodeHealth::collect(self).to_string(),
+                )
             }
             Err(refusal) => {
                 let checks = NodeHealth::collect(self).report_without_details();
                 let text = format!("{word}\nfor more: {refusal}\n{checks}");
-                with_challenge(reply(status, TEXT, text), refusal)
+                with_challenge(reply(status, TEXT_CONTENT_TYPE, text), refusal)
             }
         }
     }
@@ -384,14 +388,18 @@ impl AdminState {
             "/livez"
                 if request.uri().query() == Some("started") && self.stop_clients.is_cancelled() =>
             {
-                reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, "leaving\n")
+                reply(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    TEXT_CONTENT_TYPE,
+                    "leaving\n",
+                )
             }
-            "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
+            "/livez" => reply(StatusCode::OK, TEXT_CONTENT_TYPE, "ok\n"),
             "/readyz" => self.readiness_response(request, client).await,
             "/metrics" => self.metrics_response(),
-            "/args" => reply(StatusCode::OK, TEXT, process::args()),
-            "/env" => reply(StatusCode::OK, TEXT, process::env()),
-            "/debug/version" => json(&process::VERSION),
+            "/args" => reply(StatusCode::OK, TEXT_CONTENT_TYPE, process::args()),
+            "/env" => reply(StatusCode::OK, TEXT_CONTENT_TYPE, process::env()),
+            "/debug/version" => json(&process::BUILD_INFO),
             "/api/v1/sources" => json(&self.traffic_totals()),
             "/api/v1/members" => {
                 tokio::join!(
@@ -418,16 +426,20 @@ impl AdminState {
                 Some(homes) => json(&homes),
                 None => reply(
                     StatusCode::BAD_REQUEST,
-                    TEXT,
+                    TEXT_CONTENT_TYPE,
                     "ask for ?digest=sha256:...\n",
                 ),
             },
             TASK_PREFIX => match tasks::find_by_id_or_digest(path_suffix, &self.store, &self.pulls)
             {
                 Some(task) => json(&task),
-                None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
+                None => reply(
+                    StatusCode::NOT_FOUND,
+                    TEXT_CONTENT_TYPE,
+                    "no such task on this node\n",
+                ),
             },
-            _ => return reply(StatusCode::NOT_FOUND, TEXT, "not found\n"),
+            _ => return reply(StatusCode::NOT_FOUND, TEXT_CONTENT_TYPE, "not found\n"),
         };
         if matches!(*method, Method::GET | Method::HEAD) {
             return response;
@@ -437,7 +449,11 @@ impl AdminState {
         } else {
             "GET, HEAD"
         };
-        let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "method not allowed\n");
+        let mut refusal = reply(
+            StatusCode::METHOD_NOT_ALLOWED,
+            TEXT_CONTENT_TYPE,
+            "method not allowed\n",
+        );
         refusal
             .headers_mut()
             .insert(ALLOW, HeaderValue::from_static(methods));
@@ -465,7 +481,7 @@ fn refuse(path: &str, refusal: AccessDenied) -> AdminResponse {
     let response = if preheats::handles(path) {
         preheats::error_response(refusal.status(), &refusal.to_string())
     } else {
-        reply(refusal.status(), TEXT, format!("{refusal}\n"))
+        reply(refusal.status(), TEXT_CONTENT_TYPE, format!("{refusal}\n"))
     };
     with_challenge(response, refusal)
 }

@@ -110,7 +110,7 @@ pub struct AdminState {
     /// Decides who may use the admin port.
     pub access: AdminAccess,
     /// The slots for open web pages. Each page takes one for its *feed*, the stream of its updates.
-    pub feed_permits: OpenPagePermits,
+    pub open_page_permits: OpenPagePermits,
     /// Cancelled when the agent stops accepting clients, because it is stopping or being replaced.
     pub stop_clients: CancellationToken,
     /// The name of the cluster.
@@ -136,7 +136,7 @@ pub struct OpenPagePermits(Arc<Semaphore>);
 
 impl OpenPagePermits {
     /// Takes a slot, or returns `None` if all are in use.
-    pub(super) fn take(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
         self.0.clone().try_acquire_owned().ok()
     }
 }

@@ -17,7 +17,7 @@ use darter_tracker::{Bitmap, Geometry, TaskId};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use super::response::{AdminResponse, TEXT, reply};
+use super::response::{AdminResponse, TEXT_CONTENT_TYPE, reply};
 
 /// One task, as the admin API shows it.
 #[derive(Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ pub(super) async fn remove(id_or_digest: &str, pulls: &Arc<Pulls>) -> AdminRespo
             (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n")
         }
     };
-    reply(status, TEXT, text)
+    reply(status, TEXT_CONTENT_TYPE, text)
 }
 
 /// Removes a task from the caches of all members and reports the outcome.
@@ -118,11 +118,11 @@ pub(super) async fn remove_everywhere(
     if local_reply == CommandReply::InUse {
         text.push_str("it is being pulled or read on this node, and stays: try again later\n");
     }
-    if !report.in_use.is_empty() {
+    if !report.members_using_task.is_empty() {
         let _ = writeln!(
             text,
             "it is being pulled or read there, and stays: {}",
-            readable::abbreviated_list(&report.in_use)
+            readable::abbreviated_list(&report.members_using_task)
         );
     }
     if !report.failed.is_empty() {
@@ -133,14 +133,14 @@ pub(super) async fn remove_everywhere(
         );
     }
     let may_remain_somewhere = local_reply == CommandReply::InUse
-        || !report.in_use.is_empty()
+        || !report.members_using_task.is_empty()
         || !report.failed.is_empty();
     let status = match report.done_count {
         _ if may_remain_somewhere => StatusCode::CONFLICT,
         0 => StatusCode::NOT_FOUND,
         _ => StatusCode::OK,
     };
-    reply(status, TEXT, text)
+    reply(status, TEXT_CONTENT_TYPE, text)
 }
 
 /// Lists all tasks that this node has at least partly.

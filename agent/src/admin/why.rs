@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::activity::{Miss, NodeActivity};
 pub(crate) use self::query::WhyQuery;
 use super::members;
-use super::response::{AdminResponse, TEXT, json, reply};
+use super::response::{AdminResponse, TEXT_CONTENT_TYPE, json, reply};
 use super::state::AdminState;
 
 /// The longest name that can be asked for. It is limited because the name is sent to every member.
@@ -57,7 +57,13 @@ impl AdminState {
         let what = what.unwrap_or_default();
         let query = match parse_name(&what) {
             Ok(query) => query,
-            Err(error) => return reply(StatusCode::BAD_REQUEST, TEXT, format!("{error}\n")),
+            Err(error) => {
+                return reply(
+                    StatusCode::BAD_REQUEST,
+                    TEXT_CONTENT_TYPE,
+                    format!("{error}\n"),
+                );
+            }
         };
         let mut view = WhyView::default();
         view.nodes.push(self.activity(&query).await);

@@ -15,7 +15,7 @@ use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::pull::{Pulls, RuntimeBlobSharer};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
-use darter_swarm::home::swarm::ADVERTISERS;
+use darter_swarm::home::swarm::ADVERTISERS_MAX;
 use darter_swarm::membership::{MembershipEvent, Roster};
 use darter_tracker::{EventBody, NodeId, TaskId};
 use rand::RngExt as _;
@@ -182,8 +182,8 @@ impl BlobReporter {
     }
 
     /// Reports a blob to the home that asked, unless enough complete holders are known by now.
-    /// `ADVERTISERS` holders are enough, because that is the number which a home asks to announce a
-    /// blob in gossip.
+    /// `ADVERTISERS_MAX` holders are enough, because that is the number which a home asks to
+    /// announce a blob in gossip.
     async fn reply(&self, task: TaskId, home: NodeId) {
         // Gossip says how many quarters of the blob each holder has.
         let complete_holder_count = self
@@ -192,7 +192,7 @@ impl BlobReporter {
             .into_iter()
             .filter(|(_, quarters)| *quarters == QUARTERS_ALL)
             .count();
-        if complete_holder_count < ADVERTISERS
+        if complete_holder_count < ADVERTISERS_MAX
             && self.store.find(&task).is_some()
             && !self.pulls.running.tasks().contains(&task)
         {

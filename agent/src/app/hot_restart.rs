@@ -95,7 +95,7 @@ pub(super) enum Step {
 pub(crate) struct HotRestart {
     stream: UnixStream,
     /// The other agent's process ID, or `None` if that agent is in another container.
-    pub(super) process: Option<Pid>,
+    pub(super) other_agent_pid: Option<Pid>,
 }
 
 impl HotRestart {
@@ -108,8 +108,11 @@ impl HotRestart {
             "only the agent's own user can take over, and the other process runs as {}",
             other_process.uid()
         );
-        let process = other_process.pid().and_then(Pid::from_raw);
-        Ok(Self { stream, process })
+        let other_agent_pid = other_process.pid().and_then(Pid::from_raw);
+        Ok(Self {
+            stream,
+            other_agent_pid,
+        })
     }
 
     /// Returns whether `directory` has a socket for hot restarts. The agent that has created the
@@ -173,7 +176,7 @@ impl HotRestart {
             tokio::io::copy(&mut self.stream, &mut discarded),
         )
         .await;
-        if let (Err(_), Some(process)) = (exit_result, self.process) {
+        if let (Err(_), Some(process)) = (exit_result, self.other_agent_pid) {
             // The process may have ended just now.
             let _ = kill_process(process, Signal::KILL);
         }

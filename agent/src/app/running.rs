@@ -412,7 +412,7 @@ impl RunningAgent {
             backend
                 .pulls
                 .successor
-                .set(move || Box::pin(back_channel_sender.clone().connect_for_read()));
+                .set_connector(move || Box::pin(back_channel_sender.clone().connect_for_read()));
             backend.stop_pulls().await;
             backend.close().await;
         }

@@ -129,7 +129,7 @@ impl Service {
                         // The successor's process ID is only known if it runs in the same PID
                         // namespace. Such a successor becomes the main process of the systemd
                         // service, and feeds systemd's watchdog from now on.
-                        if successor.process.is_some() {
+                        if successor.other_agent_pid.is_some() {
                             drop(watchdog);
                             self.retire(successor).await;
                             return Ok(());
@@ -251,7 +251,10 @@ impl Service {
             return Ok(Some(successor));
         };
         // Without a known process ID, the successor is in another container.
-        let ttl = successor.process.is_none().then_some(CONTAINER_FAILURE_TTL);
+        let ttl = successor
+            .other_agent_pid
+            .is_none()
+            .then_some(CONTAINER_FAILURE_TTL);
         self.agent
             .setup
             .degradations
@@ -265,7 +268,7 @@ impl Service {
     /// Finishes the transfers after a hot restart whose successor is in the same PID namespace.
     async fn retire(mut self, mut successor: HotRestart) {
         self.hot_restart_socket.close();
-        if let Some(process) = successor.process {
+        if let Some(process) = successor.other_agent_pid {
             notify::report(ServiceState::ReplacedBy(process));
         }
         // If the successor has ended since, systemd restarts the service as after any crash.

@@ -470,7 +470,7 @@ impl Backend {
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),
             access: wiring::admin_access(config),
-            feed_permits: OpenPagePermits::default(),
+            open_page_permits: OpenPagePermits::default(),
             stop_clients: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
             proxy_address: config.proxy.listen,

@@ -6,7 +6,7 @@ use darter_tools::admin_client::AdminArgs;
 use http::Method;
 use serde_json::Value;
 
-use super::preheat::image_reference;
+use super::preheat::parse_image_reference;
 
 /// Arguments of `darter forget`.
 #[derive(Clone, Debug, clap::Args)]
@@ -26,7 +26,7 @@ pub struct ForgetArgs {
 /// # Errors
 /// Fails if the image has no tag or the request to the agent fails.
 pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
-    let name = image_reference(&args.image)?.full_name();
+    let name = parse_image_reference(&args.image)?.full_name();
     ensure!(
         name.tag().is_some(),
         "'{}' is not a tagged image; a digest always refers to the same content",

@@ -95,7 +95,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
             age_max: started_at.elapsed(),
             has_no_entries,
         });
-        let views = entries(&args.agent, &args.names, freshness).await;
+        let views = fetch_entries(&args.agent, &args.names, freshness).await;
         let are_all_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
         let is_last_poll = args.wait.is_none_or(|wait| started_at.elapsed() >= wait);
         if is_last_poll || views.as_ref().is_ok_and(are_all_ready) {
@@ -126,7 +126,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
         if Instant::now() >= next_report_at {
             next_report_at = Instant::now() + REPORT_INTERVAL;
             let report = match views {
-                Ok(views) => text(&views),
+                Ok(views) => entries_as_text(&views),
                 Err(error) => error.to_string(),
             };
             report.lines().for_each(print_error);
@@ -164,7 +164,7 @@ fn count_entries(config: &str, names: &[String]) -> anyhow::Result<usize> {
 /// Returns the entries with these names, or all if `names` is empty. `freshness` is `None` unless
 /// the command waits. It is an error if the agent has no entries, unless `freshness` says that the
 /// ConfigMap has none either.
-pub(super) async fn entries(
+pub(super) async fn fetch_entries(
     agent: &AdminArgs,
     names: &[String],
     freshness: Option<Freshness>,
@@ -208,7 +208,7 @@ pub(super) async fn folder_space_summary(agent: &AdminArgs) -> Option<String> {
 }
 
 /// Returns the entries as text.
-pub(super) fn text(views: &[EntryView]) -> String {
+pub(super) fn entries_as_text(views: &[EntryView]) -> String {
     Vec::from_iter(views.iter().flat_map(EntryView::lines)).join("\n")
 }
 

@@ -13,7 +13,7 @@ use darter_images::{Audience, ImageListing, ImageName, ListedImage, OutageForeca
 use http::Method;
 use serde_json::Value;
 
-use super::preheat::image_reference;
+use super::preheat::parse_image_reference;
 use super::query::{ListArgs, parse};
 use super::words::{abbreviate, json_name, short_name, table};
 
@@ -59,7 +59,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
         agent_image,
     } = parse(&listing_json)?;
     if let Some(image) = &args.release {
-        let name = image_reference(image)?.full_name();
+        let name = parse_image_reference(image)?.full_name();
         let is_kept = images
             .iter()
             .any(|image| image.name == name && image.kept > 0);

@@ -22,7 +22,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::preheat::docker_credentials::{self, basic};
+use crate::preheat::docker_credentials::{self, basic_authorization};
 use crate::preheat::{
     AGENT_STOPPED_MESSAGE, CANCELLED_MESSAGE_SUFFIX, NodeUnpack, PreheatError, PreheatKind,
     PreheatPhase, PreheatReply, PreheatRequest, PreheatStatus,
@@ -195,7 +195,7 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         hub_settings = Some(settings);
         (PreheatKind::Model, args.what.clone())
     } else {
-        let image = image_reference(&args.what)?;
+        let image = parse_image_reference(&args.what)?;
         let secret_label;
         (authorization, secret_label) = match &args.username {
             Some(user) => (Some(read_credentials(user, io::stdin())?), "the password"),
@@ -426,7 +426,7 @@ fn read_credentials(user: &str, input: impl io::Read) -> anyhow::Result<String> 
     if user.contains(':') {
         bail!("a user's name cannot contain a colon");
     }
-    Ok(basic(user, password))
+    Ok(basic_authorization(user, password))
 }
 
 /// Returns the user's token as an `Authorization` header, if the token is for the model hub that
@@ -491,7 +491,7 @@ fn shown_name(text: &str) -> String {
 }
 
 /// Parses a command's argument as docker would.
-pub(super) fn image_reference(text: &str) -> anyhow::Result<ImageReference> {
+pub(super) fn parse_image_reference(text: &str) -> anyhow::Result<ImageReference> {
     text.parse()
         .with_context(|| format!("'{}' is not the name of an image", redact(text)))
 }

@@ -76,8 +76,8 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         // The empty list of names selects all entries of the node's hold. The call fails if there
         // are none. `freshness` is only for commands that wait for an entry.
         let freshness = None;
-        if let Ok(entries) = hold::entries(&args.agent, &[], freshness).await {
-            let _ = writeln!(view.text, "\n{}", hold::text(&entries));
+        if let Ok(entries) = hold::fetch_entries(&args.agent, &[], freshness).await {
+            let _ = writeln!(view.text, "\n{}", hold::entries_as_text(&entries));
             if !args.cluster {
                 view.json["hold"] = json!(entries);
             }

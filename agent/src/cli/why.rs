@@ -63,7 +63,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         return Ok(print(&sanitized_json(&pulls.into())));
     }
     let view = fetch_view(&args.agent, &what, &query).await?;
-    Ok(print(&text(&what, &query, &view, args.verbose)))
+    Ok(print(&format_report(&what, &query, &view, args.verbose)))
 }
 
 /// Fetches the records of all nodes. An agent of an earlier release can only return its own node's
@@ -93,7 +93,7 @@ async fn fetch_view(
 
 /// Returns the whole output: the first lines (`answer`), the table of pulls, and the notes on
 /// causes and next steps.
-fn text(what: &str, query: &WhyQuery<'_>, view: &WhyView, is_verbose: bool) -> String {
+fn format_report(what: &str, query: &WhyQuery<'_>, view: &WhyView, is_verbose: bool) -> String {
     let report = answer::WhyReport::new(what, query, view);
     let mut paragraphs = vec![
         report.answer().join("\n"),

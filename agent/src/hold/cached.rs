@@ -32,7 +32,7 @@ pub(super) fn configure_client(
             .tasks_if_fully_cached(*task, *length)
             .is_some()
     };
-    client.cached = previous_downloads
+    client.cached_tasks = previous_downloads
         .iter()
         .filter(is_cached)
         .map(|(task, _)| *task)

@@ -11,7 +11,7 @@ use darter_discovery::kubernetes;
 use darter_kubelet::{PullSecretError, pull_secret_passwords};
 use tokio::task::spawn_blocking;
 
-use crate::preheat::docker_credentials::basic as basic_authorization;
+use crate::preheat::docker_credentials::basic_authorization;
 
 /// The size limit for a file with credentials, which is also the limit for a Kubernetes Secret.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -50,7 +50,7 @@ use rustix::fs::{FallocateFlags, XattrFlags};
 use rustix::io::Errno;
 
 pub(crate) use self::retention::FolderSpace;
-use super::mounts::MountTable;
+use super::mounts::MountTableSource;
 use super::record::{HeldFile, HoldRecord, RECORD_FILE};
 
 /// The agent's own directory below the root.
@@ -92,7 +92,7 @@ pub(super) struct FolderDisk {
     root: PathBuf,
     min_free: DiskSpace,
     evict_for: EvictFor,
-    mount_table: MountTable,
+    mount_table: MountTableSource,
     /// Held while a revision is published or deleted. It is taken before `hard_links_lock`.
     revisions_lock: Mutex<()>,
     /// Held while hard links are made or counted, and while space is reserved.
@@ -104,7 +104,7 @@ impl FolderDisk {
         root: PathBuf,
         min_free: DiskSpace,
         evict_for: EvictFor,
-        mount_table: MountTable,
+        mount_table: MountTableSource,
     ) -> Self {
         Self {
             root,
@@ -135,7 +135,7 @@ impl FolderDisk {
     }
 
     /// Returns the path of the file that reserves disk space for an entry.
-    fn reserve(&self, name: &str) -> PathBuf {
+    fn reservation_path(&self, name: &str) -> PathBuf {
         self.entry_directory(name).join("reserve")
     }
 
@@ -150,7 +150,7 @@ impl FolderDisk {
 
     /// Returns the names of the entries that have anything on the disk.
     pub(super) fn entry_names(&self) -> io::Result<Vec<String>> {
-        let directories = list(&self.entries_directory())?.into_iter();
+        let directories = list_directory(&self.entries_directory())?.into_iter();
         Ok(directories
             .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
             .collect())
@@ -187,7 +187,7 @@ impl FolderDisk {
                 path.file_stem()?.to_str()?.to_owned(),
             ))
         };
-        Ok(list(&self.stored_files_directory())?
+        Ok(list_directory(&self.stored_files_directory())?
             .into_iter()
             .filter_map(hash_and_key)
             .collect())
@@ -222,19 +222,19 @@ impl FolderDisk {
             self.delete_unused_revisions()?;
         }
         let _hard_links = lock(&self.hard_links_lock);
-        let reservation = File::create(self.reserve(name))?;
-        self.ensure_room(bytes)?;
+        let reservation = File::create(self.reservation_path(name))?;
+        self.ensure_free_space(bytes)?;
         Ok(allocate(&reservation, bytes)?)
     }
 
     /// Returns the space that an earlier attempt to fetch a revision has allocated for files that
     /// it has not finished.
     fn unfinished_bytes(&self, staged_directory: &Path) -> io::Result<u64> {
-        let staged_paths = list(staged_directory)?.into_iter();
+        let staged_paths = list_directory(staged_directory)?.into_iter();
         let staged_inodes: BTreeSet<u64> = staged_paths
             .filter_map(|path| Some(path.metadata().ok()?.ino()))
             .collect();
-        let files = list(&self.stored_files_directory())?.into_iter();
+        let files = list_directory(&self.stored_files_directory())?.into_iter();
         Ok(files
             .filter(|path| !path.with_extension(HASH_EXTENSION).exists())
             .filter_map(|path| path.metadata().ok())
@@ -246,14 +246,14 @@ impl FolderDisk {
     /// Frees the reserved space and the temporary files of an attempt to fetch a revision. The
     /// staged files stay for the next attempt.
     pub(super) fn release_reservation(&self, name: &str) -> io::Result<()> {
-        ignore_not_found(fs::remove_file(self.reserve(name)))?;
+        ignore_not_found(fs::remove_file(self.reservation_path(name)))?;
         remove_tree(&self.entry_directory(name).join("next"))?;
         self.remove_unreferenced_files()
     }
 
     /// Ensures that the disk has `needed_bytes` free beyond `cache.min_free`. Asks the cache to
     /// evict blobs if necessary, and fails if that frees too little.
-    pub(super) fn ensure_room(&self, needed_bytes: u64) -> Result<(), DiskError> {
+    pub(super) fn ensure_free_space(&self, needed_bytes: u64) -> Result<(), DiskError> {
         let mut available_bytes = self.bytes_above_min_free()?;
         if needed_bytes > available_bytes {
             (self.evict_for)(&self.root, needed_bytes - available_bytes);
@@ -302,9 +302,11 @@ impl FolderDisk {
         if let Some(file) = &file {
             // The file's space moves from the entry's reservation to the file itself.
             let unallocated_bytes = length.saturating_sub(file.metadata()?.len());
-            let reservation = File::options().write(true).open(self.reserve(name))?;
+            let reservation = File::options()
+                .write(true)
+                .open(self.reservation_path(name))?;
             let reserved_bytes = reservation.metadata()?.len();
-            self.ensure_room(unallocated_bytes.saturating_sub(reserved_bytes))?;
+            self.ensure_free_space(unallocated_bytes.saturating_sub(reserved_bytes))?;
             reservation.set_len(reserved_bytes.saturating_sub(unallocated_bytes))?;
             allocate(file, length)?;
         }
@@ -561,7 +563,7 @@ impl FolderDisk {
                 .map(|namespace| self.volume_link(entry, namespace))
         });
         let listed = BTreeSet::from_iter(listed);
-        let links = list(&self.volumes_directory())?.into_iter();
+        let links = list_directory(&self.volumes_directory())?.into_iter();
         links
             .filter(|link| link.is_symlink() && !listed.contains(link))
             .try_for_each(fs::remove_file)
@@ -584,7 +586,7 @@ impl FolderDisk {
             path.extension().is_none()
                 && path.metadata().is_ok_and(|metadata| metadata.nlink() == 1)
         };
-        let files = list(&self.stored_files_directory())?.into_iter();
+        let files = list_directory(&self.stored_files_directory())?.into_iter();
         files
             .filter(is_unreferenced)
             .try_for_each(|path| remove_file_and_hash(&path))
@@ -624,7 +626,7 @@ fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Lists a directory. A missing one counts as empty.
-fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),

@@ -316,7 +316,7 @@ impl<'a> Download<'a> {
             let mut collected_bytes = 0;
             let start = writer.written_bytes;
             while collected_bytes < WRITE_BYTES
-                && let Some(chunk) = body.next(&self.progress.received_bytes).await?
+                && let Some(chunk) = body.next_chunk(&self.progress.received_bytes).await?
             {
                 collected_bytes += chunk.len();
                 chunks.push(chunk);
@@ -334,7 +334,7 @@ impl<'a> Download<'a> {
                 .context
                 .run_disk_work(move |disk| {
                     if end > writer.allocated_bytes {
-                        disk.ensure_room(collected_bytes as u64)?;
+                        disk.ensure_free_space(collected_bytes as u64)?;
                     }
                     chunks.iter().try_for_each(|chunk| writer.append(chunk))?;
                     Ok(writer)

@@ -431,9 +431,9 @@ impl HeldEntry {
             progress,
         };
         if self.entry.wants_held_folder {
-            fetch.into_folder(&revision, record).await?;
+            fetch.fetch_into_folder(&revision, record).await?;
         } else {
-            fetch.into_cache(&revision, record).await?;
+            fetch.fetch_into_cache(&revision, record).await?;
         }
         self.has_checked_listing = !model.lacks_documents_temporarily();
         Ok(())

@@ -28,7 +28,7 @@ pub(super) struct ModelFetch<'a> {
 impl ModelFetch<'_> {
     /// Writes a revision to the entry's held folder, and adds its files and documents to `record`.
     /// The caller has already set the revision's commit in `record`.
-    pub(super) async fn into_folder(
+    pub(super) async fn fetch_into_folder(
         self,
         revision: &Revision,
         record: &mut HoldRecord,
@@ -62,7 +62,7 @@ impl ModelFetch<'_> {
 
     /// Pins a revision in the cache, and adds its files and pinned tasks to `record`. The caller
     /// has already set the revision's commit in `record`.
-    pub(super) async fn into_cache(
+    pub(super) async fn fetch_into_cache(
         self,
         revision: &Revision,
         record: &mut HoldRecord,

@@ -22,7 +22,7 @@ const POD_VOLUME_PATH_MARKER: &str = "/volumes/kubernetes.io~";
 
 /// The place where the agent looks for mounts: the file that the setting `cache.mount_table` names,
 /// or with `None` the tables of all processes that the agent can see.
-pub(super) struct MountTable(pub(super) Option<PathBuf>);
+pub(super) struct MountTableSource(pub(super) Option<PathBuf>);
 
 /// The mounted revisions.
 pub(super) struct Mounts {
@@ -43,7 +43,7 @@ pub(super) enum MountCoverage {
     Nothing,
 }
 
-impl MountTable {
+impl MountTableSource {
     pub(super) fn read(&self) -> Mounts {
         let Self(Some(path)) = self else {
             return Mounts::of_visible_processes();
@@ -145,7 +145,7 @@ mod tests {
         ] {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, &text).unwrap();
-            let mounts = MountTable(Some(file.path().to_owned())).read();
+            let mounts = MountTableSource(Some(file.path().to_owned())).read();
             assert_eq!(mounts.coverage, expected, "{text}");
         }
     }

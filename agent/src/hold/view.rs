@@ -153,7 +153,7 @@ fn describe(state: &HoldState, working_text: &str) -> String {
 /// that this node's list of members is complete, and that none of them is in a hot restart. If
 /// `upstream_check_age_max` returns a duration for an entry's name, members check that entry's
 /// upstream for a new revision, unless their last check is more recent than that.
-pub(crate) async fn views(
+pub(crate) async fn collect_entry_views(
     status: &HoldStatus,
     commander: Option<&Commander>,
     knows_all_members: bool,

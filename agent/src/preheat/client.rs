@@ -55,9 +55,9 @@ pub(crate) struct PreheatProgress {
     /// The bytes received.
     pub(crate) received_bytes: AtomicU64,
     /// The number of nodes that are to get the content.
-    pub(crate) nodes: AtomicU64,
+    pub(crate) node_count: AtomicU64,
     /// The number of nodes that have everything.
-    pub(crate) nodes_done: AtomicU64,
+    pub(crate) done_node_count: AtomicU64,
     /// Each node's progress in unpacking.
     pub(crate) unpack: Mutex<Vec<NodeUnpack>>,
     /// The latest message for the user, such as advice. Errors are reported elsewhere.
@@ -80,7 +80,7 @@ pub(crate) struct PreheatClient {
     pub(crate) download_bytes_max: u64,
     /// The tasks that are known to be cached. Their request is still sent, so that the upstream
     /// authorizes it, but the body is not read.
-    pub(crate) cached: BTreeSet<TaskId>,
+    pub(crate) cached_tasks: BTreeSet<TaskId>,
     /// Whether the downloads are meant to fill this node's cache. They then wait for a slow disk,
     /// and do not become stream-only.
     pub(crate) waits_for_slow_disk: bool,
@@ -94,7 +94,7 @@ impl PreheatClient {
             agent_signs_in: AtomicBool::new(false),
             stale_responses: Arc::default(),
             download_bytes_max: u64::MAX,
-            cached: BTreeSet::new(),
+            cached_tasks: BTreeSet::new(),
             waits_for_slow_disk: false,
         }
     }
@@ -112,7 +112,10 @@ impl PreheatClient {
     }
 
     /// Sends a `GET` to the hub's API, and reads the response.
-    pub(super) async fn call_hub(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+    pub(super) async fn fetch_hub_api_response(
+        &self,
+        url: &Uri,
+    ) -> Result<ApiResponse, FetchError> {
         let (url, response) = self
             .get_with_same_server_redirects(url, "application/json".to_owned())
             .await?;
@@ -261,12 +264,12 @@ impl PreheatClient {
         if let (None, Some(length)) = (listed_length, response_length) {
             self.add_to_total(length, progress)?;
         }
-        let cached_task = task.filter(|task| self.cached.contains(task));
+        let cached_task = task.filter(|task| self.cached_tasks.contains(task));
         if let Some((task, length)) = cached_task.zip(response_length) {
             progress.received_bytes.fetch_add(length, Ordering::Relaxed);
             return Ok(Some((task, length)));
         }
-        while body.next(&progress.received_bytes).await?.is_some() {}
+        while body.next_chunk(&progress.received_bytes).await?.is_some() {}
         Ok(task.zip(response_length))
     }
 

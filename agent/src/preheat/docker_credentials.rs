@@ -50,7 +50,7 @@ fn credential_files(path_in_env: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBu
 }
 
 /// Returns the value of a Basic `Authorization` header.
-pub(crate) fn basic(user: &str, password: &str) -> String {
+pub(crate) fn basic_authorization(user: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
@@ -151,7 +151,7 @@ fn first_credentials(config: &Value, keys: &[String]) -> Result<Option<String>, 
         let problem = match docker_credential::get_credential_from_reader(config.as_bytes(), key) {
             Ok(DockerCredential::UsernamePassword(user, _)) if user.is_empty() => continue,
             Ok(DockerCredential::UsernamePassword(user, password)) => {
-                return Ok(Some(basic(&user, &password)));
+                return Ok(Some(basic_authorization(&user, &password)));
             }
             Ok(DockerCredential::IdentityToken(_)) => "it is an identity token".to_owned(),
             Err(Error::NoCredentialConfigured) => continue,
@@ -219,7 +219,11 @@ mod tests {
             ("a/b", keys[3]),
         ] {
             let credentials = first_credentials(&config, &lookup_keys(&image.parse().unwrap()));
-            assert_eq!(credentials, Ok(Some(basic(key, "p"))), "{image}");
+            assert_eq!(
+                credentials,
+                Ok(Some(basic_authorization(key, "p"))),
+                "{image}"
+            );
         }
     }
 

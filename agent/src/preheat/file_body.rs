@@ -58,7 +58,7 @@ impl FileBody {
     }
 
     /// Returns the next chunk, and adds its length to `received_bytes`.
-    pub(crate) async fn next(
+    pub(crate) async fn next_chunk(
         &mut self,
         received_bytes: &AtomicU64,
     ) -> Result<Option<Bytes>, FetchError> {

@@ -362,7 +362,7 @@ impl PreheatJob {
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         // Only this node counts until `fetch_on_others` has selected the other nodes.
-        progress.nodes.store(1, Ordering::Relaxed);
+        progress.node_count.store(1, Ordering::Relaxed);
         // An agent that has not joined the cluster yet would fetch from the upstream what its peers
         // have.
         context.cancelled_once_ready.cancelled().await;
@@ -392,7 +392,7 @@ impl PreheatJob {
             }
         };
         context.check_still_cached(&tasks).await?;
-        progress.nodes_done.store(1, Ordering::Relaxed);
+        progress.done_node_count.store(1, Ordering::Relaxed);
         if let Some((name, copies)) = &self.keep {
             members::keep(&context.images, reports, name, *copies).await?;
         }
@@ -471,8 +471,10 @@ impl PreheatJob {
         let mut members = commander.select_peers(nodes, smallest_task).await;
         // This node counts too, here and in the error below.
         let node_count = members.len() + 1;
-        progress.nodes.store(node_count as u64, Ordering::Relaxed);
-        let on_done = || _ = progress.nodes_done.fetch_add(1, Ordering::Relaxed);
+        progress
+            .node_count
+            .store(node_count as u64, Ordering::Relaxed);
+        let on_done = || _ = progress.done_node_count.fetch_add(1, Ordering::Relaxed);
         // The other members also get an image's manifests, and the facts about its name. With
         // those, they can serve the image in an outage.
         let name = self.source.image_name();

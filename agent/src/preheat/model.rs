@@ -279,7 +279,7 @@ impl<'a> HubModel<'a> {
         let mut body = client.open_file(&file.url, file.size).await?;
         let mut bytes = Vec::new();
         while HubDocuments::is_small_file(bytes.len() as u64)
-            && let Some(chunk) = body.next(&progress.received_bytes).await?
+            && let Some(chunk) = body.next_chunk(&progress.received_bytes).await?
         {
             bytes.extend_from_slice(&chunk);
         }
@@ -320,7 +320,7 @@ impl<'a> HubModel<'a> {
         if self.model.revision() == "main"
             && let Some(refs) = self.model.refs_url(&self.hub_url)
         {
-            let _ = self.api.client.call_hub(&refs).await;
+            let _ = self.api.client.fetch_hub_api_response(&refs).await;
         }
         let files = revision.files();
         let download = |index| {

@@ -64,7 +64,7 @@ async fn concurrent_registry_requests_are_bounded() {
     let stage = Stage::start(plan).await;
     stage.pull_all().await;
     let sent = stage.sent_once().await;
-    let most = sent.blob_gets_at_once;
+    let most = sent.peak_concurrent_blob_gets;
     assert!(
         most <= AGENTS * (FETCHES_MAX + LAYERS_AT_ONCE as u64),
         "{most} at a time"

@@ -111,5 +111,8 @@ async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
         .await;
         assert!(reply.whole().await == blob.read(0..blob.length()), "{at}");
     }
-    assert_eq!(stage.settled().await.blob_heads(), before.blob_heads());
+    assert_eq!(
+        stage.settled().await.blob_access_checks(),
+        before.blob_access_checks()
+    );
 }

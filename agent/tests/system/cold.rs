@@ -43,7 +43,7 @@ async fn each_piece_leaves_the_registry_once() {
     }
     assert!(again.len() <= AGAIN_MAX, "sent twice: {again:?}");
     // The manifest authorizes its blobs, so they need no HEAD requests.
-    assert_eq!(cold.blob_heads(), 0);
+    assert_eq!(cold.blob_access_checks(), 0);
     let from_peers = stage.sum("darter_peer_received_bytes_total").await;
     // Near the end, a piece may be requested from two peers and arrive from both.
     assert!(

@@ -1,6 +1,6 @@
 //! Gossip events that announce which member has gained or lost a blob.
 
-use darter_swarm::home::swarm::ADVERTISERS;
+use darter_swarm::home::swarm::ADVERTISERS_MAX;
 use darter_tools::demo::registry::RegistryStats;
 use darter_tracker::Digest;
 use futures_util::future::join_all;
@@ -118,14 +118,14 @@ async fn everybody_names_the_same_homes(stage: &Stage, blob: Digest) {
 async fn an_unannounced_holder_is_found_when_the_others_are_gone() {
     let layers = (0..8).map(|at| MIB + at).collect();
     let mut stage = Stage::start(StagePlan {
-        agents: ADVERTISERS + 2,
+        agents: ADVERTISERS_MAX + 2,
         layers,
         ..StagePlan::default()
     })
     .await;
-    let announced = 0..ADVERTISERS;
-    let silent = ADVERTISERS;
-    let newcomer = ADVERTISERS + 1;
+    let announced = 0..ADVERTISERS_MAX;
+    let silent = ADVERTISERS_MAX;
+    let newcomer = ADVERTISERS_MAX + 1;
     stage.pull(announced.clone()).await;
     stage.settled().await;
     let log = LocalLog::capture("darter=info");

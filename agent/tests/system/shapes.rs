@@ -77,9 +77,9 @@ async fn an_image_of_127_layers_arrives_except_for_a_corrupt_one() {
     })
     .await;
     // The manifest authorizes all layers.
-    let heads = stage.registry.stats().blob_heads();
+    let heads = stage.registry.stats().blob_access_checks();
     stage.pull_all().await;
-    assert_eq!(stage.settled().await.blob_heads(), heads);
+    assert_eq!(stage.settled().await.blob_access_checks(), heads);
     for agent in stage.agents() {
         crate::wait::until("everything is published", async || {
             // The config and the manifest count too.

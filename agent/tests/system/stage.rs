@@ -193,7 +193,7 @@ impl Stage {
             overrides["piece_size"] = piece_bytes.into();
         }
         let options = cluster::ClusterOptions {
-            agents: plan.agents,
+            agent_count: plan.agents,
             program: program(),
             registry: upstream,
             overrides,

@@ -151,7 +151,7 @@ impl SimWorld {
             let place = |task: &TaskId| layers.iter().position(|layer| layer.id == *task);
             let lacks = |task: &TaskId| {
                 let task = &core.pull_of(task)?.downloader;
-                let pieces = task.have().pieces() - task.have().count();
+                let pieces = task.stored_pieces().pieces() - task.stored_pieces().count();
                 (pieces > 0)
                     .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
             };

@@ -79,7 +79,7 @@ impl SimWorld {
                 continue;
             };
             let stakes = PullConditions {
-                has_client_received_bytes: pull.downloader.have().contains(PieceIndex(0)),
+                has_client_received_bytes: pull.downloader.stored_pieces().contains(PieceIndex(0)),
                 has_neighbours_or_exporters: pull.downloader.neighbours().next().is_some(),
             };
             if core.poll_give_up(&layer.id, stakes, now).is_some() {
@@ -236,7 +236,9 @@ impl SimWorld {
         let live = self.nodes.iter().zip(&self.cores);
         let holders = live.filter(|(node, _)| node.shows_life() && node.id != caller);
         let holders = holders.filter_map(|(node, core)| {
-            let pulled = core.pull_of(&task).map(|pull| pull.downloader.have());
+            let pulled = core
+                .pull_of(&task)
+                .map(|pull| pull.downloader.stored_pieces());
             let have = pulled.or(node.stored.get(&layer))?;
             (!have.is_empty()).then(|| {
                 SearchProgress::Holder(Holder {
@@ -349,7 +351,7 @@ impl SimWorld {
             return;
         };
         let stored = &mut self.nodes[node as usize].stored;
-        stored.insert(layer, pull.downloader.have().clone());
+        stored.insert(layer, pull.downloader.stored_pieces().clone());
         self.with(node, |core, view| {
             core.end_pull(&task, PullEnding::Complete, view, now)
         });
@@ -362,7 +364,7 @@ impl SimWorld {
         self.end_ahead(node, layer);
         // Count the bytes that the node holds behind a gap and cannot deliver yet.
         let behind = |task: &Downloader| {
-            let have = task.have();
+            let have = task.stored_pieces();
             u64::from(have.count() - have.prefix())
                 * u64::from(task.geometry().piece_size().bytes())
         };

@@ -60,8 +60,8 @@ impl NodeView for SimView<'_> {
         let have = self.this.stored.get(&layer)?;
         Some(StoredBlob {
             geometry: self.world.layers[layer as usize].geometry,
-            have: have.clone(),
-            is_whole: have.is_full(),
+            stored_pieces: have.clone(),
+            is_complete: have.is_full(),
         })
     }
 }

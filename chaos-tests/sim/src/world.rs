@@ -252,7 +252,7 @@ impl SimWorld {
     /// Returns the pieces that a node holds of a started layer.
     pub(crate) fn held(&self, node: NodeNumber, layer: LayerNumber) -> Option<&Bitmap> {
         let pull = self.cores[node as usize].pull_of(&self.layers[layer as usize].id);
-        let pulled = pull.map(|pull| pull.downloader.have());
+        let pulled = pull.map(|pull| pull.downloader.stored_pieces());
         pulled.or_else(|| self.nodes[node as usize].stored.get(&layer))
     }
 

@@ -58,7 +58,7 @@ pub(super) enum RequestError {
     Unreachable(String),
     /// The response was interrupted or exceeded its size limit.
     #[error("the response was interrupted: {0}")]
-    Broken(String),
+    InterruptedOrTooLarge(String),
     /// The response could not be parsed, so its content is lost.
     #[error("malformed response: {0}")]
     Malformed(String),
@@ -148,7 +148,7 @@ pub(super) async fn read_json_body<T: DeserializeOwned>(
 ) -> Result<T, RequestError> {
     let body = Limited::new(body, bytes_max).collect().await;
     let body = body
-        .map_err(|error| RequestError::Broken(format_error_chain(&*error)))?
+        .map_err(|error| RequestError::InterruptedOrTooLarge(format_error_chain(&*error)))?
         .to_bytes();
     serde_json::from_slice(&body).map_err(|error| RequestError::Malformed(error.to_string()))
 }

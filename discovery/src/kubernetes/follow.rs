@@ -266,7 +266,7 @@ impl<K: SeedObject> Follower<K> {
                 Ok(line) if line.is_empty() => continue,
                 Ok(line) => self.apply_event(&line).await,
                 Err(AnyDelimiterCodecError::Io(error)) => {
-                    return Err(RequestError::Broken(error.to_string()));
+                    return Err(RequestError::InterruptedOrTooLarge(error.to_string()));
                 }
                 Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => {
                     Err(RequestError::Malformed(format!(
@@ -320,7 +320,7 @@ impl<K: SeedObject> Follower<K> {
         let update = SourceUpdate {
             source: self.source,
             seeds: self.objects.seeds(),
-            complete: true,
+            all_queries_answered: true,
         };
         // The error means that the channel is closed. The free function `run` notices that, and
         // ends the loop.
@@ -351,7 +351,7 @@ impl<K: SeedObject> Follower<K> {
             }
             RequestError::ResourceVersionExpired
             | RequestError::OtherErrorStatus { .. }
-            | RequestError::Broken(_)
+            | RequestError::InterruptedOrTooLarge(_)
             | RequestError::Malformed(_) => {}
         }
     }

@@ -252,7 +252,7 @@ impl Leases {
 
     /// Whether `node` has a lease.
     #[must_use]
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn has_lease(&self, node: NodeId) -> bool {
         self.active.values().any(|lease| lease.fetcher == node)
     }
 
@@ -447,7 +447,7 @@ impl Leases {
 /// requests. In a single-member cluster, a large blob is split into only `RUNS_PER_BLOB_ALONE`
 /// runs.
 #[must_use]
-pub fn run_length(
+pub fn next_run_piece_count(
     tuning: &Tuning,
     geometry: &Geometry,
     unassigned_count: u32,

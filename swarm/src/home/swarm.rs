@@ -45,7 +45,7 @@ pub const MEMBERS_MAX: usize = 16_384;
 /// The number of members that announce a task by gossip. These *advertisers* retain the blob even
 /// if other members drop their copies. If all holders announced it, gossip would grow with the
 /// cluster.
-pub const ADVERTISERS: usize = 3;
+pub const ADVERTISERS_MAX: usize = 3;
 
 /// The home's memory per piece, excluding the members' bitmaps: its holder count, its fetch time
 /// and the time at which another home said that its own members have or are fetching the piece
@@ -235,7 +235,7 @@ impl Swarm {
         // If the first member to register has had another home (`moved`), other members may have
         // pieces that this home does not know of. A deferral that ends `now` defers no lease. It
         // only lifts the rule that the first fetcher gets the first piece before any other run
-        // starts (`is_first_alone`).
+        // starts (`is_first_fetcher_alone`).
         if request.moved
             && !self
                 .members
@@ -410,7 +410,8 @@ impl Swarm {
             );
             // A member that fetches many short ranges with one request skips the gaps between them.
             if let Some(runs) = scatter::runs_if_scattered(&request.lacking) {
-                self.leases.narrow(lease.id, scatter::leased(pieces, runs));
+                self.leases
+                    .narrow(lease.id, scatter::leased_pieces(pieces, runs));
             }
             return Ok(PullPieceResponse::Lease(lease));
         }
@@ -567,7 +568,7 @@ impl Swarm {
         let mut pieces = (0..self.holder_counts.len() as u32).map(PieceIndex);
         self.geometry.is_some()
             && pieces.all(|piece| {
-                self.usable_holder_count(piece, &hidden_members) > 0 || self.holds(node, piece)
+                self.usable_holder_count(piece, &hidden_members) > 0 || self.has_piece(node, piece)
             })
     }
 
@@ -732,10 +733,10 @@ impl Swarm {
         self.members
             .keys()
             .copied()
-            .filter(move |node| self.holds(*node, piece))
+            .filter(move |node| self.has_piece(*node, piece))
     }
 
-    fn holds(&self, node: NodeId, piece: PieceIndex) -> bool {
+    fn has_piece(&self, node: NodeId, piece: PieceIndex) -> bool {
         self.members
             .get(&node)
             .and_then(|member| member.have.as_ref())
@@ -743,9 +744,9 @@ impl Swarm {
     }
 
     /// Returns whether `node` announces the task by gossip. It becomes an advertiser if there are
-    /// fewer than [`ADVERTISERS`].
+    /// fewer than [`ADVERTISERS_MAX`].
     fn choose_advertiser(&mut self, node: NodeId) -> bool {
-        if self.advertisers.len() < ADVERTISERS {
+        if self.advertisers.len() < ADVERTISERS_MAX {
             self.advertisers.insert(node);
         }
         self.advertisers.contains(&node)

@@ -167,7 +167,7 @@ pub(super) fn single_member_list(member: &foca::Member<SwimIdentity>) -> Option<
 }
 
 /// Decodes a member list. Returns `None` if it is malformed.
-pub(super) fn decode(mut list: &[u8]) -> Option<Vec<foca::Member<SwimIdentity>>> {
+pub(super) fn decode_member_list(mut list: &[u8]) -> Option<Vec<foca::Member<SwimIdentity>>> {
     let mut members = Vec::new();
     while !list.is_empty() {
         members.push(PostcardCodec.decode_member(&mut list).ok()?);
@@ -216,7 +216,7 @@ mod tests {
 
     impl View {
         fn learn(&mut self, encoded: &[u8]) {
-            for member in decode(encoded).unwrap() {
+            for member in decode_member_list(encoded).unwrap() {
                 match self.0.iter_mut().find(|known| known.id() == member.id()) {
                     Some(known) if known.state() != State::Down => *known = member,
                     Some(_) => {}
@@ -345,7 +345,7 @@ mod tests {
             let noise: Vec<u8> = (0..rng.random_range(1..100))
                 .map(|_| rng.random())
                 .collect();
-            let _ = decode(&noise);
+            let _ = decode_member_list(&noise);
             let _ = postcard::from_bytes::<Comparison>(&noise);
         }
     }

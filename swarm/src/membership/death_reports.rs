@@ -66,7 +66,7 @@ impl DeathReports {
     }
 
     /// When the next delayed report takes effect.
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn next_due_at(&self) -> Option<Instant> {
         self.delayed.values().min().copied()
     }
 

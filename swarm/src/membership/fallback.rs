@@ -46,7 +46,7 @@ fn is_response<T>(message: &Message<T>) -> bool {
     )
 }
 
-/// A request that is repeated over TCP at `due`.
+/// A request that is repeated over TCP at `next_repeat_at`.
 struct PendingRequest {
     due: Instant,
     to: SocketAddr,
@@ -124,7 +124,7 @@ impl GossipTcpFallback {
     }
 
     /// When the next unanswered request is to be repeated over TCP.
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn next_repeat_at(&self) -> Option<Instant> {
         self.pending_requests.front().map(|request| request.due)
     }
 
@@ -133,7 +133,7 @@ impl GossipTcpFallback {
         &mut self,
         now: Instant,
     ) -> Option<(SocketAddr, Transport, Vec<u8>)> {
-        if self.due()? > now {
+        if self.next_repeat_at()? > now {
             return None;
         }
         let PendingRequest { to, plaintext, .. } = self.pending_requests.pop_front()?;

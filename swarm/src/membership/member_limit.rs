@@ -56,7 +56,7 @@ impl Membership {
     }
 
     /// Whether the gossip address of `member` is already known, in which case it is no newcomer.
-    pub(super) fn knows(&self, member: &SwimIdentity) -> bool {
+    pub(super) fn knows_address_of(&self, member: &SwimIdentity) -> bool {
         let address = foca::Identity::addr(member);
         address == self.me.gossip_address
             || self
@@ -74,9 +74,9 @@ impl Membership {
         let header: Header<SwimIdentity> = PostcardCodec
             .decode_header(&mut rest)
             .map_err(|_| DropReason::Malformed)?;
-        if !self.knows(&header.src) {
+        if !self.knows_address_of(&header.src) {
             return Err(DropReason::Full);
         }
-        paths::retain_members(message, |member| self.knows(member))
+        paths::retain_members(message, |member| self.knows_address_of(member))
     }
 }

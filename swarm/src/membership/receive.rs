@@ -166,10 +166,10 @@ impl Membership {
                 }
             }
             Comparison::Members(list) => {
-                let mut members = compare::decode(&list)?;
+                let mut members = compare::decode_member_list(&list)?;
                 members.retain(|member| self.paths.can_reach(foca::Identity::addr(member.id())));
                 if self.is_full_after_evicting(now) {
-                    members.retain(|member| self.knows(member.id()));
+                    members.retain(|member| self.knows_address_of(member.id()));
                 }
                 let should_gossip = false;
                 let result =

@@ -126,7 +126,7 @@ pub(super) struct AcceptedEvents {
 
 impl AcceptedEvents {
     /// Returns the next accepted event, without waiting for one.
-    pub(super) fn next(&self) -> Option<SignedEvent> {
+    pub(super) fn try_next(&self) -> Option<SignedEvent> {
         self.events.try_recv().ok()
     }
 
@@ -214,7 +214,7 @@ mod tests {
     }
 
     fn drain_and_count(accepted: &AcceptedEvents) -> usize {
-        std::iter::from_fn(|| accepted.next()).count()
+        std::iter::from_fn(|| accepted.try_next()).count()
     }
 
     fn event(node: &NodeKey, sequence: u64, body: EventBody) -> GossipEvent {

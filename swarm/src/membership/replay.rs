@@ -2,20 +2,20 @@
 //! generates at each start, and puts in each datagram ([`super::seal`]).
 //!
 //! Each datagram carries a counter. A counter is accepted once, and only while it is less than
-//! [`WINDOW`] below the highest one seen.
+//! [`WINDOW_SIZE`] below the highest one seen.
 
 /// The number of counters in the window, which bounds how far datagrams may be reordered. Older
 /// counters are rejected because they may be replays.
-pub const WINDOW: u64 = 1024;
+pub const WINDOW_SIZE: u64 = 1024;
 
 /// The number of 64-bit words in the window's bitmap.
-const WORDS: usize = (WINDOW / 64) as usize;
+const WORDS: usize = (WINDOW_SIZE / 64) as usize;
 
 /// The counters seen under one salt.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     highest_counter: u64,
-    /// One bit per counter of the window, at the counter modulo [`WINDOW`].
+    /// One bit per counter of the window, at the counter modulo [`WINDOW_SIZE`].
     seen: [u64; WORDS],
 }
 
@@ -43,7 +43,7 @@ impl ReplayWindow {
         if counter > self.highest_counter {
             return true;
         }
-        self.highest_counter - counter < WINDOW && !self.is_seen(counter)
+        self.highest_counter - counter < WINDOW_SIZE && !self.is_seen(counter)
     }
 
     /// Marks `counter` as seen and returns whether it was fresh. Call this only for authenticated
@@ -53,7 +53,7 @@ impl ReplayWindow {
             return false;
         }
         if counter > self.highest_counter {
-            if counter - self.highest_counter >= WINDOW {
+            if counter - self.highest_counter >= WINDOW_SIZE {
                 self.seen = [0; WORDS];
             } else {
                 for skipped in self.highest_counter + 1..counter {
@@ -80,7 +80,7 @@ impl ReplayWindow {
 }
 
 fn word_index(counter: u64) -> usize {
-    (counter % WINDOW / 64) as usize
+    (counter % WINDOW_SIZE / 64) as usize
 }
 
 fn bit_mask(counter: u64) -> u64 {
@@ -97,11 +97,11 @@ mod tests {
     fn the_window_ends_at_its_size_below_the_highest_counter() {
         let mut window = ReplayWindow::starting_at(5000);
         assert!(!window.is_fresh(5000));
-        assert!(window.is_fresh(5000 - WINDOW + 1));
-        assert!(!window.is_fresh(5000 - WINDOW));
+        assert!(window.is_fresh(5000 - WINDOW_SIZE + 1));
+        assert!(!window.is_fresh(5000 - WINDOW_SIZE));
         assert!(window.accept_if_fresh(u64::MAX));
         assert!(!window.accept_if_fresh(u64::MAX));
-        assert!(window.accept_if_fresh(u64::MAX - WINDOW + 1));
+        assert!(window.accept_if_fresh(u64::MAX - WINDOW_SIZE + 1));
         assert!(!window.accept_if_fresh(5001));
     }
 
@@ -120,7 +120,7 @@ mod tests {
                     _ => highest_counter + distance,
                 };
                 let should_be_fresh = !seen.contains(&counter)
-                    && (counter > highest_counter || highest_counter - counter < WINDOW);
+                    && (counter > highest_counter || highest_counter - counter < WINDOW_SIZE);
                 prop_assert_eq!(window.is_fresh(counter), should_be_fresh);
                 prop_assert_eq!(window.accept_if_fresh(counter), should_be_fresh);
                 seen.insert(counter);

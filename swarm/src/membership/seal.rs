@@ -49,7 +49,7 @@ const PENDING_SALTS_MAX: usize = 1024;
 /// Limit on the datagrams that are queued per unproven salt: as many as a newcomer sends in one
 /// round trip. Further ones are dropped, since the gossip protocol, SWIM, retransmits. The queues
 /// of `PENDING_SALTS_MAX` salts take at most 4.6 MiB.
-const HELD_PER_SALT_MAX: usize = 4;
+const QUEUED_PER_SALT_MAX: usize = 4;
 /// Minimum interval before an unanswered challenge is resent.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a challenge stays valid and datagrams stay queued. A SWIM probe that has waited for
@@ -264,7 +264,7 @@ struct PendingSender {
 /// Opens received datagrams.
 pub struct Opener {
     keys: Arc<ClusterKeys>,
-    known: LruMap<SenderKeyId, ProvenSender>,
+    proven: LruMap<SenderKeyId, ProvenSender>,
     pending: LruMap<SenderKeyId, PendingSender>,
 }
 
@@ -274,7 +274,7 @@ impl Opener {
     pub fn new(keys: Arc<ClusterKeys>) -> Self {
         Self {
             keys,
-            known: LruMap::new(PROVEN_SALTS_MAX),
+            proven: LruMap::new(PROVEN_SALTS_MAX),
             pending: LruMap::new(PENDING_SALTS_MAX),
         }
     }
@@ -295,7 +295,7 @@ impl Opener {
         if header.sender == sealer.sender {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        if let Some(known) = self.known.get_mut(&header.sender) {
+        if let Some(known) = self.proven.get_mut(&header.sender) {
             if !known.window.is_fresh(header.counter) {
                 return OpenOutcome::Drop(DropReason::Replayed);
             }
@@ -392,7 +392,7 @@ impl Opener {
         {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        let is_queue_full = pending.queued.len() >= HELD_PER_SALT_MAX;
+        let is_queue_full = pending.queued.len() >= QUEUED_PER_SALT_MAX;
         if !is_queue_full {
             pending.queued.push((header.counter, plaintext));
         }
@@ -435,7 +435,7 @@ impl Opener {
         // Any other datagram with a lower counter may be a replay of one that this node accepted
         // before it restarted.
         window.refuse_earlier_counters();
-        self.known
+        self.proven
             .insert(header.sender, ProvenSender { key, window });
         OpenOutcome::Deliver(queued.into_iter().map(|(_, plaintext)| plaintext).collect())
     }

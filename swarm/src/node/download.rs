@@ -33,7 +33,9 @@ impl Node {
             return SessionAnswer::StoredPiecesOnly(Offer {
                 task,
                 geometry: stored.as_ref().map(|blob| blob.geometry),
-                have: stored.map(|blob| blob.have).filter(|have| !have.is_empty()),
+                have: stored
+                    .map(|blob| blob.stored_pieces)
+                    .filter(|have| !have.is_empty()),
                 // Receivers ignore this field.
                 home: None,
             });
@@ -68,11 +70,11 @@ impl Node {
         let is_open = pull.handle_session_accepted(peer, peer_offer, now);
         // Pieces that arrived after this node sent its offer were announced only on the sessions
         // that were open by then, so all stored pieces are announced now.
-        if is_open && !pull.downloader.have().is_empty() {
+        if is_open && !pull.downloader.stored_pieces().is_empty() {
             self.outputs.push_back(NodeOutput::Have {
                 peers: vec![peer],
                 task,
-                pieces: PieceRange::gather(pull.downloader.have().iter()),
+                pieces: PieceRange::gather(pull.downloader.stored_pieces().iter()),
             });
         }
         self.execute_pull_actions([pull_index], now);

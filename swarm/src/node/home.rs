@@ -73,7 +73,7 @@ impl Node {
                     number,
                     task,
                     call,
-                    since: now,
+                    received_at: now,
                 });
                 return None;
             }
@@ -224,7 +224,7 @@ impl Node {
     /// those with a lease.
     pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
         // A member whose call waited longer would conclude that this home is silent.
-        self.answer_delayed(|call| now >= call.since + times::PULSE, view, now);
+        self.answer_delayed(|call| now >= call.received_at + times::PULSE, view, now);
         self.home.searches.expire(now);
         let HomeRole {
             home,
@@ -246,8 +246,11 @@ impl Node {
         if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
             return;
         }
-        if let Some(StoredBlob { geometry, have, .. }) =
-            view.stored(&task).filter(|blob| blob.is_whole)
+        if let Some(StoredBlob {
+            geometry,
+            stored_pieces: have,
+            ..
+        }) = view.stored(&task).filter(|blob| blob.is_complete)
         {
             let member = self.id;
             let holder = Holder {

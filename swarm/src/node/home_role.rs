@@ -32,7 +32,7 @@ pub(super) struct DelayedCall {
     pub(super) number: RequestNumber,
     pub(super) task: TaskId,
     pub(super) call: Call,
-    pub(super) since: Instant,
+    pub(super) received_at: Instant,
 }
 
 impl HomeRole {

@@ -506,7 +506,7 @@ impl Node {
                 let claimed_piece_count = if is_import {
                     0
                 } else {
-                    downloader.have().count()
+                    downloader.stored_pieces().count()
                 };
                 self.send(peer, task, NodeMessage::RequestTurn(claimed_piece_count));
             }

@@ -163,7 +163,7 @@ impl Node {
         // Timeouts are checked at each *pulse*, the node's periodic timer, which slows down while
         // the node is idle.
         self.resume_pulses(now);
-        self.last_request.0 += 1;
+        self.last_request_number.0 += 1;
         // A session offer gets more time, because opening a connection to the peer may take two
         // handshakes (see `Transport::open`).
         let first_check_delay = match kind {
@@ -178,8 +178,8 @@ impl Node {
             next_check_at: now + first_check_delay,
             packets_at_last_check: 0,
         };
-        self.requests.insert(self.last_request, request);
-        self.last_request
+        self.requests.insert(self.last_request_number, request);
+        self.last_request_number
     }
 
     /// Stops tracking the session offer `number`, and returns its recipient and task.

@@ -66,8 +66,8 @@ impl NodeView for FixedView {
     fn stored(&self, id: &TaskId) -> Option<StoredBlob> {
         (*id == task(CACHED)).then(|| StoredBlob {
             geometry: geometry(),
-            have: Bitmap::full(PIECES),
-            is_whole: true,
+            stored_pieces: Bitmap::full(PIECES),
+            is_complete: true,
         })
     }
 }

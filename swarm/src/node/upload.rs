@@ -163,10 +163,10 @@ impl Node {
         let has_piece = |piece| {
             running_pull
                 .as_ref()
-                .is_some_and(|running| running.pull.downloader.have().contains(piece))
+                .is_some_and(|running| running.pull.downloader.stored_pieces().contains(piece))
                 || stored
                     .as_ref()
-                    .is_some_and(|blob| blob.have.contains(piece))
+                    .is_some_and(|blob| blob.stored_pieces.contains(piece))
         };
         let turn = self.turns.get_mut(&ticket);
         let turn = turn.filter(|turn| {
@@ -350,7 +350,9 @@ impl Node {
         view: &dyn NodeView,
     ) -> Option<PieceIndex> {
         let Some(index) = self.pull_index(task) else {
-            return self.uploads.suggest(ticket, &view.stored(task)?.have);
+            return self
+                .uploads
+                .suggest(ticket, &view.stored(task)?.stored_pieces);
         };
         let running_pull = &mut self.pulls[index];
         running_pull

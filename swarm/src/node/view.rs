@@ -29,7 +29,7 @@ pub struct StoredBlob {
     /// Its piece layout.
     pub geometry: Geometry,
     /// The pieces that are present.
-    pub have: Bitmap,
+    pub stored_pieces: Bitmap,
     /// Whether all pieces are present and match the blob's digest.
-    pub is_whole: bool,
+    pub is_complete: bool,
 }

@@ -51,7 +51,7 @@ pub(super) struct ListedLayer {
     /// The number of the client's requests for the layer that are in progress.
     pub(super) open_requests: usize,
     /// Whether the client has received a piece of the layer.
-    pub(super) streaming: bool,
+    pub(super) has_received_piece: bool,
     /// When a client with [`RequestOrder::Manifest`] first requested a later layer.
     pub(super) skipped_at: Option<Instant>,
     /// The layer's prefetch, until the client requests the layer or the prefetch is cancelled.
@@ -151,7 +151,7 @@ impl<C, T> ListedManifest<C, T> {
         }
         Some(LayerRequest {
             manifest_id: self.id,
-            layer: index,
+            layer_index: index,
         })
     }
 
@@ -214,7 +214,8 @@ impl<C, T> ListedManifest<C, T> {
     /// Returns the result of `expected_from` if prefetches may start now. They may not while the
     /// client has a free slot, or is waiting for the first piece of a layer.
     fn expected_from_if_may_prefetch(&self) -> Option<usize> {
-        let awaits_first_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
+        let awaits_first_piece =
+            |layer: &ListedLayer| layer.open_requests > 0 && !layer.has_received_piece;
         if self.slot_free_since.is_some() || self.layers.iter().any(awaits_first_piece) {
             return None;
         }
@@ -339,7 +340,7 @@ impl ListedLayer {
             length,
             requested: false,
             open_requests: 0,
-            streaming: false,
+            has_received_piece: false,
             skipped_at: None,
             prefetch: None,
             is_prefetch_stopping: false,

@@ -164,7 +164,7 @@ impl Shell {
             self.pass(SECOND);
             self.done(layer);
         }
-        self.pass(IMAGE_IDLE + times::STALE);
+        self.pass(IDLE_MANIFEST_TTL + times::STALE);
     }
 }
 
@@ -429,7 +429,7 @@ fn an_idle_client_is_detected_and_may_resume() {
         shell.ask(layer);
     });
     (7..10).for_each(|layer| shell.done(layer));
-    shell.pass(IMAGE_IDLE + times::STALE);
+    shell.pass(IDLE_MANIFEST_TTL + times::STALE);
     assert_eq!(shell.unread(), 0, "it has all been read");
 }
 
@@ -439,8 +439,8 @@ fn scanners_and_lazy_readers_start_nothing() {
     // The config is not a layer, and HEAD requests never get here.
     shell.ask(77);
     (0..10).for_each(|layer| shell.ask_part(layer, false));
-    shell.pass(IMAGE_IDLE);
-    assert_eq!((shell.started.len(), shell.planner.images.len()), (0, 0));
+    shell.pass(IDLE_MANIFEST_TTL);
+    assert_eq!((shell.started.len(), shell.planner.manifests.len()), (0, 0));
     // Resuming an interrupted layer counts as a request for it.
     shell.list(0..10);
     shell.ask(0);
@@ -478,7 +478,7 @@ fn a_shared_layer_belongs_to_the_latest_image() {
     assert_eq!(shell.started, [13, 14, 15]);
     shell.list([0, 1, 2, 3, 4, 5]);
     assert_eq!(
-        shell.planner.images.len(),
+        shell.planner.manifests.len(),
         2,
         "the same manifest again is the same image"
     );
@@ -492,14 +492,14 @@ fn prefetches_and_images_are_bounded() {
         (base..base + 3).for_each(|layer| shell.ask(layer));
     }
     assert_eq!(shell.running.len(), LAYERS_MAX);
-    for n in 0..2 * IMAGES_MAX {
+    for n in 0..2 * MANIFESTS_MAX {
         let layers: Vec<(TaskId, u64)> = (0..4).map(|layer| (task(layer), n as u64)).collect();
         shell
             .planner
             .record_manifest("c", shell.order, &layers, shell.now);
     }
     shell.settle();
-    assert_eq!(shell.planner.images.len(), IMAGES_MAX);
+    assert_eq!(shell.planner.manifests.len(), MANIFESTS_MAX);
     assert!(
         shell.running.is_empty(),
         "an evicted image's prefetches stop"
@@ -522,7 +522,10 @@ fn a_failed_prefetch_is_not_retried_at_once() {
 #[test]
 fn the_deadline_tracks_pending_work() {
     let mut shell = Shell::new(0..10);
-    assert_eq!(shell.planner.deadline(), Some(shell.now + IMAGE_IDLE));
+    assert_eq!(
+        shell.planner.deadline(),
+        Some(shell.now + IDLE_MANIFEST_TTL)
+    );
     (0..3).for_each(|layer| shell.ask(layer));
     assert_eq!(
         shell.planner.deadline(),

@@ -449,11 +449,11 @@ let start = Instant::now();
         let mut tags = TagCache { tags: LruMap::new(8), ..TagCache::default() };
 let now = Instant::now();
         for number in 0..many {
-            for kind in 0..(ACCEPTS_MAX as u8 + 3) {
+            for kind in 0..(VARIANTS_MAX as u8 + 3) {
                 tags.look_up(node(1), tag(number), accepts(kind), MINUTE, now);
             }
         }
         prop_assert!(tags.tags.len() <= 8);
-        prop_assert!(tags.tags.iter().all(|(_, tag)| tag.accepts.len() <= ACCEPTS_MAX));
+        prop_assert!(tags.tags.iter().all(|(_, tag)| tag.variants.len() <= VARIANTS_MAX));
     }
 }

@@ -47,7 +47,7 @@ impl Downloader {
         let awaited = self.awaited_pieces();
         let is_waited_for = |sender: &Neighbour| match awaited.as_slice() {
             [] => !sender.is_idle(),
-            awaited => awaited.iter().any(|waiting| sender.has(waiting.piece)),
+            awaited => awaited.iter().any(|waiting| sender.offers(waiting.piece)),
         };
         if senders.any(|sender| {
             waits_only_for_slot || self.neighbours.get(&sender).is_some_and(is_waited_for)
@@ -86,7 +86,7 @@ impl Downloader {
         }
         // A pull that is only queued behind this node's other pulls has working peers, so it has no
         // reason to fetch without a lease.
-        if self.link.is_silent_or_homeless(&self.timeouts, now)
+        if self.link.is_silent_or_homeless(&self.silence_timeouts, now)
             && !self.stalled.is_behind_other_pulls(now)
         {
             ReaderNeed::Unleased
@@ -119,7 +119,7 @@ impl Downloader {
     fn has_usable_offer(&self, piece: PieceIndex, now: Instant) -> bool {
         self.neighbours
             .values()
-            .any(|neighbour| neighbour.has(piece) && !neighbour.is_backed_off(now))
+            .any(|neighbour| neighbour.offers(piece) && !neighbour.is_backed_off(now))
     }
 
     /// Returns whether a reader waits for a missing piece.
@@ -251,7 +251,7 @@ impl Downloader {
             .neighbours
             .iter()
             .filter(|(_, neighbour)| {
-                neighbour.has(piece) && neighbour.turn_requested_at().is_some_and(is_long_ago)
+                neighbour.offers(piece) && neighbour.turn_requested_at().is_some_and(is_long_ago)
             })
             .map(|(peer, _)| *peer)
             .collect();
@@ -275,7 +275,7 @@ impl Downloader {
         for (peer, neighbour) in self
             .neighbours
             .iter()
-            .filter(|(_, neighbour)| neighbour.has(piece))
+            .filter(|(_, neighbour)| neighbour.offers(piece))
         {
             offering.push(*peer);
             let pending_since = if is_piece_requested {
@@ -300,7 +300,7 @@ impl Downloader {
     /// home.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
         // An upstream that ignores ranges cannot serve a single piece.
-        if !self.upstream.may_start_any_run(now) || self.upstream.ignores_ranges() {
+        if !self.upstream_runs.may_start_any_run(now) || self.upstream_runs.ignores_ranges() {
             return;
         }
         let reason = if self.is_offered(piece) {
@@ -310,7 +310,7 @@ impl Downloader {
         };
         self.actions.push_back(Action::CountFallback(reason));
         let lease = None;
-        let actions = self.upstream.start(
+        let actions = self.upstream_runs.start(
             lease,
             PieceRange {
                 first: piece,
@@ -324,10 +324,10 @@ impl Downloader {
     /// Fetches the missing pieces run by run when there is no home, starting at a piece that a
     /// reader waits for, or else at the first wanted piece that is missing.
     fn fetch_without_home(&mut self, now: Instant) {
-        if !self.upstream.is_idle() || !self.upstream.may_start_any_run(now) {
+        if !self.upstream_runs.is_idle() || !self.upstream_runs.may_start_any_run(now) {
             return;
         }
-        if self.upstream.ignores_ranges() {
+        if self.upstream_runs.ignores_ranges() {
             return self.fetch_whole_blob(now);
         }
         let awaited = self.awaited_pieces().first().map(|waiting| waiting.piece);
@@ -349,13 +349,13 @@ impl Downloader {
             count: gap.count() as u32,
         };
         let lease = None;
-        let actions = self.upstream.start(lease, pieces, now);
+        let actions = self.upstream_runs.start(lease, pieces, now);
         self.actions.extend(actions);
     }
 
     /// Fetches the blob with one response, from an upstream that ignores ranges.
     fn fetch_whole_blob(&mut self, now: Instant) {
-        let actions = self.upstream.start_whole(self.geometry.pieces(), now);
+        let actions = self.upstream_runs.start_whole(self.geometry.pieces(), now);
         self.actions.extend(actions);
     }
 }

@@ -10,7 +10,7 @@ use super::Downloader;
 impl Downloader {
     /// Sets whether the cluster has several zones.
     pub(crate) fn set_has_several_zones(&mut self, has_several_zones: bool) {
-        self.has_zones = has_several_zones;
+        self.has_several_zones = has_several_zones;
     }
 
     /// Whether this node imports pieces from `peer`.
@@ -33,7 +33,8 @@ impl Downloader {
     /// assigned no imports. This node thus learns all their pieces, and can take any of them. Such
     /// traffic between zones costs less than every node fetching from the upstream.
     pub(super) fn drive_exporter_sessions(&mut self, now: Instant) {
-        if !self.has_zones || !self.link.is_silent_or_homeless(&self.timeouts, now) {
+        if !self.has_several_zones || !self.link.is_silent_or_homeless(&self.silence_timeouts, now)
+        {
             return;
         }
         let exporters = self
@@ -41,7 +42,7 @@ impl Downloader {
             .iter()
             .filter(|(_, neighbour)| neighbour.is_exporter);
         let exporters: Vec<NodeId> = exporters.map(|(peer, _)| *peer).collect();
-        self.connect_to(&exporters, now);
+        self.open_sessions_with(&exporters, now);
     }
 
     /// Records that `pieces` have arrived from `peer`. Does nothing unless `peer` is an exporter.
@@ -53,7 +54,7 @@ impl Downloader {
         // tracks both. Such a piece is *unshared* until a peer has it. When this node gives a peer
         // a turn, it may suggest that the peer take an unshared piece.
         for piece in pieces.iter() {
-            self.upstream.mark_unshared(piece);
+            self.upstream_runs.mark_unshared(piece);
         }
         // The home assigns further imports as it learns that earlier ones have arrived, so the next
         // PullPiece call does not wait.

@@ -456,7 +456,7 @@ impl Downloader {
         if self.may_judge_silence(now)
             && self
                 .link
-                .failover_at(&self.timeouts)
+                .failover_at(&self.silence_timeouts)
                 .is_some_and(|at| now >= at)
         {
             if let Some((home, silent_since)) = self.link.home().zip(self.link.silent_since()) {
@@ -466,7 +466,8 @@ impl Downloader {
                     silent = ?now.saturating_duration_since(silent_since),
                     "leaving a silent home"
                 );
-                self.timeouts.record_timeout(home, silent_since, now);
+                self.silence_timeouts
+                    .record_timeout(home, silent_since, now);
             }
             self.link.fail_over(self.link.current_rank + 1, now);
         }
@@ -497,7 +498,7 @@ impl Downloader {
         if self.link.report_calls.pending_since.is_some() {
             return;
         }
-        let next_report = self.upstream.take_due_report(home, now);
+        let next_report = self.upstream_runs.take_due_report(home, now);
         let is_final_report =
             self.is_complete() && !self.link.report_calls.unreported_pieces.is_empty();
         if next_report.is_none()
@@ -532,7 +533,7 @@ impl Downloader {
     /// delay the other tasks.
     #[must_use]
     pub fn run_count_towards_limit(&self) -> usize {
-        self.upstream.open_count() - self.upstream.preparing_count()
+        self.upstream_runs.open_run_count() - self.upstream_runs.preparing_count()
             + usize::from(
                 self.link.pull_piece_calls.pending_since.is_some()
                     && self.link.pull_piece_calls.pending_call_may_lease,
@@ -541,19 +542,19 @@ impl Downloader {
 
     /// Returns the measurements of the upstream since this method was last called.
     pub(crate) fn take_upstream_sample(&mut self) -> UpstreamSample {
-        std::mem::take(&mut self.upstream.sample)
+        std::mem::take(&mut self.upstream_runs.sample)
     }
 
     /// The rates of the open runs, in bytes per second.
     pub(crate) fn run_rates(&self) -> impl Iterator<Item = f64> {
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
-        self.upstream
+        self.upstream_runs
             .pieces_per_second_by_run()
             .map(move |rate| rate * piece_bytes)
     }
 
     pub(crate) fn set_upstream_advice(&mut self, advice: UpstreamAdvice) {
-        self.upstream.advice = advice;
+        self.upstream_runs.advice = advice;
     }
 
     /// Sets the number of runs that this node's other tasks have at the same upstream, and the
@@ -565,14 +566,14 @@ impl Downloader {
         runs_max: usize,
         now: Instant,
     ) -> bool {
-        let could_start = self.upstream.can_start_regular_run(now);
+        let could_start = self.upstream_runs.can_start_regular_run(now);
         let batch_bytes =
             batch::piece_count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
-        self.upstream.other_pulls_run_count = other_pulls_run_count;
-        self.upstream.upstream_runs_max =
+        self.upstream_runs.other_pulls_run_count = other_pulls_run_count;
+        self.upstream_runs.upstream_runs_max =
             runs_max.min((RUN_BATCHES_BYTES_MAX / batch_bytes) as usize);
         let was_waiting = self.link.pull_piece_calls.is_at_run_limit
-            || (!could_start && self.upstream.can_start_regular_run(now));
+            || (!could_start && self.upstream_runs.can_start_regular_run(now));
         let resumes = was_waiting && self.is_another_run_allowed();
         if resumes {
             self.link.schedule_pull_piece(now);
@@ -585,7 +586,7 @@ impl Downloader {
     /// this node. The upstream then allows few requests, which are needed for the blobs that
     /// clients read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
-        self.readers.is_prefetch && self.upstream.advice.is_limited_to_one_run
+        self.readers.is_prefetch && self.upstream_runs.advice.is_limited_to_one_run
     }
 
     /// Whether the node's limit on runs at this upstream allows another run. A suspended prefetch
@@ -593,11 +594,11 @@ impl Downloader {
     /// image.
     pub(super) fn is_another_run_allowed(&self) -> bool {
         let runs_max = self
-            .upstream
+            .upstream_runs
             .concurrent_runs_max()
-            .max(self.upstream.upstream_runs_max);
+            .max(self.upstream_runs.upstream_runs_max);
         !self.is_prefetch_suspended()
-            && self.run_count_towards_limit() + self.upstream.other_pulls_run_count
+            && self.run_count_towards_limit() + self.upstream_runs.other_pulls_run_count
                 < self.tuning.runs_per_node.max(runs_max)
     }
 
@@ -670,18 +671,18 @@ impl Downloader {
         // `can_fetch` asks the home for a lease. A node whose neighbours are slow to download the
         // pieces that it has fetched leaves further leases to others. Otherwise pieces would pile
         // up behind its uplink.
-        let can_fetch = self.upstream.can_start_regular_run(now)
+        let can_fetch = self.upstream_runs.can_start_regular_run(now)
             && !self.link.pull_piece_calls.is_at_run_limit
             && (overrides_run_limit
                 || self
-                    .upstream
+                    .upstream_runs
                     .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call takes
         // time at the home, which may serve thousands of members. With zones, the home needs the
         // call to learn which pieces each zone has, and to assign *imports*, in which one member
         // brings a piece from another zone.
         if urgent.is_none()
-            && !self.has_zones
+            && !self.has_several_zones
             && (unoffered.is_empty() || is_any_piece_offered && !can_fetch)
         {
             self.link.pull_piece_calls.next_at = now + times::PULSE;
@@ -714,7 +715,7 @@ impl Downloader {
             );
         }
         // Options for which the call has no field are sent as *marks*, which are empty ranges in
-        // `lacking`. `scatter::append_flag` asks for one lease for all of the ranges, as a
+        // `lacking`. `scatter::prepend_flag` asks for one lease for all of the ranges, as a
         // *scattered* pull needs, whose readers want many short ones.
         // `run_length::append_min_length_request` asks for a lease of at least the given number of
         // pieces. `Mark::Only` says that the listed pieces are all that this node wants.
@@ -724,7 +725,7 @@ impl Downloader {
                 .pull_piece_calls
                 .scattered_runs
                 .clone_from(&lacking);
-            scatter::append_flag(&mut lacking);
+            scatter::prepend_flag(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
             // An upstream that limits requests gets one run at a time. The link is then idle while
@@ -732,7 +733,7 @@ impl Downloader {
             let UpstreamAdvice {
                 desired_run_bytes,
                 is_limited_to_one_run,
-            } = self.upstream.advice;
+            } = self.upstream_runs.advice;
             let run_bytes = desired_run_bytes * if is_limited_to_one_run { 4 } else { 1 };
             let run_piece_count = run_bytes / u64::from(self.geometry.piece_size().bytes());
             run_length::append_min_length_request(&mut lacking, run_piece_count as u32);

@@ -143,7 +143,7 @@ impl Neighbour {
 
     /// Whether the peer offers `piece`.
     #[must_use]
-    pub fn has(&self, piece: PieceIndex) -> bool {
+    pub fn offers(&self, piece: PieceIndex) -> bool {
         self.offered.contains(piece)
     }
 
@@ -181,7 +181,7 @@ impl Neighbour {
     pub(super) fn offers_unrequested(&self, pieces: &[PieceIndex]) -> bool {
         pieces
             .iter()
-            .any(|piece| self.has(*piece) && !self.is_requested(*piece))
+            .any(|piece| self.offers(*piece) && !self.is_requested(*piece))
     }
 
     /// Whether the peer offers any of `wanted`.

@@ -16,10 +16,10 @@ impl Downloader {
     /// Requests a lease for the whole blob, unless this node is already reading the whole blob
     /// from the upstream.
     pub(super) fn request_whole_blob_lease(&mut self) {
-        if self.upstream.has_whole_blob_run() {
+        if self.upstream_runs.has_whole_blob_run() {
             return;
         }
-        self.upstream.wants_whole_lease = true;
+        self.upstream_runs.wants_whole_lease = true;
         self.link.register_again();
     }
 
@@ -27,13 +27,13 @@ impl Downloader {
     /// granted one. Any lease that starts at the first piece counts as that lease. A home refuses
     /// if another member is reading the blob from the upstream.
     pub(super) fn start_whole_if_leased(&mut self, leases: &[Lease], now: Instant) {
-        let was_requested = std::mem::take(&mut self.upstream.wants_whole_lease);
+        let was_requested = std::mem::take(&mut self.upstream_runs.wants_whole_lease);
         if was_requested
             && leases
                 .iter()
                 .any(|lease| lease.pieces.first == PieceIndex(0))
         {
-            let actions = self.upstream.start_whole(self.geometry.pieces(), now);
+            let actions = self.upstream_runs.start_whole(self.geometry.pieces(), now);
             self.actions.extend(actions);
         }
     }
@@ -45,12 +45,12 @@ impl Downloader {
             first: PieceIndex(0),
             count: self.geometry.pieces(),
         };
-        let mut runs = if self.upstream.wants_whole_lease {
+        let mut runs = if self.upstream_runs.wants_whole_lease {
             vec![all_pieces]
         } else {
-            self.upstream.outstanding_ranges()
+            self.upstream_runs.outstanding_ranges()
         };
-        if self.upstream.wants_whole_lease || self.upstream.has_whole_blob_run() {
+        if self.upstream_runs.wants_whole_lease || self.upstream_runs.has_whole_blob_run() {
             Mark::Whole.put(&mut runs);
         }
         runs

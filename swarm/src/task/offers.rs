@@ -61,10 +61,10 @@ impl Downloader {
         // whole state. The event can have two effects. It can trigger a turn request to this
         // neighbour. Or it can show that the neighbour has taken a piece that this node has fetched
         // from the upstream and was waiting to upload. Only the second effect needs `advance`.
-        if self.upstream.has_awaiting_upload() {
+        if self.upstream_runs.has_pieces_awaiting_upload() {
             self.advance(now);
         } else {
-            self.drive_turn_request(peer, now);
+            self.request_turn_if_eligible(peer, now);
         }
     }
 
@@ -107,7 +107,7 @@ impl Downloader {
     }
 
     /// Opens a session with each of `nodes` that needs one.
-    pub(super) fn connect_to(&mut self, nodes: &[NodeId], now: Instant) {
+    pub(super) fn open_sessions_with(&mut self, nodes: &[NodeId], now: Instant) {
         for node in nodes {
             if self.add_neighbour(*node, NEIGHBOURS_MAX, now)
                 && let Some(neighbour) = self.neighbours.get_mut(node)
@@ -134,7 +134,7 @@ impl Downloader {
         }
         for source in sources {
             if !import_mark::is_exporter(sources, source.node) {
-                self.connect_to(&[source.node], now);
+                self.open_sessions_with(&[source.node], now);
             } else if self.add_neighbour(source.node, NEIGHBOURS_MAX + EXPORTERS_MAX, now)
                 && let Some(neighbour) = self.neighbours.get_mut(&source.node)
             {
@@ -166,7 +166,7 @@ impl Downloader {
             }
             // The timeout is at least `times::SILENCE`, and longer if the gaps between the peer's
             // packets have been long.
-            let silence_timeout = self.timeouts.timeout(peer, times::SILENCE);
+            let silence_timeout = self.silence_timeouts.timeout(peer, times::SILENCE);
             self.neighbours.insert(
                 peer,
                 Neighbour::new(self.geometry.pieces(), silence_timeout),
@@ -184,7 +184,7 @@ impl Downloader {
                 self.pieces.add_offer(piece);
                 // This node's uploads favour the pieces that no neighbour has, and this is no
                 // longer one of them.
-                self.upstream.mark_shared(piece);
+                self.upstream_runs.mark_shared(piece);
             }
         }
     }

@@ -65,7 +65,7 @@ impl Downloader {
             .geometry
             .pieces()
             .min((furthest_piece / step_piece_count + STEPS_PER_WINDOW) * step_piece_count);
-        let needs_one_response = (self.upstream.ignores_ranges()
+        let needs_one_response = (self.upstream_runs.ignores_ranges()
             || self.readers.next_request_may_be_last)
             && !self.is_offered(self.geometry.last());
         let end = (!needs_one_response).then_some(end);

@@ -68,7 +68,7 @@ impl Downloader {
             return None;
         }
         let piece = self.use_turn(peer, suggested, has_slot, now);
-        self.drive_turn_request(peer, now);
+        self.request_turn_if_eligible(peer, now);
         piece
     }
 
@@ -94,7 +94,7 @@ impl Downloader {
         let first_offer_count = self.pieces.offer_count(first);
         let pieces = batch::trim(&self.geometry, PieceRange { first, count }, |piece| {
             wanted.contains(piece)
-                && neighbour.has(piece)
+                && neighbour.offers(piece)
                 && self.pieces.offer_count(piece) <= first_offer_count
         });
         self.record_requested(peer, pieces, now);
@@ -220,7 +220,8 @@ impl Downloader {
                 }
             }
             if let Some(silent_since) = silent_since {
-                self.timeouts.record_timeout(peer, silent_since, now);
+                self.silence_timeouts
+                    .record_timeout(peer, silent_since, now);
             }
             // Only silence is reported to the home. A peer that is only slow is still useful to
             // others.
@@ -235,7 +236,7 @@ impl Downloader {
 
     /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
     /// download slot. A waiting task only replaces the requests that have failed.
-    pub(super) fn drive_turn_requests(&mut self, now: Instant) {
+    pub(super) fn request_due_turns(&mut self, now: Instant) {
         let failed_count = std::mem::take(&mut self.turn_requests.failed_since_advance);
         if self.is_complete() {
             return;
@@ -314,7 +315,7 @@ impl Downloader {
     }
 
     /// Requests a turn from one neighbour if it offers a wanted piece.
-    pub(super) fn drive_turn_request(&mut self, peer: NodeId, now: Instant) {
+    pub(super) fn request_turn_if_eligible(&mut self, peer: NodeId, now: Instant) {
         if self.readers.is_prefetch && self.requested_batch_count() >= BATCHES_PER_PEER_MAX {
             return;
         }
@@ -405,7 +406,9 @@ impl Downloader {
         }
         let neighbour = self.neighbours.get(&peer)?;
         let is_wanted_and_only_at_peer = |piece: &PieceIndex| {
-            wanted.contains(*piece) && neighbour.has(*piece) && self.pieces.offer_count(*piece) == 1
+            wanted.contains(*piece)
+                && neighbour.offers(*piece)
+                && self.pieces.offer_count(*piece) == 1
         };
         let suggested = suggested.filter(is_wanted_and_only_at_peer);
         // The suggestion beats a reader's piece, except for the blob's first piece. No client can
@@ -423,14 +426,14 @@ impl Downloader {
     /// The pieces that this pull wants, and that are neither stored nor on their way from a peer or
     /// the upstream.
     pub(super) fn pieces_to_request(&self) -> Cow<'_, Bitmap> {
-        if self.upstream.is_idle() && self.pieces.unwanted().is_none() {
+        if self.upstream_runs.is_idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.missing_and_unrequested());
         }
         let mut wanted = self.pieces.missing_and_unrequested().clone();
         if let Some(unwanted) = self.pieces.unwanted() {
             wanted.remove_all(unwanted);
         }
-        for piece in self.upstream.pending_pieces() {
+        for piece in self.upstream_runs.pending_pieces() {
             wanted.remove(piece);
         }
         Cow::Owned(wanted)
@@ -452,7 +455,7 @@ impl Downloader {
 
     /// Whether a piece is in flight from the upstream or a peer.
     pub(super) fn is_in_flight(&self, piece: PieceIndex) -> bool {
-        self.upstream.will_deliver(piece)
+        self.upstream_runs.will_deliver(piece)
             || self
                 .neighbours
                 .values()
@@ -477,7 +480,7 @@ impl Downloader {
             .filter(has_waited_long_enough)
             .map(|waiting| waiting.piece);
         waiting
-            .filter(|piece| wanted.contains(*piece) && neighbour.has(*piece))
+            .filter(|piece| wanted.contains(*piece) && neighbour.offers(*piece))
             .min()
     }
 
@@ -526,7 +529,7 @@ impl Downloader {
         let group_up_to_piece = (group_start..=piece.0).map(PieceIndex);
         let is_equally_rare_candidate = |other: &PieceIndex| {
             wanted.contains(*other)
-                && neighbour.has(*other)
+                && neighbour.offers(*other)
                 && self.pieces.offer_count(*other) == offer_count
         };
         group_up_to_piece

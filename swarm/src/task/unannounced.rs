@@ -23,7 +23,7 @@ impl UnannouncedPieces {
         self.due_at = Some(self.due_at.map_or(deadline, |due_at| due_at.min(deadline)));
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self) -> Option<Instant> {
         self.due_at
     }
 

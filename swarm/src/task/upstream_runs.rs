@@ -125,7 +125,7 @@ impl UpstreamRuns {
                 next_piece: pieces.first.0,
                 credited_piece_count: 0,
                 has_unreported_pieces: false,
-                reported_at: now,
+                reported_to_home_at: now,
                 started_at: now,
                 first_piece_at: None,
                 last_piece_at: now,
@@ -492,7 +492,7 @@ impl UpstreamRuns {
         let run_count = if self.advice.is_limited_to_one_run {
             self.outstanding_ranges().len()
         } else {
-            self.open_count()
+            self.open_run_count()
         };
         self.may_start_any_run(now) && run_count < self.concurrent_runs_max()
     }
@@ -512,7 +512,7 @@ impl UpstreamRuns {
     }
 
     /// The number of open runs (see `Run::counts_towards_limit`). Scattered runs do not count.
-    pub(super) fn open_count(&self) -> usize {
+    pub(super) fn open_run_count(&self) -> usize {
         self.runs
             .values()
             .filter(|run| run.counts_towards_limit())
@@ -536,7 +536,7 @@ impl UpstreamRuns {
     }
 
     /// Whether any fetched piece is still waiting for a neighbour to take it.
-    pub(super) fn has_awaiting_upload(&self) -> bool {
+    pub(super) fn has_pieces_awaiting_upload(&self) -> bool {
         !self.awaiting_upload.is_empty()
     }
 
@@ -651,21 +651,21 @@ impl UpstreamRuns {
             });
         }
         let is_due = |run: &&mut Run| {
-            let needs_renewal = now >= run.reported_at + times::SIGN_OF_LIFE;
+            let needs_renewal = now >= run.reported_to_home_at + times::SIGN_OF_LIFE;
             run.lease.is_some_and(|(lease_home, _)| lease_home == home)
                 && (run.has_unreported_pieces || needs_renewal)
         };
         // A report renews one lease, and takes a round trip. The run that was reported longest ago
         // goes first, so that no lease expires.
         let due = self.runs.values_mut().filter(is_due);
-        let run = due.min_by_key(|run| run.reported_at)?;
+        let run = due.min_by_key(|run| run.reported_to_home_at)?;
         let is_active = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
             || run.response != ResponseState::Streaming;
         // If the response has stalled, the report does not renew the lease, which then expires. The
         // report is still sent, to show the home that this node is alive.
         let renewed = run.lease.filter(|_| run.has_unreported_pieces || is_active);
         run.has_unreported_pieces = false;
-        run.reported_at = now;
+        run.reported_to_home_at = now;
         // While the registry prepares this response, each report asks other members to send it no
         // request for a short time. The pause thus ends soon after the reports do.
         let pause = run.is_preparing().then(|| Pause {
@@ -683,7 +683,9 @@ impl UpstreamRuns {
         // A run's renewal and its timeout are fixed instants. A deadline relative to `now` would
         // never expire while events keep arriving.
         let runs = self.runs.values().flat_map(|run| {
-            let renewal_at = run.lease.map(|_| run.reported_at + times::SIGN_OF_LIFE);
+            let renewal_at = run
+                .lease
+                .map(|_| run.reported_to_home_at + times::SIGN_OF_LIFE);
             [
                 renewal_at,
                 (run.credited_piece_count > 0).then(|| run.last_active + run.silence_timeout()),
@@ -758,9 +760,15 @@ mod tests {
         let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
         upstream.start_whole(8, now);
         upstream.record_preparing(RunId(1), now);
-        assert_eq!((upstream.open_count(), upstream.preparing_count()), (1, 1));
+        assert_eq!(
+            (upstream.open_run_count(), upstream.preparing_count()),
+            (1, 1)
+        );
         upstream.record_progress(RunId(1), now);
-        assert_eq!((upstream.open_count(), upstream.preparing_count()), (1, 0));
+        assert_eq!(
+            (upstream.open_run_count(), upstream.preparing_count()),
+            (1, 0)
+        );
     }
 
     #[test]

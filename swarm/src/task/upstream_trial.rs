@@ -53,9 +53,9 @@ impl Downloader {
         // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
         // the peers. An upstream that ignores ranges cannot serve a short run.
         let may_start = matches!(self.trial, TrialState::Idle)
-            && self.upstream.may_replace_slow_sources
-            && self.upstream.is_idle()
-            && !self.upstream.ignores_ranges()
+            && self.upstream_runs.may_replace_slow_sources
+            && self.upstream_runs.is_idle()
+            && !self.upstream_runs.ignores_ranges()
             && !self.is_partial_read()
             && self.has_waiting_reader();
         if !may_start {
@@ -126,7 +126,7 @@ impl Downloader {
     /// upstream has won it.
     pub(crate) fn poll_upstream_won_trial(&mut self, now: Instant) -> Option<bool> {
         let awaits_home_reply = self.link.pull_piece_calls.pending_since.is_some();
-        let is_idle = self.upstream.is_idle() && !awaits_home_reply;
+        let is_idle = self.upstream_runs.is_idle() && !awaits_home_reply;
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.pieces_to_request().is_empty() => TrialState::Idle,
             // The home has refused the trial, or has ended its lease. No other trial is planned
@@ -153,7 +153,7 @@ impl Downloader {
             .rev();
         let mut run = ranges.max_by_key(|range| range.count.min(trial.piece_count))?;
         run.count = run.count.min(trial.piece_count);
-        if !self.upstream.can_start_regular_run(now) {
+        if !self.upstream_runs.can_start_regular_run(now) {
             return None;
         }
         self.trial = TrialState::Requested(trial);
@@ -164,7 +164,7 @@ impl Downloader {
     /// does not fail the pull. While a trial is running, every run of the pull is optional.
     #[must_use]
     pub fn is_optional_run(&self, run: RunId) -> bool {
-        self.upstream.is_redundant(run) || matches!(self.trial, TrialState::Running(..))
+        self.upstream_runs.is_redundant(run) || matches!(self.trial, TrialState::Running(..))
     }
 
     /// Starts the trial with the leased `pieces`, if the last PullPiece has requested one.

@@ -212,11 +212,19 @@ fn tasks_that_requeue_at_once_do_not_starve_others() {
         let step = steps.remove(0);
         let (UploadStep::GiveTurn(ticket) | UploadStep::Serve(ticket)) = step;
         let UploadRequest {
-            task, peer, holds, ..
+            task,
+            peer,
+            peer_piece_count,
+            ..
         } = uploads.requests[&ticket];
-        turns[usize::from(holds > 0)] += 1;
+        turns[usize::from(peer_piece_count > 0)] += 1;
         steps.extend(uploads.finish(ticket));
-        steps.extend(uploads.queue_turn_request(task, peer, holds).unwrap().1);
+        steps.extend(
+            uploads
+                .queue_turn_request(task, peer, peer_piece_count)
+                .unwrap()
+                .1,
+        );
     }
     // Four or five of the 21 tasks have a turn at any moment, and the others wait.
     assert!((10..=15).contains(&turns[1]), "one in 16: {turns:?}");
@@ -247,7 +255,7 @@ fn unshared_pieces_are_suggested_in_rotation() {
 fn tasks_share_the_link_and_the_queue_is_bounded() {
     let mut uploads = Uploads::default();
     let mut offered = 0;
-    for number in 0..QUEUE_PER_TASK as u8 {
+    for number in 0..QUEUED_PEERS_PER_TASK_MAX as u8 {
         for of in 1..=3 {
             let (_, steps) = uploads
                 .queue_turn_request(task(of), peer(number), 0)
@@ -256,14 +264,14 @@ fn tasks_share_the_link_and_the_queue_is_bounded() {
         }
     }
     assert_eq!(offered, Tuning::DEFAULT.uploads + TURNS_AHEAD);
-    let more = (0..=QUEUE_PER_TASK as u8).take_while(|number| {
+    let more = (0..=QUEUED_PEERS_PER_TASK_MAX as u8).take_while(|number| {
         uploads
             .queue_turn_request(task(1), peer(100 + number), 0)
             .is_some()
     });
     assert_eq!(
-        more.count() + QUEUE_PER_TASK - 2,
-        QUEUE_PER_TASK,
+        more.count() + QUEUED_PEERS_PER_TASK_MAX - 2,
+        QUEUED_PEERS_PER_TASK_MAX,
         "two of this task were offered a turn"
     );
 }

@@ -50,7 +50,7 @@ const ENTRY_BYTES_MAX: usize = 4096;
 /// Returns whether these headers, together with `other_bytes` of other data, are small enough to be
 /// cached with a grant or a refusal.
 #[must_use]
-pub fn fit_in_cache_entry(headers: &HeaderMap, other_bytes: usize) -> bool {
+pub fn fits_in_cache_entry(headers: &HeaderMap, other_bytes: usize) -> bool {
     let field_sizes = headers
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len());

@@ -44,7 +44,7 @@ pub use self::challenges::{Challenge, ChallengeLog};
 pub use self::files::{FileFailure, FileMetrics};
 use self::labels::{CheckLabel, SourceLabel, TransportLabel};
 pub use self::labels::{
-    DatagramDropReason, DropLabel, FallbackLabel, FallbackReason, FallbackToQuicReason,
+    DatagramDropLabel, DatagramDropReason, FallbackLabel, FallbackReason, FallbackToQuicReason,
     PieceOrigin, TcpFallbackLabel, TransportKind,
 };
 pub use self::mirror_challenges::MirrorChallenges;
@@ -55,7 +55,7 @@ pub use self::outages::{DownUpstream, OutageLog, StaleReason, StaleResponseRecor
 pub use self::runtime_bypass::RuntimeBypassLog;
 pub use self::runtime_requests::{RuntimeRequest, RuntimeRequests};
 pub use self::tcp_unreachable::TcpUnreachable;
-pub use self::tunnels::{TunnelGuard, TunnelMetrics};
+pub use self::tunnels::{TunnelCounters, TunnelMetrics};
 use crate::clock;
 use crate::lock::lock;
 
@@ -79,7 +79,7 @@ pub struct Metrics {
     pub node_events: Counter,
     pub node_busy_seconds: Counter<f64>,
     pub tcp_connections: Gauge,
-    pub tcp_fallbacks: Family<TcpFallbackLabel, Counter>,
+    pub fallbacks_to_quic: Family<TcpFallbackLabel, Counter>,
     pub tcp_unreachable: TcpUnreachable,
     pub peers_refused: Counter,
     pub client_bytes: Counter,
@@ -98,19 +98,19 @@ pub struct Metrics {
     pub hold_folder_bytes: Gauge,
     pub hold_old_revision_bytes: Gauge,
     pub prefetched_layers: Counter,
-    pub unread_bytes: Counter,
+    pub unread_prefetched_bytes: Counter,
     pub cached_tag_lookups: Counter,
     pub files: FileMetrics,
     pub active_tasks: Gauge,
     stored_pieces: Family<SourceLabel, Counter>,
     pub evictions: Counter,
-    pub poisoned: Counter,
+    pub poisoned_blobs: Counter,
     pub members: Gauge,
     pub members_lost: Counter,
     pub members_over_tcp: Gauge,
-    pub seeds: Gauge,
+    pub bootstrap_addresses: Gauge,
     pub isolations: Counter,
-    pub gossip_dropped: Family<DropLabel, Counter>,
+    pub gossip_dropped: Family<DatagramDropLabel, Counter>,
     other_cluster_gossip_at: Mutex<Option<Instant>>,
     pub gossip_events_dropped: Counter,
     pub cache_usable: Gauge,
@@ -204,7 +204,7 @@ impl Default for Metrics {
                 "tcp_connections",
                 "Open TCP connections with peers",
             ),
-            tcp_fallbacks: register(
+            fallbacks_to_quic: register(
                 metric_registry,
                 "tcp_fallbacks",
                 "Streams to peers that went over QUIC instead of TCP, by reason",
@@ -283,7 +283,7 @@ impl Default for Metrics {
                 "layers_ahead",
                 "Layers started before a client asked for them",
             ),
-            unread_bytes: register_bytes(
+            unread_prefetched_bytes: register_bytes(
                 metric_registry,
                 "unread",
                 "Bytes of prefetched layers that the client never requested",
@@ -298,7 +298,7 @@ impl Default for Metrics {
             active_tasks: register(metric_registry, "active_tasks", "Pulls in progress"),
             stored_pieces: register(metric_registry, "pieces", "Pieces stored, by source"),
             evictions: register(metric_registry, "evictions", "Blobs evicted from the cache"),
-            poisoned: register(
+            poisoned_blobs: register(
                 metric_registry,
                 "poisoned_blobs",
                 "Blobs that did not match their digest",
@@ -320,7 +320,7 @@ impl Default for Metrics {
             ),
             // The metric's name is discovery's word for bootstrap addresses. It does not count seed
             // agents.
-            seeds: register(
+            bootstrap_addresses: register(
                 metric_registry,
                 "seeds",
                 "Addresses that discovery has found",
@@ -441,7 +441,7 @@ impl Metrics {
 
     /// Counts one stream that went over QUIC instead of TCP.
     pub fn record_fallback_to_quic(&self, reason: FallbackToQuicReason) {
-        self.tcp_fallbacks
+        self.fallbacks_to_quic
             .get_or_create(&TcpFallbackLabel { reason })
             .inc();
     }
@@ -465,7 +465,7 @@ impl Metrics {
     /// Records a blind tunnel (a `CONNECT` without TLS interception) to a host such as
     /// `registry.example.org` or `10.0.0.1:5000`.
     #[must_use]
-    pub fn record_blind_tunnel(&self, host: &str) -> TunnelGuard {
+    pub fn record_blind_tunnel(&self, host: &str) -> TunnelCounters {
         self.tunnels.begin(host, &self.forwarded_bytes)
     }
 
@@ -488,7 +488,7 @@ impl Metrics {
     /// Counts one dropped datagram.
     pub fn record_datagram_dropped(&self, reason: DatagramDropReason) {
         self.gossip_dropped
-            .get_or_create(&DropLabel { reason })
+            .get_or_create(&DatagramDropLabel { reason })
             .inc();
         if reason == DatagramDropReason::OtherCluster {
             *lock(&self.other_cluster_gossip_at) = Some(clock::now());

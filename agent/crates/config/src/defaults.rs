@@ -15,7 +15,7 @@ pub(super) struct KeyDefinition {
     pub(super) example: &'static [&'static str],
     /// Whether the value is a scalar, and not a list or a mapping. Environment variables can only
     /// override scalars.
-    pub(super) scalar: bool,
+    pub(super) is_scalar: bool,
     /// Whether writing the default into a file is the same as omitting the key. If not, `darter
     /// config default` prints the key commented out.
     pub(super) is_default_neutral: bool,
@@ -32,7 +32,7 @@ const fn scalar(
         default,
         description,
         example: &[],
-        scalar: true,
+        is_scalar: true,
         is_default_neutral: true,
     }
 }
@@ -49,7 +49,7 @@ const fn nested(
         default,
         description,
         example,
-        scalar: false,
+        is_scalar: false,
         is_default_neutral: true,
     }
 }
@@ -599,7 +599,7 @@ pub(super) fn env_variable_name(path: &str) -> String {
 }
 
 /// Splits a key's path, such as `proxy.listen`, into its section, if any, and the key's name.
-pub(super) fn split(path: &str) -> (Option<&str>, &str) {
+pub(super) fn split_key_path(path: &str) -> (Option<&str>, &str) {
     match path.split_once('.') {
         Some((section, key)) => (Some(section), key),
         None => (None, path),
@@ -611,7 +611,7 @@ pub(super) fn top_level_keys() -> Vec<&'static str> {
     let mut keys: Vec<_> = KEYS
         .iter()
         .map(|key| {
-            let (section, name) = split(key.path);
+            let (section, name) = split_key_path(key.path);
             section.unwrap_or(name)
         })
         .collect();
@@ -647,7 +647,7 @@ pub fn yaml() -> String {
         ..
     } in KEYS
     {
-        let (section, key) = split(path);
+        let (section, key) = split_key_path(path);
         let indent = if section.is_some() { "  " } else { "" };
         if section != current_section || section.is_none() {
             out.push('\n');

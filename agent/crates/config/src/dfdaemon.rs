@@ -215,7 +215,7 @@ impl Importer<'_> {
                 "hijack_https" => self.import_hijack(node),
                 "registry_mirror" => self.import_mirror(node),
                 "dfget_flags" => self.import_dfget_flags(node),
-                _ => self.note(
+                _ => self.add_note(
                     location,
                     key,
                     keys::unsupported_note(key).unwrap_or(keys::UNKNOWN_KEY_NOTE),
@@ -228,7 +228,7 @@ impl Importer<'_> {
             rules.push(json!({"regex": "", "direct": true}));
             let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
                  added";
-            self.note(&ConfigLocation::NoPosition, "proxies", message);
+            self.add_note(&ConfigLocation::NoPosition, "proxies", message);
         }
         // A *filter* lists the query parameters that do not identify a file. v1 has one filter for
         // all URLs, while darter has one for each rule. A `direct` rule needs none.
@@ -253,12 +253,12 @@ impl Importer<'_> {
             // default of `proxy.listen`.
             let ip = ip.unwrap_or_else(|| std::net::IpAddr::from([127, 0, 0, 1]));
             let listen = std::net::SocketAddr::new(ip, port.unwrap_or(65001)).to_string();
-            self.set("proxy.listen", &entry.key, &entry.node, listen);
+            self.set_result_key("proxy.listen", &entry.key, &entry.node, listen);
             if !ip.is_loopback() {
                 let message = "kept, so other hosts can use the proxy for the configured registries. \
                      Local clients then reach only those too, so set proxy.listen to 127.0.0.1 if \
                      no other host uses it; metrics have moved from this port to admin.listen";
-                self.note(&entry.location, &entry.key, message);
+                self.add_note(&entry.location, &entry.key, message);
             }
         }
         // If only the certificate or only the key is set, the problem is reported at the one that
@@ -355,13 +355,13 @@ impl Importer<'_> {
                     "left out: '{regex}' does not match exactly one host or *.suffix; list the \
                      hosts in hijack.hosts"
                 );
-                self.note(&node.location, &join_key_path(&path, "regx"), message);
+                self.add_note(&node.location, &join_key_path(&path, "regx"), message);
                 continue;
             };
             let message = format!(
                 "became {pattern}: darter compares whole host names instead of matching expressions"
             );
-            self.note(&node.location, &join_key_path(&path, "regx"), message);
+            self.add_note(&node.location, &join_key_path(&path, "regx"), message);
             patterns.push(pattern.to_string());
             self.import_tls(map, &path, &pattern);
         }
@@ -456,13 +456,13 @@ impl Importer<'_> {
             .at_path(key)
             .zip(self.read_field(map, path, key, target, any_text))
         {
-            self.set(target, &join_key_path(path, key), node, text);
+            self.set_result_key(target, &join_key_path(path, key), node, text);
         }
     }
 
     /// Sets a key of the result, such as `proxy.listen`, and records that it comes from the v1
     /// `key`.
-    fn set(&mut self, target: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
+    fn set_result_key(&mut self, target: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
         self.record_origin(target, key, node);
         let mut slot = &mut self.converted;
         for name in target.split('.') {
@@ -477,7 +477,7 @@ impl Importer<'_> {
             .iter()
             .filter(|entry| !known.contains(&entry.key.as_str()))
         {
-            self.note(
+            self.add_note(
                 &entry.location,
                 &join_key_path(path, &entry.key),
                 keys::UNKNOWN_KEY_NOTE,
@@ -496,11 +496,11 @@ impl Importer<'_> {
         let location = map
             .get(key)
             .map_or(ConfigLocation::NoPosition, |entry| entry.location.clone());
-        self.note(&location, &join_key_path(path, key), message);
+        self.add_note(&location, &join_key_path(path, key), message);
     }
 
     /// Tells the user that a setting was dropped or changed.
-    fn note(&mut self, location: &ConfigLocation, key: &str, message: impl Into<String>) {
+    fn add_note(&mut self, location: &ConfigLocation, key: &str, message: impl Into<String>) {
         self.notes
             .push(Problem::new(location.clone(), key, message));
     }

@@ -55,7 +55,7 @@ pub(super) fn overlay(
         {
             Some(KeyDefinition {
                 path,
-                scalar: false,
+                is_scalar: false,
                 ..
             }) => {
                 let message =
@@ -71,7 +71,7 @@ pub(super) fn overlay(
             None => {
                 let known_variables = KEYS
                     .iter()
-                    .filter(|key| key.scalar)
+                    .filter(|key| key.is_scalar)
                     .map(|key| defaults::env_variable_name(key.path));
                 let hint = match closest_name(&variable, known_variables) {
                     Some(name) => format!(", did you mean {name}?"),

@@ -171,7 +171,7 @@ pub struct Config {
 /// problems that only appear at run time.
 #[derive(Clone, Debug, Default)]
 struct ConfigDocument {
-    file: String,
+    file_name: String,
     root: tree::YamlNode,
 }
 
@@ -205,7 +205,7 @@ impl Config {
     /// Adds what depends on this node's state: the imported CAs, and the warnings about
     /// certificates that expire.
     fn with_node_state(mut self) -> Self {
-        let file = Path::new(&self.document.file);
+        let file = Path::new(&self.document.file_name);
         self.imported_cas =
             imported_cas::ImportedCas::load(file, &self.cache.dir, &mut self.warnings);
         for period in self.certificate_validities() {
@@ -317,7 +317,7 @@ impl Config {
     /// Attributes problems to this configuration's file.
     #[must_use]
     pub fn problems_with_file_name(&self, problems: Vec<Problem>) -> Problems {
-        Problems::new(self.document.file.as_str(), problems)
+        Problems::new(self.document.file_name.as_str(), problems)
     }
 
     /// Returns the addresses that serve clients.
@@ -454,7 +454,7 @@ fn read(
         );
     }
     config.document = ConfigDocument {
-        file: file.to_owned(),
+        file_name: file.to_owned(),
         root,
     };
     Ok((config, unchecked))

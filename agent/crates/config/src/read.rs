@@ -149,7 +149,10 @@ impl<'a> TreeReader<'a> {
     ) -> Option<T> {
         let parsed = match &node.value {
             YamlValue::Scalar(text) => parse(text.trim()),
-            other => Err(format!("a single value is expected, not {}", other.kind())),
+            other => Err(format!(
+                "a single value is expected, not {}",
+                other.type_description()
+            )),
         };
         match parsed {
             Ok(value) => Some(value),
@@ -219,7 +222,10 @@ impl<'a> TreeReader<'a> {
                 self.report_problem_at(
                     &node.location,
                     path,
-                    format!("a list is expected, not {}{example_hint}", other.kind()),
+                    format!(
+                        "a list is expected, not {}{example_hint}",
+                        other.type_description()
+                    ),
                 );
             }
         }
@@ -290,7 +296,7 @@ impl<'a> TreeReader<'a> {
     ) -> Option<&'n YamlNode> {
         if !matches!(node.value, YamlValue::Null | YamlValue::Map(_)) {
             let example_hint = example_hint(path);
-            let kind = node.value.kind();
+            let kind = node.value.type_description();
             self.report_problem_at(
                 &node.location,
                 path,

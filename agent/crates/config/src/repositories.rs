@@ -22,7 +22,7 @@ pub struct RepositoryPolicies(Vec<(RepositoryPattern, RepositoryPolicy)>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepositoryPolicy {
     /// Whether any client may pull an image from the cluster if the registry does not serve it.
-    pub shared: bool,
+    pub is_shared: bool,
     /// The number of nodes that keep the repository's latest images.
     pub kept_copies: u8,
     /// Whether the repository's new images are unpacked before containerd pulls them. That happens
@@ -60,7 +60,7 @@ impl RepositoryPolicies {
     #[must_use]
     pub fn has_shared_repository(&self, registry: &HostPort) -> bool {
         self.0.iter().any(|(pattern, policy)| {
-            policy.shared && pattern.registry.image_name_host() == registry.image_name_host()
+            policy.is_shared && pattern.registry.image_name_host() == registry.image_name_host()
         })
     }
 
@@ -69,7 +69,7 @@ impl RepositoryPolicies {
     pub fn has_shared_or_kept(&self) -> bool {
         self.0
             .iter()
-            .any(|(_, policy)| policy.shared || policy.kept_copies > 0)
+            .any(|(_, policy)| policy.is_shared || policy.kept_copies > 0)
     }
 
     /// Returns whether any repository has `unpack` set.
@@ -118,7 +118,7 @@ impl RepositoryPolicies {
             else {
                 continue;
             };
-            let shared = reader
+            let is_shared = reader
                 .field(map, &path, "shared", scalar::boolean)
                 .unwrap_or(false);
             let kept_copies = reader.field(map, &path, "keep", |text| {
@@ -130,7 +130,7 @@ impl RepositoryPolicies {
             let unpack = reader.field(map, &path, "unpack", scalar::boolean);
             if let Ok(pattern) = pattern {
                 let policy = RepositoryPolicy {
-                    shared,
+                    is_shared,
                     kept_copies: kept_copies.unwrap_or(0),
                     unpack: unpack.unwrap_or(false),
                 };
@@ -202,7 +202,7 @@ mod tests {
             assert_eq!(
                 config.repositories.policy(repository),
                 RepositoryPolicy {
-                    shared: is_shared_and_unpacked,
+                    is_shared: is_shared_and_unpacked,
                     kept_copies,
                     unpack: is_shared_and_unpacked
                 },

@@ -28,7 +28,7 @@ impl Config {
         let mut out = String::new();
         let mut current_section = None;
         for key in KEYS {
-            let (section, name) = defaults::split(key.path);
+            let (section, name) = defaults::split_key_path(key.path);
             if let Some(section) = section
                 && Some(section) != current_section
             {
@@ -42,7 +42,7 @@ impl Config {
             );
             let set_in = match self.location(key.path) {
                 ConfigLocation::File { line, column } => {
-                    format!("{}:{line}:{column}", self.document.file)
+                    format!("{}:{line}:{column}", self.document.file_name)
                 }
                 ConfigLocation::Environment(variable) => variable,
                 ConfigLocation::NoPosition => "default".to_owned(),

@@ -71,7 +71,7 @@ impl YamlNode {
 
 impl YamlValue {
     /// Describes the value's type for messages.
-    pub(super) fn kind(&self) -> &'static str {
+    pub(super) fn type_description(&self) -> &'static str {
         match self {
             Self::Null => "nothing",
             Self::Scalar(_) => "a single value",

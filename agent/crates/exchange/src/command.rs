@@ -92,7 +92,7 @@ pub struct CommandReport {
     pub done_count: usize,
     /// For `Remove`: members that have not removed the task, because they are pulling or reading
     /// it.
-    pub in_use: Vec<SocketAddr>,
+    pub members_using_task: Vec<SocketAddr>,
     /// Members that did not respond, failed, or run a release that does not support the command.
     pub failed: Vec<SocketAddr>,
     /// The subset of `failed` whose release does not support the command. Retrying does not help.
@@ -108,7 +108,7 @@ impl CommandReport {
                 MemberResponse::Replied(CommandReply::Done) => report.done_count += 1,
                 MemberResponse::Replied(CommandReply::NotHeld) => {}
                 MemberResponse::Replied(CommandReply::InUse) => {
-                    report.in_use.push(member.peer_address)
+                    report.members_using_task.push(member.peer_address)
                 }
                 _ => report.failed.push(member.peer_address),
             }

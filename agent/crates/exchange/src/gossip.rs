@@ -99,22 +99,22 @@ pub enum GossipError {
 /// A handle to the gossip task. Dropping it stops that tokio task without notifying other members;
 /// [`Self::leave`] shuts down gracefully.
 pub struct Gossip {
-    local: SocketAddr,
+    bound_address: SocketAddr,
     commands: mpsc::Sender<GossipCommand>,
     roster: watch::Receiver<Arc<Roster>>,
     state: GossipState,
-    events: broadcast::Sender<MembershipEvent>,
+    membership_events: broadcast::Sender<MembershipEvent>,
     metrics: Arc<Metrics>,
     bootstrap_addresses: Seeds,
     /// The gossip task. `None` after `leave` or `abort`.
-    task: Mutex<Option<AbortOnDropHandle<()>>>,
+    gossip_task: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl Gossip {
     /// Returns the address that the socket is bound to.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.local
+        self.bound_address
     }
 
     /// Returns a receiver that always has the current live members.
@@ -158,13 +158,13 @@ impl Gossip {
     /// dropped or late. They share pieces like any other member.
     #[must_use]
     pub fn members_over_tcp(&self) -> BTreeSet<NodeId> {
-        self.state.over_tcp.borrow().clone()
+        self.state.members_over_tcp.borrow().clone()
     }
 
     /// Subscribes to future events. A lagging receiver misses the oldest events and gets an error.
     #[must_use]
     pub fn subscribe_to_membership(&self) -> broadcast::Receiver<MembershipEvent> {
-        self.events.subscribe()
+        self.membership_events.subscribe()
     }
 
     /// Announces how many `quarters` of a task this node has, from 0 to 4. The announcement is
@@ -254,7 +254,7 @@ impl Gossip {
     /// Tells the other members that this node is leaving, and closes the socket. Takes at most
     /// `LEAVE_TIMEOUT`. Calling it again does nothing.
     pub async fn leave(&self) {
-        let Some(mut gossip_task) = self.task.lock().await.take() else {
+        let Some(mut gossip_task) = self.gossip_task.lock().await.take() else {
             return;
         };
         let leaving = async {
@@ -272,7 +272,7 @@ impl Gossip {
     /// Stops gossip without notifying the other members, as a crash would.
     pub async fn abort(&self) {
         // Dropping the `AbortOnDropHandle` stops the gossip task.
-        self.task.lock().await.take();
+        self.gossip_task.lock().await.take();
     }
 }
 

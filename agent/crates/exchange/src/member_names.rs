@@ -67,7 +67,7 @@ impl MemberNames {
 
     /// Returns this node's name and zone. The zone is empty if none is set.
     #[must_use]
-    pub fn own(&self) -> MemberName {
+    pub fn own_name_and_zone(&self) -> MemberName {
         MemberName {
             name: self.own_name.clone(),
             zone: self.own_zone.get().cloned().unwrap_or_default(),
@@ -78,7 +78,7 @@ impl MemberNames {
     #[must_use]
     pub fn get(&self, node: &NodeId) -> Option<MemberName> {
         if *node == self.roster.borrow().me.id {
-            return Some(self.own());
+            return Some(self.own_name_and_zone());
         }
         let responses = lock(&self.responses);
         let (_, member_name) = responses.get(node)?;

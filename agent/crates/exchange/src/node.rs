@@ -287,7 +287,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         match input {
             PullInput::Start(start, pull) => {
                 let task = start.task;
-                self.pull_changes.push(pull.watch());
+                self.pull_changes.push(pull.watch_changes());
                 self.pulls.insert(task, *pull);
                 self.node.start_pull(*start, &*self.view, clock::now());
                 self.changed_pulls.insert(task);
@@ -298,7 +298,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     .pull_io_and_step(&id.task)
                     .filter(|(pull, _)| pull.id() == id)
                 {
-                    pull.handle(event, step);
+                    pull.handle_event(event, step);
                     self.changed_pulls.insert(id.task);
                 }
             }
@@ -403,7 +403,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 NodeOutput::StopUpload(ticket) => self.uploads.stop(ticket),
                 // A home has replied to a call from outside the loop.
                 NodeOutput::Replied(number, reply) => {
-                    send_to_waiter(&mut self.calls.callers, number, *reply)
+                    send_to_waiter(&mut self.calls.callers_outside_loop, number, *reply)
                 }
             }
         }
@@ -438,8 +438,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         }
         // `until()` is the end of the latest isolation. It stays set after that time, and becomes
         // `None` when a member responds.
-        let published_until = self.reachability.borrow().isolation.until();
-        match (published_until, current.isolation.until()) {
+        let published_until = self.reachability.borrow().isolation.period_end();
+        match (published_until, current.isolation.period_end()) {
             (Some(_), None) => tracing::info!("no longer isolated: a member answers"),
             (old_until, new_until) if old_until != new_until => {
                 let (others, port) = self.view.gossip().map_or((0, 0), |gossip| {

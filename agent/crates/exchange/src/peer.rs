@@ -255,7 +255,7 @@ async fn receive_piece(
                 length,
                 shortcuts: Added(shortcuts),
             }) if length as usize == buffer.len() => {
-                stream.receive_raw_bytes(buffer).await?;
+                stream.receive_bytes_into(buffer).await?;
                 return Ok(Some((proof, shortcuts.unwrap_or_default())));
             }
             Some(PieceReply::Piece { .. }) => {

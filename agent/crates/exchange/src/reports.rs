@@ -136,7 +136,7 @@ impl MemberReports {
     /// Returns the members that have left most recently.
     #[must_use]
     pub fn departed(&self) -> Vec<Member> {
-        self.updated_departures().all()
+        self.updated_departures().departed_members()
     }
 
     /// Returns whether any member may be in the middle of a hot restart.

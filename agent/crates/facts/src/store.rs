@@ -117,7 +117,7 @@ impl FactStore {
         let exchange =
             FactExchange::new(FactTable::new(stored.unwrap_or_default(), sizes), members);
         if lock(&exchange.table).expire_grants(credentials_ttl, WallTime::now()) {
-            exchange.changed.notify_one();
+            exchange.table_changed.notify_one();
         }
         Self {
             exchange,
@@ -313,7 +313,7 @@ impl FactStore {
             lock(&self.exchange.table).remove(scope, &subject);
             self.exchange.merge(scope, [(subject, withdrawal)]);
         }
-        self.exchange.changed.notify_one();
+        self.exchange.table_changed.notify_one();
     }
 
     /// Handles a member's request.
@@ -348,13 +348,17 @@ impl FactStore {
         list_local_digests: impl Fn() -> F,
     ) {
         loop {
-            // `over_limit` is notified when the table exceeds its size limit.
-            let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.over_limit.notified()).await;
+            // `table_over_limit` is notified when the table exceeds its size limit.
+            let _ = timeout(
+                ABSENT_IMAGES_INTERVAL,
+                self.exchange.table_over_limit.notified(),
+            )
+            .await;
             let local_digests = list_local_digests().await;
             let is_on_node = |digest: &Digest| local_digests.contains(digest);
             lock(&self.exchange.table).expire_grants_of_absent_images(is_on_node, WallTime::now());
             self.exchange.evict_if_full(is_on_node);
-            self.exchange.changed.notify_one();
+            self.exchange.table_changed.notify_one();
         }
     }
 
@@ -362,7 +366,7 @@ impl FactStore {
     pub async fn run_save_loop(&self) {
         let table = &self.exchange.table;
         loop {
-            let changed = self.exchange.changed.notified();
+            let changed = self.exchange.table_changed.notified();
             let has_changed = timeout(EXPIRY_INTERVAL, changed).await.is_ok();
             sleep(SAVE_DELAY).await;
             let has_expired = lock(table).expire_grants(self.credentials_ttl, WallTime::now());

@@ -133,7 +133,7 @@ impl Confirmer {
     ) {
         let inventory = &self.inventory;
         let mut images = inventory
-            .in_runtime(|name| registries.may_serve_offline(name))
+            .runtime_images(|name| registries.may_serve_offline(name))
             .await;
         // The list may be empty only because containerd has not answered yet, so `unseen_pulls`
         // must not be updated from it.

@@ -33,7 +33,7 @@ pub struct OtherCopy {
 
 /// The copies of blobs, on this node and its peers.
 pub struct BlobCopies<'a> {
-    pub(crate) content: &'a ContentStore,
+    pub(crate) content_store: &'a ContentStore,
     pub(crate) facts: &'a FactStore,
     pub(crate) pulls: &'a Arc<Pulls>,
 }
@@ -42,13 +42,13 @@ impl BlobCopies<'_> {
     /// Returns whether this node has at least one piece of a task.
     #[must_use]
     pub fn has_any_piece(&self, task: TaskId) -> bool {
-        self.content.has_any_piece(task)
+        self.content_store.has_any_piece(task)
     }
 
     /// Returns whether this node has all of a task.
     #[must_use]
     pub fn is_complete(&self, task: TaskId, length: u64) -> bool {
-        self.content.is_complete(task, length)
+        self.content_store.is_complete(task, length)
     }
 
     /// Returns the copies of a blob or manifest that come from anywhere but `repository`. They are
@@ -63,13 +63,13 @@ impl BlobCopies<'_> {
     ) -> Vec<OtherCopy> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
         let digest_only_task = content.digest_only_task();
-        let has_digest_only_task = self.content.has_all(&[content]).await;
+        let has_digest_only_task = self.content_store.has_all(&[content]).await;
         let mut copies = Vec::new();
         let mut add = |task: TaskId, is_from_same_registry: bool| {
             let is_complete_locally = if task == digest_only_task {
                 has_digest_only_task
             } else {
-                self.content.is_complete(task, content.length)
+                self.content_store.is_complete(task, content.length)
             };
             let copy = OtherCopy {
                 task,
@@ -151,7 +151,7 @@ impl BlobCopies<'_> {
         // Each repository of an untrusted registry has a task of its own for a SHA-256 digest.
         if let Some(task) = possession::repository_task(repository, top_manifest.digest) {
             let entries = self
-                .content
+                .content_store
                 .manifest_entries(task, top_manifest)
                 .await
                 .into_iter()
@@ -172,13 +172,13 @@ impl BlobCopies<'_> {
 
     /// Reads a manifest that is complete on this node.
     pub async fn read_manifest(&self, task: TaskId, length: u64) -> Option<Vec<u8>> {
-        self.content.read_cached(task, length).await
+        self.content_store.read_cached(task, length).await
     }
 
     /// Returns whether this node has a task and has checked its digest. The task is first fetched
     /// from peers if necessary.
     pub async fn fetch_and_verify(&self, task: TaskId, length: u64) -> bool {
-        self.content.is_verified(task, length)
+        self.content_store.is_verified(task, length)
             || self.pulls.fetch_from_peers(task, length).await == Ok(true)
     }
 
@@ -202,7 +202,7 @@ impl BlobCopies<'_> {
         length: u64,
         range: Range<u64>,
     ) -> Option<(TaskId, BlobStream)> {
-        tasks.sort_by_key(|task| !self.content.is_verified(*task, length));
+        tasks.sort_by_key(|task| !self.content_store.is_verified(*task, length));
         let (last, others) = tasks.split_last()?;
         // The tasks are tried one at a time, because each pull reserves space for the whole blob.
         for &task in others {

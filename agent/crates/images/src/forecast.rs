@@ -198,7 +198,7 @@ impl<'a> Forecaster<'a> {
         let is_shared = self
             .repositories
             .policy(image.name.qualified_repository())
-            .shared;
+            .is_shared;
         let pulls = self.routes(image).iter().map(|route| OutagePull {
             facts,
             route,

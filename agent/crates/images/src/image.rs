@@ -35,7 +35,7 @@ impl ImageContent {
 
     /// Returns this content as the target of a tag, if it is a manifest.
     #[must_use]
-    pub fn resolved_tag(&self) -> Option<ResolvedTag> {
+    pub fn to_resolved_tag(&self) -> Option<ResolvedTag> {
         Some(ResolvedTag {
             digest: self.digest,
             media_type: self.manifest_type?,

@@ -214,7 +214,10 @@ impl Inventory {
     }
 
     /// Returns containerd's images whose names pass `is_wanted`, latest first.
-    pub(crate) async fn in_runtime(&self, is_wanted: impl Fn(&ImageName) -> bool) -> Vec<Image> {
+    pub(crate) async fn runtime_images(
+        &self,
+        is_wanted: impl Fn(&ImageName) -> bool,
+    ) -> Vec<Image> {
         let mut records = self.runtime_records(&is_wanted).await;
         records.extend(
             self.listed_by_init_container
@@ -222,7 +225,7 @@ impl Inventory {
                 .filter(|record| is_wanted(&record.name))
                 .cloned(),
         );
-        self.complete_images(listed::latest(records)).await
+        self.complete_images(listed::newest_records(records)).await
     }
 
     /// Turns containerd's records into images, and leaves out those of which this node has no

@@ -207,7 +207,7 @@ impl Images {
     #[must_use]
     pub fn blob_copies(&self) -> BlobCopies<'_> {
         BlobCopies {
-            content: &self.inventory.content,
+            content_store: &self.inventory.content,
             facts: self.facts(),
             pulls: &self.pulls,
         }

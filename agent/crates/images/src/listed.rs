@@ -45,7 +45,7 @@ pub async fn text_from_containerd(
         named_at: image.updated_at,
         root: image.root,
     });
-    Ok(serde_json::to_string(&latest(records.collect()))?)
+    Ok(serde_json::to_string(&newest_records(records.collect()))?)
 }
 
 /// Reads the list in the cache directory. Blocking.
@@ -55,12 +55,12 @@ pub(crate) fn read(directory: &Path) -> Vec<ImageRecord> {
     };
     serde_json::from_reader(BufReader::new(file.take(FILE_BYTES_MAX)))
         .inspect_err(|error| tracing::warn!(%error, "{FILE_NAME} in the cache is ignored"))
-        .map(latest)
+        .map(newest_records)
         .unwrap_or_default()
 }
 
 /// Returns the [`NAMES_MAX`] records that were named most recently, newest first.
-pub(crate) fn latest(mut records: Vec<ImageRecord>) -> Vec<ImageRecord> {
+pub(crate) fn newest_records(mut records: Vec<ImageRecord>) -> Vec<ImageRecord> {
     records.sort_by_key(|record| Reverse(record.named_at));
     records.truncate(NAMES_MAX);
     records

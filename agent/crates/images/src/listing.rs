@@ -263,7 +263,7 @@ impl Lister<'_> {
     }
 
     async fn own_details(&self) -> BTreeMap<(ImageName, Digest), CopyDetails> {
-        let is_shared = |repository: &str| self.repositories.policy(repository).shared;
+        let is_shared = |repository: &str| self.repositories.policy(repository).is_shared;
         let any_name = |_: &ImageName| true;
         let shared_images = self.inventory.images(is_shared, any_name).await;
         let shared_names = BTreeSet::from_iter(shared_images.into_iter().map(|image| image.name));

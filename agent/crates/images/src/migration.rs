@@ -200,7 +200,7 @@ mod tests {
             for (subject, value) in [
                 (
                     Subject::Manifest(manifest.digest),
-                    FactValue::Manifest(manifest.resolved_tag().unwrap()),
+                    FactValue::Manifest(manifest.to_resolved_tag().unwrap()),
                 ),
                 (
                     Subject::Blob(layer.digest),

@@ -63,7 +63,7 @@ pub(crate) struct PlannedLayer {
 pub(crate) struct UnpackStep<'a> {
     pub(crate) layer: &'a PlannedLayer,
     /// The digest of the layer's blob.
-    pub(crate) blob: Digest,
+    pub(crate) blob_digest: Digest,
     /// The chain ID of the snapshot below, or `None` for the lowest layer.
     pub(crate) parent: Option<Digest>,
     /// The snapshot's name, which the OCI image specification derives from the diff IDs of this
@@ -228,7 +228,7 @@ impl UnpackPlan {
             };
             steps.push(UnpackStep {
                 layer,
-                blob: blob.ok_or(PlanError::UnusableLayer)?,
+                blob_digest: blob.ok_or(PlanError::UnusableLayer)?,
                 parent: parent.replace(chain_id),
                 chain_id,
             });

@@ -82,13 +82,15 @@ pub(crate) fn record_shared_image(fact_store: &FactStore, image: &Image) {
     for item in &image.contents {
         let digest = item.digest;
         // A `ResolvedTag` describes a manifest, whether or not a tag names it.
-        match item.resolved_tag() {
+        match item.to_resolved_tag() {
             Some(resolved) => record(Subject::Manifest(digest), FactValue::Manifest(resolved)),
             None => record(Subject::Blob(digest), FactValue::Blob(digest, item.length)),
         }
     }
-    let top_manifest: Option<ResolvedTag> =
-        image.contents.first().and_then(ImageContent::resolved_tag);
+    let top_manifest: Option<ResolvedTag> = image
+        .contents
+        .first()
+        .and_then(ImageContent::to_resolved_tag);
     if let Some((tag, manifest)) = image.name.tag().zip(top_manifest) {
         record(Subject::Tag(tag.to_owned()), FactValue::Manifest(manifest));
     }

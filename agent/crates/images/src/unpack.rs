@@ -125,7 +125,7 @@ impl Unpacker {
         match job.run(&steps, state).await {
             Ok(()) => UnpackState::Done,
             // The disk has too little free space, or the agent cannot see how much it has.
-            Err(error @ (JobError::Space | JobError::WrongBlobDirectory)) => {
+            Err(error @ (JobError::TooLittleSpace | JobError::WrongBlobDirectory)) => {
                 UnpackState::Skipped(error.to_string())
             }
             Err(error) => UnpackState::Failed(error.to_string()),

@@ -167,7 +167,7 @@ pub(crate) struct Grant {
 
 /// Keeps a client from splicing two versions of a file together. After the agent has aborted a
 /// download, it refuses a request that would resume within the bytes already sent, unless the
-/// request has an HTTP validator such as `If-Range`.
+/// request has `If-Range`.
 pub(crate) struct VersionGuard {
     /// An ID that all versions of the file have in common (`file::name::for_any_version`). It
     /// serves only as a key, and no pull has it.

@@ -188,7 +188,7 @@ impl ClientRequest {
 
     /// Returns the properties of the request that affect how the swarm serves it.
     pub(crate) fn intent(&self) -> Intent {
-        let range = range::requested(self.headers());
+        let range = range::parse_range_header(self.headers());
         // Some clients send `no-cache` with every download. Their `no-cache` is ignored unless the
         // request has a range.
         let ignores_no_cache =
@@ -312,7 +312,7 @@ pub(crate) struct FileHints {
 
 impl FileHints {
     /// Removes and parses the header of `darter get` ([`FILE_REQUEST_HEADER`]), if present.
-    pub(crate) fn take(headers: &mut HeaderMap) -> Result<Self, Refusal> {
+    pub(crate) fn take_from_headers(headers: &mut HeaderMap) -> Result<Self, Refusal> {
         let mut hints = Self::default();
         let Some(form) = headers.remove(&FILE_REQUEST_HEADER) else {
             return Ok(hints);
@@ -368,7 +368,7 @@ mod tests {
         let mut headers: HeaderMap = [(FILE_REQUEST_HEADER, form.parse().unwrap())]
             .into_iter()
             .collect();
-        let hints = FileHints::take(&mut headers).unwrap();
+        let hints = FileHints::take_from_headers(&mut headers).unwrap();
         let digest = Some(format!("sha256:{hex}").parse().unwrap());
         let filter = vec!["Expires".to_owned(), "Signature".to_owned()];
         assert_eq!(
@@ -381,13 +381,21 @@ mod tests {
                 digest
             }
         );
-        assert!(headers.is_empty() && !FileHints::take(&mut headers).unwrap().is_from_darter_get);
+        assert!(
+            headers.is_empty()
+                && !FileHints::take_from_headers(&mut headers)
+                    .unwrap()
+                    .is_from_darter_get
+        );
         // The ID of a file's task has the form of a digest, but is no digest of content.
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
             headers.insert(FILE_REQUEST_HEADER, wrong.parse().unwrap());
             assert!(
-                matches!(FileHints::take(&mut headers), Err(Refusal::MalformedDigest)),
+                matches!(
+                    FileHints::take_from_headers(&mut headers),
+                    Err(Refusal::MalformedDigest)
+                ),
                 "{wrong}"
             );
         }

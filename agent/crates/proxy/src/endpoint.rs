@@ -84,7 +84,7 @@ impl Endpoint {
 
     /// Returns the mapping from the upstream's URLs to the agent's, for a client that reaches the
     /// agent at `agent_origin`, which is a scheme and an authority.
-    pub(crate) fn links(&self, agent_origin: String) -> LinkMap {
+    pub(crate) fn link_map(&self, agent_origin: String) -> LinkMap {
         LinkMap {
             agent_origin,
             agent_path_prefix: self.prefix.to_owned(),

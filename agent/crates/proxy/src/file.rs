@@ -80,7 +80,7 @@ impl Adapter for FileAdapter<'_> {
             {
                 return bypass(reason).await;
             }
-            if !range::requested(client_headers).is_supported()
+            if !range::parse_range_header(client_headers).is_supported()
                 || client_request.has_any_header(&UPSTREAM_CONDITIONS)
             {
                 return bypass(MissReason::Unusual).await;

@@ -127,7 +127,7 @@ impl TlsInterceptor {
             .as_ref()
             .is_err_and(TlsError::is_certificate_rejected)
         {
-            self.distrust_warnings.warn_once(host);
+            self.distrust_warnings.warn_unless_recent(host);
         }
         Ok(accepted?)
     }

@@ -123,7 +123,7 @@ impl Adapter for HubRequest<'_> {
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
-            if !client_request.is_read() || !paths::is_file(self.hub, client_request.url()) {
+            if !client_request.is_read() || !paths::is_file_url(self.hub, client_request.url()) {
                 return Ok(self.forward_api_call(client_request).await?.into());
             }
             let cached = self
@@ -195,7 +195,7 @@ impl Adapter for HubRequest<'_> {
             // A client that may resume a download from a branch could append the bytes of an older
             // commit to those that it already has, so it gets no stale response.
             if client_request.needs_revalidation()
-                || paths::is_file(self.hub, client_request.url())
+                || paths::is_file_url(self.hub, client_request.url())
                     && file_url::may_mix_commits(client_request)
             {
                 return None;
@@ -302,7 +302,8 @@ impl Adapter for HubRequest<'_> {
                 response,
                 ..
             } = &mut failure
-                && (paths::is_file(self.hub, url) || paths::is_repository_api_url(self.hub, url))
+                && (paths::is_file_url(self.hub, url)
+                    || paths::is_repository_api_url(self.hub, url))
                 && !list_elements(response.headers(), &HUB_ERROR_MESSAGE_HEADER)
                     .any(|message| message == UNKNOWN_TOKEN_MESSAGE)
             {
@@ -462,7 +463,7 @@ impl<'a> HubRequest<'a> {
             }
             _ => return false,
         };
-        if paths::is_file(self.hub, &bare_request.url) {
+        if paths::is_file_url(self.hub, &bare_request.url) {
             response.headers().contains_key(file_url::COMMIT_HEADER)
         } else {
             response.status() == StatusCode::OK && is_json(response.headers())
@@ -564,7 +565,7 @@ impl<'a> HubRequest<'a> {
         let is_json = is_json(response.headers());
         if is_listing {
             let objects_in_array = EntryScanner::json(1);
-            response = rewrite::entries(response, objects_in_array, listing::without_xet_hint);
+            response = rewrite::edit_entries(response, objects_in_array, listing::without_xet_hint);
         } else if must_rewrite_result_url
             && is_json
             && let Some(link_map) = client_request.link_map.clone()
@@ -572,7 +573,7 @@ impl<'a> HubRequest<'a> {
             let hub = hub.clone();
             let edit = move |object: &[u8]| listing::with_agent_urls(&hub, &link_map, object);
             let top_level_object = EntryScanner::json(0);
-            response = rewrite::entries(response, top_level_object, edit);
+            response = rewrite::edit_entries(response, top_level_object, edit);
         }
         if let Some(hub_facts) = hub_facts
             && is_json

@@ -274,7 +274,7 @@ impl RequestIdentifier {
                     self.upstream.client_certificate_for(request.url());
                 if let Some(providers) = &self.credential_providers {
                     request.node_identity =
-                        node_credentials::identity(providers, &self.upstream, request);
+                        node_credentials::node_identity_for(providers, &self.upstream, request);
                 }
             }
         }
@@ -463,7 +463,7 @@ impl RequestIdentifier {
             headers,
             ..
         } = &mut request.head;
-        let mut link_map = endpoint.links(agent_origin(request.client_scheme, headers)?);
+        let mut link_map = endpoint.link_map(agent_origin(request.client_scheme, headers)?);
         let endpoint_request = EndpointRequest {
             method,
             path: &uri.path()[endpoint.prefix.len()..],
@@ -650,7 +650,7 @@ impl RequestIdentifier {
             // A preheat's API calls to the hub are saved for an outage, like those of the clients
             // of the endpoint `/hf`.
             let is_preheat_read = inbound.is_preheat && HubResource::parse(hub, url).is_some();
-            may_use_swarm && (is_preheat_read || hub_paths::is_file(hub, url))
+            may_use_swarm && (is_preheat_read || hub_paths::is_file_url(hub, url))
         });
         let is_token_request = client_request.is_get()
             && client_request.is_whole_and_unconditional()

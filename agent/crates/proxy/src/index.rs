@@ -212,12 +212,12 @@ impl<'a> IndexRequest<'a> {
                 page.has_user_text = !media_type.contains("vnd.pypi.simple");
                 // In `{"files": [{...}]}`, each file lies inside one object and one array.
                 let file_depth = 2;
-                rewrite::entries(response, EntryScanner::json(file_depth), move |file| {
+                rewrite::edit_entries(response, EntryScanner::json(file_depth), move |file| {
                     page.rewrite_json_file_entry(file)
                 })
             }
             Some(mut page) if media_type.contains("html") => {
-                rewrite::entries(response, EntryScanner::Html, move |tag| {
+                rewrite::edit_entries(response, EntryScanner::Html, move |tag| {
                     page.rewrite_html_tag(tag)
                 })
             }

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use darter_common::http::Io;
 use darter_common::lock::lock;
-use darter_common::metrics::{Metrics, MissReason, RequestedItem, TunnelGuard};
+use darter_common::metrics::{Metrics, MissReason, RequestedItem, TunnelCounters};
 use darter_common::readable::error_chain;
 use darter_common::server::Server;
 use darter_exchange::reports::MemberReports;
@@ -93,7 +93,7 @@ enum Upgrade {
     Tunnel {
         upstream_stream: UpstreamStream,
         /// Counts the tunnel and its bytes.
-        metrics_guard: TunnelGuard,
+        metrics_guard: TunnelCounters,
         /// Decides whether a stopping agent waits for the tunnel.
         purpose: TransferPurpose,
         /// The span of the CONNECT.

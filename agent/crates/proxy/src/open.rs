@@ -115,7 +115,7 @@ async fn from_swarm(
     // In place of a grant, `content` may have the reason that the upstream must serve it.
     let Grant { length, headers } = content.grant.as_ref().map_err(|reason| *reason)?;
     let request_headers = &content.upstream_request.headers;
-    let mut requested = range::requested(request_headers);
+    let mut requested = range::parse_range_header(request_headers);
     // The swarm can serve neither ranges of a file of unknown length nor content without a task.
     // Both are `Unsuited`.
     let Some(length) = *length else {
@@ -203,7 +203,7 @@ pub(crate) async fn open_ranges(
     // broken off if the file has changed.
     let is_short = request.is_file
         && length <= range::SHORT_RANGES_BYTES_MAX
-        && range::requested(&request.upstream_request.headers).is_short();
+        && range::parse_range_header(&request.upstream_request.headers).is_short();
     let mut rest = services.blobs.clone().open(request).await?;
     let mut first_chunks = Vec::new();
     let read_first_chunks = async {
@@ -249,7 +249,7 @@ pub(crate) fn from_memory(
 ) -> Outcome {
     let length = bytes.len() as u64;
     let ranges = if length > 0 && is_if_range_satisfied(request_headers, &headers) {
-        resolve_ranges(&range::requested(request_headers), length)?
+        resolve_ranges(&range::parse_range_header(request_headers), length)?
     } else {
         Vec::new()
     };
@@ -320,7 +320,7 @@ async fn from_upstream(
         ContentKind::Blob { .. }
             if reason != MissReason::Unusual
                 && matches!(
-                    range::requested(&upstream_request.headers),
+                    range::parse_range_header(&upstream_request.headers),
                     RangeRequest::Several(_)
                 ) =>
         {

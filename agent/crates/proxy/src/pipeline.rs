@@ -103,7 +103,7 @@ impl Pipeline {
     /// the adapters, so it must precede the first request.
     pub(crate) fn configure_registries(&mut self, change: impl FnOnce(&mut RegistryState)) {
         if let Some(adapters) = Arc::get_mut(&mut self.resolver.adapters) {
-            change(&mut adapters.registries);
+            change(&mut adapters.registry_state);
         }
     }
 
@@ -170,7 +170,7 @@ impl Pipeline {
         }
         let is_darter_get = head.headers.contains_key(FILE_REQUEST_HEADER);
         let download_metrics = is_darter_get.then(|| DownloadMetrics::begin(metrics));
-        let identified = FileHints::take(&mut head.headers)
+        let identified = FileHints::take_from_headers(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
         // `direct` goes to the server that the client has asked for. `via_cache` is the same
         // request to a pull-through cache, if one is configured.
@@ -247,7 +247,7 @@ impl Pipeline {
     }
 
     fn identify_without_body(&self, mut head: Parts, inbound: &Inbound) -> Option<ClientRequest> {
-        let hints = FileHints::take(&mut head.headers).ok()?;
+        let hints = FileHints::take_from_headers(&mut head.headers).ok()?;
         let (direct, _via_cache) = self.identifier.identify(head, None, hints, inbound).ok()?;
         Some(direct)
     }
@@ -255,7 +255,7 @@ impl Pipeline {
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names no tag.
     pub(crate) async fn forget_tag(&self, image: &str) -> bool {
         let tags = repositories_with_tag(&self.identifier.mirror, image).unwrap_or_default();
-        let registries = &self.resolver.adapters.registries;
+        let registries = &self.resolver.adapters.registry_state;
         let forgotten = tags
             .iter()
             .map(|(repository, tag)| registries.forget_tag(self.services(), repository, tag));

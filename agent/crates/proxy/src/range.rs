@@ -78,7 +78,7 @@ pub(crate) enum RangeSpec {
 
 /// Parses the request's `Range` header. A request with several such headers is left to the
 /// registry.
-pub(crate) fn requested(headers: &HeaderMap) -> RangeRequest {
+pub(crate) fn parse_range_header(headers: &HeaderMap) -> RangeRequest {
     let mut values = headers.get_all(RANGE).iter();
     match (values.next(), values.next()) {
         (None, _) => RangeRequest::Whole,

@@ -148,7 +148,7 @@ impl Adapter for RegistryRequest<'_> {
                 .map(|response| response.headers().clone());
             if let Some(challenge) = &challenge {
                 let challenges = &self.state.challenges;
-                challenges.record(self.client_request, self.path, challenge);
+                challenges.record_challenges(self.client_request, self.path, challenge);
             }
             if let Some(denial) = Denial::classify(self, failure) {
                 identity_grants::check_after_refusal(self);
@@ -336,7 +336,7 @@ fn is_api_root(client_request: &ClientRequest, headers: &HeaderMap) -> bool {
 /// in place of a grant, the request will be forwarded to the registry.
 async fn authorize_blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, Failure> {
     let client_request = request.client_request;
-    let grant = match range::requested(client_request.headers()) {
+    let grant = match range::parse_range_header(client_request.headers()) {
         RangeRequest::TooMany => return Err(Refusal::UnservableRanges.into()),
         RangeRequest::Unsupported => Err(MissReason::Unusual),
         _ if client_request.has_any_header(&CONDITIONAL_HEADERS) => Err(MissReason::Unusual),
@@ -365,7 +365,7 @@ async fn authorize_blob(request: &RegistryRequest<'_>, digest: Digest) -> Result
             is_confirmed: true,
             ..
         }
-    ) && let Some(delegation) = token_refresh::delegation(request)
+    ) && let Some(delegation) = token_refresh::delegation_for_refresh(request)
     {
         content.upstream_request.auth.credentials =
             Credentials::ForwardedWithTokenRefresh(delegation);

@@ -151,7 +151,7 @@ pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
 /// Decompresses a response, and applies `edit` to each of its entries. A rewritten entry depends
 /// only on the original entry, so the upstream's `ETag` and `Last-Modified` remain valid for the
 /// result.
-pub(crate) fn entries(
+pub(crate) fn edit_entries(
     mut response: Response<ResponseBody>,
     scanner: EntryScanner,
     edit: impl FnMut(&[u8]) -> Option<Vec<u8>> + Send + 'static,
@@ -235,7 +235,10 @@ impl PageReader {
 
 /// Applies `edit` to an entry that is a JSON object. `edit` returns whether it has changed
 /// anything. Returns `None` for an unchanged or invalid entry.
-pub(crate) fn json_entry(entry: &[u8], edit: impl FnOnce(&mut Value) -> bool) -> Option<Vec<u8>> {
+pub(crate) fn edit_json_entry(
+    entry: &[u8],
+    edit: impl FnOnce(&mut Value) -> bool,
+) -> Option<Vec<u8>> {
     let mut entry = serde_json::from_slice(entry).ok()?;
     let has_changed = edit(&mut entry);
     has_changed.then(|| entry.to_string().into_bytes())
@@ -284,7 +287,7 @@ mod tests {
         let read = async |bytes: Bytes| {
             let response = Response::builder().header(CONTENT_ENCODING, "gzip");
             let response = response.body(body::full(bytes)).unwrap();
-            let mut body = entries(response, EntryScanner::Html, |_| None);
+            let mut body = edit_entries(response, EntryScanner::Html, |_| None);
             let mut output = Vec::new();
             while let Some(frame) = body.frame().await {
                 let bytes = frame?.into_data().unwrap();

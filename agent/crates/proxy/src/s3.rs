@@ -181,7 +181,10 @@ impl S3Request<'_> {
         if has_condition_besides_if_match || selects_part || client_request.cache_control.no_cache {
             return self.bypass(MissReason::Unusual).await;
         }
-        match (signature, range::requested(client_request.headers())) {
+        match (
+            signature,
+            range::parse_range_header(client_request.headers()),
+        ) {
             (Some(signature), RangeRequest::One(spec)) if signature.covers_range => {
                 self.read_signed_range(signature.signer, spec).await
             }
@@ -495,7 +498,7 @@ impl S3Request<'_> {
         };
         // An unsatisfiable range goes to the store, because the store's own 416 has an error code
         // in its body, which clients read.
-        if let RangeRequest::One(spec) = range::requested(client_request.headers())
+        if let RangeRequest::One(spec) = range::parse_range_header(client_request.headers())
             && spec.within(object.length).is_none()
         {
             return self.bypass(MissReason::Unusual).await;

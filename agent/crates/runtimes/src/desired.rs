@@ -38,7 +38,7 @@ impl DesiredFile {
     }
 
     /// A symlink at `path` to `target`. Both are absolute paths on the node.
-    pub(super) fn link(path: PathBuf, target: &Path) -> Self {
+    pub(super) fn symlink(path: PathBuf, target: &Path) -> Self {
         // The link is relative, so that it also works where the node's file system is mounted below
         // another directory. Two components of `path` need no `..`: the root, and the link's own
         // name.

@@ -22,7 +22,7 @@ use super::proxy::{self, is_intercepted};
 use super::read::read_certificate;
 use super::root::FsRoot;
 use super::setup::{RuntimePlan, RuntimeSetup};
-use super::unit::{Setting, SystemdUnit};
+use super::unit::{EnvironmentValue, SystemdUnit};
 use super::upstream::redacted_host_url;
 
 /// The name of docker's systemd unit.
@@ -314,7 +314,8 @@ fn http_proxy_lines(
     let existing_proxy =
         daemon_json_proxy(daemon_json, "http-proxy").or(unit.proxy_variable("HTTP_PROXY").cloned());
     let names = plain_http.join(", ");
-    let Some(Setting { file, value }) = existing_proxy.filter(|proxy| proxy.value != agent_url)
+    let Some(EnvironmentValue { file, value }) =
+        existing_proxy.filter(|proxy| proxy.value != agent_url)
     else {
         return format!(
             "# For the insecure-registries of docker: {names}.\n\
@@ -339,8 +340,8 @@ fn http_proxy_lines(
 }
 
 /// Returns a setting of `proxies` in `daemon.json`. It overrides docker's environment.
-fn daemon_json_proxy(daemon_json: &Value, key: &str) -> Option<Setting> {
-    Some(Setting {
+fn daemon_json_proxy(daemon_json: &Value, key: &str) -> Option<EnvironmentValue> {
+    Some(EnvironmentValue {
         file: DAEMON.into(),
         value: daemon_json["proxies"][key].as_str()?.to_owned(),
     })

@@ -126,7 +126,7 @@ impl HostsConfig {
     }
 
     /// Removes the entry for the host at `url`, so that a copy of the document does not inherit it.
-    pub(super) fn remove(&mut self, url: &str) {
+    pub(super) fn remove_host(&mut self, url: &str) {
         let Some(hosts) = self.document.get_mut("host").and_then(Item::as_table_mut) else {
             return;
         };

@@ -14,7 +14,7 @@ use super::hosts::AGENT_CERT_FILE;
 use super::names::{DOCKER_HUB_NAME, api_host, registry_name};
 use super::problem::{LikelyCause, Problem};
 use super::setup::{RuntimePlan, RuntimeSetup};
-use super::unit::{Setting, SystemdUnit, drop_in_path};
+use super::unit::{EnvironmentValue, SystemdUnit, drop_in_path};
 use super::upstream::redacted_host_url;
 
 /// Requests to the local host bypass the agent.
@@ -84,9 +84,10 @@ pub fn possible_ca_copy_paths(config: &Config) -> Vec<PathBuf> {
 /// supports only one proxy, so the operator must move the existing one to the agent's environment.
 pub(super) fn refuse_other_proxy(
     setup: &RuntimeSetup<'_>,
-    proxy: Option<&Setting>,
+    proxy: Option<&EnvironmentValue>,
 ) -> anyhow::Result<()> {
-    let Some(Setting { file, value }) = proxy.filter(|proxy| proxy.value != setup.agent_url())
+    let Some(EnvironmentValue { file, value }) =
+        proxy.filter(|proxy| proxy.value != setup.agent_url())
     else {
         return Ok(());
     };
@@ -117,7 +118,7 @@ pub(super) fn add_drop_in(
     refuse_other_proxy(setup, unit.proxy_variable("HTTPS_PROXY"))?;
     let no_proxy = match unit.proxy_variable("NO_PROXY") {
         // This drop-in must not override the operator's list.
-        Some(Setting { file, value }) => {
+        Some(EnvironmentValue { file, value }) => {
             let file = file.display().to_string();
             let is_listed = |host: &String| value.split(',').any(|entry| entry.trim() == host);
             let mut given_hosts = setup.args.no_proxy.iter().map(HostPort::to_string);

@@ -220,7 +220,7 @@ impl ChangeRecord {
                 self.save(root, runtime)?;
             }
             if file.is_symlink {
-                root.link(&file.path, &file.text)?;
+                root.write_symlink(&file.path, &file.text)?;
             } else if file.is_secret {
                 // `FsRoot::write` keeps the permissions of an existing file, so they are narrowed
                 // before the secret goes in.

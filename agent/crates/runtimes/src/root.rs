@@ -175,7 +175,7 @@ impl FsRoot {
     }
 
     /// Creates or replaces a symlink at `path`.
-    pub(super) fn link(&self, path: &Path, target: &str) -> anyhow::Result<()> {
+    pub(super) fn write_symlink(&self, path: &Path, target: &str) -> anyhow::Result<()> {
         let real_path = self.locate(path);
         if real_path.is_symlink() {
             fs::remove_file(&real_path).with_context(|| path.display().to_string())?;

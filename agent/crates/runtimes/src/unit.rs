@@ -15,7 +15,7 @@ const DIRECTORIES: [&str; 4] = [
 
 /// The value of an environment variable, and the file that sets it.
 #[derive(Clone, Debug)]
-pub(super) struct Setting {
+pub(super) struct EnvironmentValue {
     pub(super) file: PathBuf,
     pub(super) value: String,
 }
@@ -24,7 +24,7 @@ pub(super) struct Setting {
 /// configure` writes for it.
 #[derive(Debug, Default)]
 pub(super) struct SystemdUnit {
-    environment: BTreeMap<String, Setting>,
+    environment: BTreeMap<String, EnvironmentValue>,
     /// The words of each `ExecStart=`, before their variables are expanded.
     exec_start_words: Vec<String>,
 }
@@ -89,7 +89,7 @@ impl SystemdUnit {
 
     fn set_variable(&mut self, file: &Path, assignment: &str) {
         if let Some((name, value)) = assignment.split_once('=') {
-            let setting = Setting {
+            let setting = EnvironmentValue {
                 file: file.to_owned(),
                 value: value.trim_matches(['"', '\'']).to_owned(),
             };
@@ -99,7 +99,7 @@ impl SystemdUnit {
 
     /// Returns the variable `name`, such as `HTTPS_PROXY`, or else its lower-case form. The
     /// runtimes are written in Go, which reads the proxy variables in that order.
-    pub(super) fn proxy_variable(&self, name: &str) -> Option<&Setting> {
+    pub(super) fn proxy_variable(&self, name: &str) -> Option<&EnvironmentValue> {
         let upper_case = self.environment.get(name);
         upper_case.or_else(|| self.environment.get(&name.to_ascii_lowercase()))
     }

@@ -250,7 +250,9 @@ impl Blob {
     /// Returns a piece that is in memory: in the buffer where it waits to be written, or in the
     /// store's cache of pieces. The caller must check that it may be served.
     pub(super) fn piece_in_memory(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
-        let buffered = self.files_if_open().and_then(|files| files.buffered(piece));
+        let buffered = self
+            .files_if_open()
+            .and_then(|files| files.buffered_piece(piece));
         buffered.or_else(|| self.context.piece_cache.get(self.id, piece))
     }
 

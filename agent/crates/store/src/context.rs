@@ -99,7 +99,7 @@ pub struct Store {
     /// still lasts.
     pub(crate) disk_pressure_logged: AtomicBool,
     /// The free bytes on the file system after the last sweep, or `u64::MAX` before the first.
-    pub(crate) free_after_sweep: AtomicU64,
+    pub(crate) free_bytes_after_sweep: AtomicU64,
     /// An upper bound on the bytes of all blobs in the cache, or `u64::MAX` if none is known. While
     /// the bound is within the cache's limits, space for a new blob is reserved without a scan of
     /// the index. The bound changes only under `StoreContext::disk_lock`.
@@ -149,7 +149,7 @@ pub(crate) struct StoreContext {
     /// counts as redundant.
     pub(crate) redundancy_rule: OnceLock<RedundancyRule>,
     /// Held while a `writeback` job writes and syncs its blob, so that only one does so at a time.
-    pub(crate) publish_lock: tokio::sync::Mutex<()>,
+    pub(crate) write_and_sync_lock: tokio::sync::Mutex<()>,
     /// The work that [`Store::close`] waits for: jobs on blocking threads, and the `writeback`
     /// jobs.
     pub(crate) jobs: TaskTracker,
@@ -165,7 +165,7 @@ pub(crate) struct StoreContext {
 
 impl StoreContext {
     /// Runs `work` on a blocking thread. `Store::close` waits for the work.
-    pub(crate) async fn blocking<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -175,9 +175,9 @@ impl StoreContext {
             .map_err(|_| StoreError::Stopped)
     }
 
-    /// Like [`Self::blocking`], for work that a pull waits for. Fails without waiting further if
-    /// the disk hangs.
-    pub(crate) async fn blocking_with_timeout<T: Send + 'static>(
+    /// Like [`Self::run_blocking`], for work that a pull waits for. Fails without waiting further
+    /// if the disk hangs.
+    pub(crate) async fn run_blocking_with_timeout<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -185,7 +185,7 @@ impl StoreContext {
             .disk_latency
             .begin_operation()
             .ok_or_else(|| self.hang_error())?;
-        let work_result = self.blocking(move || {
+        let work_result = self.run_blocking(move || {
             let _operation_until_done = operation;
             work()
         });

@@ -129,10 +129,11 @@ pub(super) fn select_to_fit(
         .filter(|blob| !blob.in_use && !blob.pinned)
         .map(|blob| blob.bytes)
         .sum();
-    let excess_bytes = bytes_over_limits(needed_bytes, size_total(&candidates), limits, free_bytes);
+    let excess_bytes =
+        bytes_over_limits(needed_bytes, sum_of_bytes(&candidates), limits, free_bytes);
     let allowance_bytes = relay_allowance(limits, &candidates, free_bytes);
     let unpinned: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
-    let bytes_over_allowance = size_total(&unpinned)
+    let bytes_over_allowance = sum_of_bytes(&unpinned)
         .saturating_add(needed_bytes)
         .saturating_sub(allowance_bytes);
     // If eviction cannot restore the normal limits, the blob may still fit in the relay allowance.
@@ -148,7 +149,7 @@ pub(super) fn select_to_fit(
 /// blobs together are too small.
 pub(super) fn select_to_free(bytes: u64, mut candidates: Vec<EvictionCandidate>) -> Vec<TaskId> {
     candidates.retain(|blob| !blob.in_use && !blob.pinned);
-    if size_total(&candidates) >= bytes {
+    if sum_of_bytes(&candidates) >= bytes {
         select_lru(candidates, bytes)
     } else {
         Vec::new()
@@ -177,7 +178,7 @@ pub(super) fn select_for_sweep(
     }
     let freed_bytes: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed_bytes);
-    let excess_bytes = bytes_over_limits(0, size_total(&remaining_blobs), limits, free_bytes);
+    let excess_bytes = bytes_over_limits(0, sum_of_bytes(&remaining_blobs), limits, free_bytes);
     let mut evicted: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
     if excess_bytes == 0 {
         return evicted;
@@ -227,7 +228,7 @@ fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_
     let pinned = candidates.iter().filter(|blob| blob.pinned);
     let pinned_bytes: u64 = pinned.map(|blob| blob.bytes).sum();
     // The space that would be free if the cache held only its pinned blobs.
-    let free_with_only_pinned = free_bytes.saturating_add(size_total(candidates) - pinned_bytes);
+    let free_with_only_pinned = free_bytes.saturating_add(sum_of_bytes(candidates) - pinned_bytes);
     let allowance_bytes = limits
         .relay_allowance_bytes
         .max(free_with_only_pinned / LARGE_DISK_RELAY_DIVISOR);
@@ -246,7 +247,7 @@ fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_
         .min(max_bytes_for_kubelet)
 }
 
-pub(super) fn size_total(candidates: &[EvictionCandidate]) -> u64 {
+pub(super) fn sum_of_bytes(candidates: &[EvictionCandidate]) -> u64 {
     candidates
         .iter()
         .fold(0, |sum, blob| sum.saturating_add(blob.bytes))

@@ -131,7 +131,7 @@ impl Store {
     /// Checks the disk and logs any change in its state.
     pub(super) fn check_disk(&self) -> Result<(), StoreError> {
         let result = self.reopen_and_test_disk();
-        self.set_fault(result.as_ref().err());
+        self.set_unwritable_reason(result.as_ref().err());
         result
     }
 
@@ -156,7 +156,7 @@ impl Store {
     }
 
     /// Sets the reason why the cache is unwritable, or clears it for `None`. Logs only changes.
-    pub(super) fn set_fault(&self, error: Option<&StoreError>) {
+    pub(super) fn set_unwritable_reason(&self, error: Option<&StoreError>) {
         let new_fault = error.map(describe_fault);
         let mut fault = lock(&self.unwritable_reason);
         if *fault == new_fault {

@@ -45,7 +45,7 @@ impl Store {
             Some(blob) => store.replace_with_held_file_blocking(&blob, &location),
             None => Ok(()),
         };
-        self.context.blocking(replace).await?
+        self.context.run_blocking(replace).await?
     }
 
     /// Does the work of [`Self::replace_with_held_file`].
@@ -131,6 +131,6 @@ impl Store {
             let no_midstates = &[];
             store.insert_external(task, geometry, &proofs, no_midstates, Some(&location))
         };
-        self.context.blocking(import).await?
+        self.context.run_blocking(import).await?
     }
 }

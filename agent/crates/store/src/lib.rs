@@ -161,7 +161,7 @@ impl Store {
                 metrics,
                 piece_cache: PieceCache::new(settings.piece_cache_bytes),
                 buffers: Arc::default(),
-                blocking_read_permits: tokio::sync::Semaphore::new(read::READS_MAX),
+                blocking_read_permits: tokio::sync::Semaphore::new(read::BLOCKING_READS_MAX),
                 buffer_usage: BufferUsage::default(),
                 disk_latency: disk_latency::DiskLatency::default(),
                 requires_every_blob_cached: AtomicBool::new(false),
@@ -172,7 +172,7 @@ impl Store {
                 deleted_open_file_space: closing::DeletedOpenFileSpace::default(),
                 slow_disk_drop_count: AtomicU64::default(),
                 redundancy_rule: OnceLock::new(),
-                publish_lock: tokio::sync::Mutex::default(),
+                write_and_sync_lock: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),
                 stopping: AtomicBool::new(false),
                 closing_since: OnceLock::new(),
@@ -185,10 +185,10 @@ impl Store {
                 opened_for_write: Mutex::default(),
                 files_checked_up_to: Mutex::default(),
                 corrupt_runtime_files: Mutex::default(),
-                import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG),
+                import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG_MAX),
                 removal_sender: broadcast::Sender::new(REMOVAL_BACKLOG),
                 unwritable_reason: Mutex::default(),
-                free_after_sweep: AtomicU64::new(u64::MAX),
+                free_bytes_after_sweep: AtomicU64::new(u64::MAX),
                 used_bytes_upper_bound: AtomicU64::new(u64::MAX),
                 disk_pressure_logged: AtomicBool::new(false),
                 pins_by_owner: Mutex::default(),
@@ -201,7 +201,7 @@ impl Store {
             store.reopen_and_test_disk()
         };
         match opened {
-            Err(error) if error.is_disk_at_fault() => store.set_fault(Some(&error)),
+            Err(error) if error.is_disk_at_fault() => store.set_unwritable_reason(Some(&error)),
             opened => opened?,
         }
         Ok(store)
@@ -363,7 +363,8 @@ impl Store {
             now,
         );
         let (_, free_bytes) = self.limits_and_free_bytes();
-        self.free_after_sweep.store(free_bytes, Ordering::Relaxed);
+        self.free_bytes_after_sweep
+            .store(free_bytes, Ordering::Relaxed);
     }
 
     /// Sweeps if other programs have filled the disk until less is free than the setting `min_free`
@@ -375,14 +376,14 @@ impl Store {
             let (limits, free_bytes) = store.limits_and_free_bytes();
             // The free space must also have shrunk by 1% since the last sweep. Otherwise a disk
             // that stays too full would be swept whenever a log file grows.
-            let free_after_sweep = store.free_after_sweep.load(Ordering::Relaxed);
+            let free_after_sweep = store.free_bytes_after_sweep.load(Ordering::Relaxed);
             let one_percent_less = free_after_sweep - free_after_sweep / 100;
             if free_bytes < limits.min_free_bytes.min(one_percent_less) {
                 store.sweep_at(clock::now());
             }
         };
         // This fails only when tokio is shutting down.
-        drop(self.context.blocking(check).await);
+        drop(self.context.run_blocking(check).await);
     }
 
     /// Stops the background jobs and waits for them. Buffered pieces are written, but a blob is
@@ -469,7 +470,7 @@ impl Store {
             // While this upper bound on the cache's size is within the limits, a new blob needs no
             // scan of the index.
             self.used_bytes_upper_bound
-                .store(evict::size_total(&candidate_list), Ordering::Relaxed);
+                .store(evict::sum_of_bytes(&candidate_list), Ordering::Relaxed);
             let chosen = choose(candidate_list);
             chosen
                 .iter()

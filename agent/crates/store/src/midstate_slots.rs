@@ -71,7 +71,7 @@ impl BlobFiles {
     /// unsaved record either, the result is an empty record, which decodes as missing.
     fn record_in_memory(&self, piece: PieceIndex) -> Option<Vec<u8>> {
         let record = lock(&self.midstates).by_piece.get(&piece).cloned();
-        record.or_else(|| self.buffered(piece).map(|_| Vec::new()))
+        record.or_else(|| self.buffered_piece(piece).map(|_| Vec::new()))
     }
 
     fn decode_record(
@@ -154,7 +154,7 @@ impl Blob {
                 let blob = Arc::clone(self);
                 let read = self
                     .context
-                    .blocking(move || blob.files().ok()?.midstates(piece));
+                    .run_blocking(move || blob.files().ok()?.midstates(piece));
                 self.context.disk_latency.unless_hanging(read).await?.ok()?
             }
         }

@@ -284,11 +284,11 @@ impl BlobFiles {
         let start = self.geometry.offset(piece);
         let rest = |buffered: VerifiedPiece| buffered.bytes().slice((offset - start) as usize..);
         let end = start + u64::from(self.geometry.piece_length(piece));
-        (self.buffered(piece).map(rest), end)
+        (self.buffered_piece(piece).map(rest), end)
     }
 
     /// Returns a piece that is in the write buffer.
-    pub(super) fn buffered(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
+    pub(super) fn buffered_piece(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
         self.buffer.get()?.get(piece)
     }
 
@@ -333,7 +333,7 @@ impl BlobFiles {
 
     /// Returns the number of pieces in the buffer.
     pub(super) fn buffered_piece_count(&self) -> u32 {
-        self.buffer.get().map_or(0, WriteBuffer::count)
+        self.buffer.get().map_or(0, WriteBuffer::piece_count)
     }
 
     /// Drops the bytes of the buffered pieces before `end` without writing them. This is for a

@@ -131,7 +131,7 @@ pub(super) fn poison(
         if is_poisoned {
             state.poisoned_statements = statements;
             // The metric is updated before a reader can see the new status.
-            blob.context.metrics.poisoned.inc();
+            blob.context.metrics.poisoned_blobs.inc();
         }
         is_poisoned
     });

@@ -33,7 +33,7 @@ use super::verify::{self, VerifiedRange};
 
 /// Limit on the chunks that blocking threads read from disk at a time. Further readers wait, so
 /// that many readers do not take a thread and a chunk each.
-pub(crate) const READS_MAX: usize = 32;
+pub(crate) const BLOCKING_READS_MAX: usize = 32;
 
 /// A chunk that a reader returns may be a slice of the buffer in which its piece arrived, and then
 /// keeps that whole buffer alive. While the buffers in use take more than this, readers get copies
@@ -71,7 +71,7 @@ impl Blob {
         }
         let blob = Arc::clone(self);
         self.context
-            .blocking(move || blob.files().ok())
+            .run_blocking(move || blob.files().ok())
             .await
             .ok()?
     }
@@ -345,10 +345,10 @@ impl BlobReader {
                 })
         };
         // The read runs in a tokio task of its own. Otherwise a reader that is no longer polled
-        // would keep its permit, one of `READS_MAX`.
+        // would keep its permit, one of `BLOCKING_READS_MAX`.
         let read_job = AbortOnDropHandle::new(tokio::spawn(async move {
             let _permit = context.blocking_read_permits.acquire().await;
-            context.blocking(read).await?
+            context.run_blocking(read).await?
         }));
         read_job.await.map_err(|_| StoreError::Stopped)?
     }
@@ -358,7 +358,11 @@ impl BlobReader {
             return Ok(Arc::clone(files));
         }
         let blob = Arc::clone(&self.blob);
-        let files = self.blob.context.blocking(move || blob.files()).await??;
+        let files = self
+            .blob
+            .context
+            .run_blocking(move || blob.files())
+            .await??;
         // The reader may have to wait for the digest check, and a blob that was found on disk at
         // startup may have stored pieces that nobody is hashing.
         crate::digest::resume_hashing(&self.blob);

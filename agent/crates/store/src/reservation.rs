@@ -32,7 +32,7 @@ impl Reservation {
     }
 
     /// Returns whether the whole blob is wanted.
-    pub(super) fn is_for_whole(&self) -> bool {
+    pub(super) fn is_for_whole_blob(&self) -> bool {
         self.planned.is_none()
     }
 
@@ -65,7 +65,7 @@ impl Reservation {
     }
 
     /// Returns whether space is reserved or planned for more than the `stored` pieces.
-    pub(super) fn exceeds(&self, stored: &Bitmap) -> bool {
+    pub(super) fn exceeds_stored_pieces(&self, stored: &Bitmap) -> bool {
         self.reserved_bytes.max(self.planned_bytes()) > self.bytes_of(stored)
     }
 

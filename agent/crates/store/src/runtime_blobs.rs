@@ -59,7 +59,7 @@ const LAYER_BYTES_MIN: u64 = 1 << 20;
 /// [`Store::subscribe_to_import_requests`]. It is enough for all blobs of the largest supported
 /// image. Beyond this, the oldest requests are dropped, so their blobs are no longer imported ahead
 /// of the others.
-pub(super) const IMPORT_BACKLOG: usize = 1024;
+pub(super) const IMPORT_BACKLOG_MAX: usize = 1024;
 
 /// A blob that the runtime has and the cache does not.
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +111,7 @@ impl Store {
                 .open_runtime_blob(task.digest())?
                 .metadata()
         };
-        let metadata = self.context.blocking(read_metadata).await.ok()?.ok()?;
+        let metadata = self.context.run_blocking(read_metadata).await.ok()?.ok()?;
         let stored_at = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
         // A file that failed its digest check is not tried again until it changes.
         (lock(&self.corrupt_runtime_files).get(&task) != Some(&stored_at)).then_some(RuntimeBlob {
@@ -210,7 +210,7 @@ impl Store {
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             read_rate_limit.wait_for_capacity().await;
             let file = Arc::clone(&file);
-            let hashing = self.context.blocking(move || {
+            let hashing = self.context.run_blocking(move || {
                 let mut bytes = vec![0; geometry.piece_length(piece) as usize];
                 file.read_exact_at(&mut bytes, geometry.offset(piece))?;
                 // This hashes the piece into the blob's digest, and returns any midstates.
@@ -238,7 +238,7 @@ impl Store {
         let midstates = midstate_records.write_into(Vec::new());
         let held_file_location = None;
         self.context
-            .blocking(move || {
+            .run_blocking(move || {
                 store.insert_external(task, geometry, &proofs, &midstates, held_file_location)
             })
             .await?

@@ -111,7 +111,7 @@ impl Blob {
         piece: PieceIndex,
     ) -> Result<bool, crate::error::StoreError> {
         let blob = Arc::clone(self);
-        let result = self.context.blocking(move || {
+        let result = self.context.run_blocking(move || {
             let Ok(files) = blob.files() else { return true };
             let is_intact = verify::check_on_disk(&files, piece, |_chunk| {}).is_ok();
             if !is_intact {

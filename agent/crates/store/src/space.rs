@@ -104,7 +104,7 @@ impl Store {
     ) -> Result<Arc<Blob>, StoreError> {
         let store = Arc::clone(self);
         self.context
-            .blocking_with_timeout(move || store.open_sparse(&task, geometry, wanted_bytes))
+            .run_blocking_with_timeout(move || store.open_sparse(&task, geometry, wanted_bytes))
             .await
     }
 
@@ -220,7 +220,9 @@ impl Store {
     pub(super) fn trim_unused_reservations(&self) {
         let has_surplus = |state: &mut BlobState| {
             state.status() == BlobStatus::Incomplete
-                && state.reservation.exceeds(state.stored_pieces())
+                && state
+                    .reservation
+                    .exceeds_stored_pieces(state.stored_pieces())
         };
         let unused: Vec<Arc<Blob>> = {
             let index = lock(&self.index);
@@ -349,7 +351,7 @@ impl Blob {
         }
         let blob = Arc::clone(self);
         let reserve = move || blob.reserve_space_blocking(&*blob.files()?);
-        self.context.blocking_with_timeout(reserve).await
+        self.context.run_blocking_with_timeout(reserve).await
     }
 
     pub(super) fn reserve_space_blocking(&self, files: &BlobFiles) -> Result<(), StoreError> {
@@ -363,7 +365,7 @@ impl Blob {
         let (missing_bytes, is_wanted_whole) = self.with_state(|state| {
             (
                 state.reservation.missing_bytes(),
-                state.reservation.is_for_whole(),
+                state.reservation.is_for_whole_blob(),
             )
         });
         if missing_bytes > 0 {

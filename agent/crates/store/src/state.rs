@@ -306,7 +306,7 @@ impl BlobState {
 
     /// Marks the pieces of a transient blob that are read and hashed as freed, and returns the
     /// first piece after them. Returns `None` for other blobs, and without a reader.
-    pub(super) fn advance_freed(&mut self) -> Option<PieceIndex> {
+    pub(super) fn advance_freed_before(&mut self) -> Option<PieceIndex> {
         let reader_piece = self.whole_blob_reader_piece.filter(|_| self.is_transient)?;
         self.freed_before = self
             .freed_before
@@ -324,7 +324,8 @@ impl BlobState {
         self.guarantees.remove(piece);
         // A repair is requested only if the whole blob is wanted, and not for a blob of which only
         // ranges are read.
-        self.needs_repair |= self.status == BlobStatus::Complete || self.reservation.is_for_whole();
+        self.needs_repair |=
+            self.status == BlobStatus::Complete || self.reservation.is_for_whole_blob();
         let is_being_hashed = self.hashing.hasher.is_none() && piece == self.hashing.next_piece;
         // If the hasher has consumed the piece, the hashing starts over. A thread that holds the
         // hasher notices the new generation in `end_hash_step`.

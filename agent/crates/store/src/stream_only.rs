@@ -202,7 +202,7 @@ impl Blob {
         // The state marks the pieces as freed before their bytes are dropped. Otherwise a reader
         // could believe that such a piece is stored, not find it in memory, and read the hole in
         // the data file instead.
-        if let Some(end) = self.with_state(|state| state.advance_freed()) {
+        if let Some(end) = self.with_state(|state| state.advance_freed_before()) {
             files.drop_buffered_before(end);
         }
     }

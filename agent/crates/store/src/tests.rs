@@ -482,7 +482,7 @@ async fn poisoned_blob_is_not_served_and_can_be_refetched() {
     let (bytes, error) = drain(&mut reader).await;
     assert!(matches!(error, Some(StoreError::Poisoned)), "{error:?}");
     assert!(bytes.len() as u64 <= 2 * PIECE, "the last piece never left");
-    assert_eq!(metrics.poisoned.get(), 1);
+    assert_eq!(metrics.poisoned_blobs.get(), 1);
     for piece in 0..3 {
         assert!(matches!(
             blob.read_piece(PieceIndex(piece)).await,

@@ -134,7 +134,7 @@ impl Blob {
         // An unconfirmed piece may later fail to match its proof. Only its midstates can then show
         // whether the sender forged it or the disk damaged it, so they go to disk together with the
         // piece.
-        if is_unconfirmed && files.buffered(piece).is_none() {
+        if is_unconfirmed && files.buffered_piece(piece).is_none() {
             files.save_midstates_of(piece).map_err(write_error)?;
         }
         let record = |state: &mut BlobState| {
@@ -232,7 +232,7 @@ impl Blob {
             blob.files()
                 .map(|files| publish::drop_corrupt_piece(&blob, &files, piece))
         };
-        self.context.blocking(drop_piece).await??;
+        self.context.run_blocking(drop_piece).await??;
         Err(StoreError::PieceNotStored { piece })
     }
 
@@ -242,7 +242,7 @@ impl Blob {
         piece: PieceIndex,
     ) -> Result<VerifiedPiece, StoreError> {
         let blob = Arc::clone(self);
-        let read = self.context.blocking(move || {
+        let read = self.context.run_blocking(move || {
             let files = blob.files().map_err(|error| match error {
                 StoreError::Gone => StoreError::PieceNotStored { piece },
                 other => other,

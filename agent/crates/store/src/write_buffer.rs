@@ -217,7 +217,7 @@ impl WriteBuffer {
         lock(&self.pieces).is_open
     }
 
-    pub(super) fn count(&self) -> u32 {
+    pub(super) fn piece_count(&self) -> u32 {
         lock(&self.pieces).buffered.len() as u32
     }
 

@@ -170,7 +170,7 @@ impl WritebackJob {
             let _one_at_a_time = match step {
                 WritebackStep::Wait => continue,
                 WritebackStep::Write => {
-                    match timeout(POLL_INTERVAL, context.publish_lock.lock()).await {
+                    match timeout(POLL_INTERVAL, context.write_and_sync_lock.lock()).await {
                         Ok(guard) => Some(guard),
                         Err(_) => continue,
                     }
@@ -179,7 +179,8 @@ impl WritebackJob {
             };
             // A job that ends is dropped on the blocking thread too, because closing its files
             // frees their pages, which is slow.
-            let job_if_continuing = context.blocking(move || self.execute(step).then_some(self));
+            let job_if_continuing =
+                context.run_blocking(move || self.execute(step).then_some(self));
             match job_if_continuing.await {
                 Ok(Some(job)) => self = job,
                 Ok(None) | Err(_) => return,
@@ -202,7 +203,7 @@ impl WritebackJob {
                 .runtime_has_whole_blob(task.digest(), length)
         };
         self.context
-            .blocking(check_runtime)
+            .run_blocking(check_runtime)
             .await
             .unwrap_or_default()
     }
@@ -496,7 +497,7 @@ impl Store {
                 _ => Err(flush_error(&blob, io::Error::other("it was not published"))),
             }
         };
-        self.context.blocking(persist).await?
+        self.context.run_blocking(persist).await?
     }
 
     /// Makes readers wait for a slow disk, so that every blob ends up in the cache. No blob then

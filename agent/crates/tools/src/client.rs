@@ -112,11 +112,11 @@ impl TransferProgress {
         self.done_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_expected(&self, bytes: u64) {
+    pub(crate) fn set_expected_bytes(&self, bytes: u64) {
         self.expected_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn add(&self, bytes: u64) {
+    pub(crate) fn add_done_bytes(&self, bytes: u64) {
         self.done_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
@@ -178,7 +178,7 @@ impl RegistryClient {
         let started = Instant::now();
         let (config, layers) = self.fetch_manifest(repository, tag).await?;
         let blob_bytes = config.bytes + layers.iter().map(|layer| layer.bytes).sum::<u64>();
-        progress.set_expected(blob_bytes);
+        progress.set_expected_bytes(blob_bytes);
         self.fetch_blob(repository, &config, progress).await?;
         let fetches: Vec<_> = layers
             .iter()
@@ -279,7 +279,7 @@ impl RegistryClient {
         while let Some(bytes) = next_chunk(&mut response, &path).await? {
             hasher.update(&bytes);
             received_bytes += bytes.len() as u64;
-            progress.add(bytes.len() as u64);
+            progress.add_done_bytes(bytes.len() as u64);
         }
         let got = hasher.finish();
         if got != blob.digest || received_bytes != blob.bytes {

@@ -114,7 +114,10 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
         };
         // A failed check could be any agent's fault, so all logs are shown. If an agent exits or is
         // not ready in time, the error itself includes that agent's log.
-        if report.as_ref().is_ok_and(|report| !report.ok()) {
+        if report
+            .as_ref()
+            .is_ok_and(|report| !report.all_checks_passed())
+        {
             for agent in cluster.iter().flat_map(LocalCluster::agents) {
                 let _ = writeln!(
                     std::io::stderr(),
@@ -154,7 +157,7 @@ fn print_report(report: &DemoReport, is_json: bool) -> anyhow::Result<bool> {
     std::io::stdout()
         .write_all(text.as_bytes())
         .context("cannot write the report")?;
-    Ok(report.ok())
+    Ok(report.all_checks_passed())
 }
 
 /// Prints the address of the first agent's web page. The address ends its line, so that a terminal
@@ -210,7 +213,7 @@ async fn start_and_measure(
         ),
     );
     let cluster_options = cluster::ClusterOptions {
-        agents: options.agents,
+        agent_count: options.agents,
         program,
         registry: upstream,
         overrides: serde_json::Value::Null,

@@ -201,7 +201,7 @@ impl PeerStream {
     ///
     /// # Errors
     /// [`NetError::Truncated`], or a connection error.
-    pub async fn receive_raw_bytes(&mut self, mut buffer: &mut [u8]) -> Result<(), NetError> {
+    pub async fn receive_bytes_into(&mut self, mut buffer: &mut [u8]) -> Result<(), NetError> {
         while let remaining @ 1.. = buffer.len() {
             self.receiver.half.read(&mut buffer, remaining).await?;
         }

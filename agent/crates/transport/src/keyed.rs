@@ -27,7 +27,7 @@ impl<K, T: Send + 'static> KeyedTasks<K, T> {
 
     /// Waits for the next task to end, and returns its key and result. Never resolves while the set
     /// is empty. Cancel safe.
-    pub(super) async fn next(&mut self) -> (K, Result<T, JoinError>) {
+    pub(super) async fn next_ended(&mut self) -> (K, Result<T, JoinError>) {
         poll_fn(|cx| {
             // The loop repeats only for a task without a key, and `spawn` gives every task one.
             while let Poll::Ready(Some(ended)) = self.running.poll_join_next_with_id(cx) {

@@ -14,6 +14,6 @@ pub struct Peer {
 }
 
 /// Converts an IPv4-mapped address to plain IPv4.
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
+pub(crate) fn unmap_ipv4(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

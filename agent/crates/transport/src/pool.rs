@@ -148,9 +148,9 @@ impl QuicPool {
                 Some(incoming) = accept_tunnelled(self.tunnelled.as_ref()) => {
                     self.handle_incoming(incoming);
                 }
-                (remote, result) = self.handshakes.next() => self.handle_handshake(remote, result),
-                (peer, dialled) = self.dials.next() => self.handle_dial(peer, dialled),
-                (link, ended) = self.serving.next() => self.handle_closed(&link, ended),
+                (remote, result) = self.handshakes.next_ended() => self.handle_handshake(remote, result),
+                (peer, dialled) = self.dials.next_ended() => self.handle_dial(peer, dialled),
+                (link, ended) = self.serving.next_ended() => self.handle_closed(&link, ended),
                 _ = sweep.tick() => self.close_idle(),
             }
             self.rebalance_windows();

@@ -32,7 +32,7 @@ pub(super) struct Timing {
     pub(super) silence_timeout: Duration,
     /// The keep-alive interval. Two consecutive keep-alives may be lost before `silence_timeout`
     /// expires.
-    pub(super) keep_alive: Duration,
+    pub(super) keep_alive_interval: Duration,
     /// How long a connection without streams stays open. This time covers the gap between the
     /// downloads of two layers of one image.
     pub(super) unused_timeout: Duration,
@@ -43,7 +43,7 @@ impl Timing {
     pub(super) const DEFAULT: Self = Self {
         handshake_timeout: Duration::from_secs(3),
         silence_timeout: Duration::from_secs(5),
-        keep_alive: Duration::from_millis(1500),
+        keep_alive_interval: Duration::from_millis(1500),
         unused_timeout: Duration::from_secs(60),
     };
 }
@@ -183,7 +183,7 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
         .mtu_discovery_config(Some(mtu_discovery))
         .ack_frequency_config(Some(acks))
         .max_idle_timeout(Some(IdleTimeout::from(idle_timeout_ms)))
-        .keep_alive_interval(Some(timing.keep_alive));
+        .keep_alive_interval(Some(timing.keep_alive_interval));
     Arc::new(transport)
 }
 

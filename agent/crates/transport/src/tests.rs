@@ -20,7 +20,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 const TIMING: Timing = Timing {
     handshake_timeout: Duration::from_secs(5),
     silence_timeout: Duration::from_secs(2),
-    keep_alive: Duration::from_millis(200),
+    keep_alive_interval: Duration::from_millis(200),
     unused_timeout: Duration::from_secs(60),
 };
 

@@ -16,7 +16,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, UdpPoller};
 use tokio::sync::mpsc;
 
-use crate::peer::canonical;
+use crate::peer::unmap_ipv4;
 use crate::tcp::tunnel::{DatagramTunnels, TunnelDatagram};
 
 /// The endpoint, and its tunnels. The caller must dial a tunnel to a peer before it connects to
@@ -65,7 +65,7 @@ impl AsyncUdpSocket for TunnelSocket {
         // If there is no tunnel to the destination, the datagram is lost, and its connection times
         // out.
         self.tunnels
-            .send(canonical(transmit.destination), transmit.contents);
+            .send(unmap_ipv4(transmit.destination), transmit.contents);
         Ok(())
     }
 

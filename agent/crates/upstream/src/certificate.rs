@@ -17,7 +17,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 /// A client certificate with its key.
 #[derive(Clone)]
 pub struct ClientCertificate {
-    pub(crate) key: Arc<CertifiedKey>,
+    pub(crate) certified_key: Arc<CertifiedKey>,
     pub(crate) id: CertificateId,
 }
 
@@ -65,7 +65,7 @@ impl ClientCertificate {
         let provider = rustls::crypto::aws_lc_rs::default_provider();
         let key = CertifiedKey::from_der(chain.into(), key.clone_key(), &provider).ok()?;
         Some(Self {
-            key: Arc::new(key),
+            certified_key: Arc::new(key),
             id: CertificateId(hasher.finalize()),
         })
     }
@@ -73,7 +73,7 @@ impl ClientCertificate {
 
 impl PartialEq for ClientCertificate {
     fn eq(&self, other: &Self) -> bool {
-        self.key.cert == other.key.cert
+        self.certified_key.cert == other.certified_key.cert
     }
 }
 

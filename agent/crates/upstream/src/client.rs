@@ -56,7 +56,7 @@ const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 const GRANT_TIMES_MAX: usize = 4096;
 
 /// The function that is called when a registry refuses a request even after a token refresh (see
-/// [`Upstream::on_refused_refresh`]).
+/// [`Upstream::set_refused_refresh_listener`]).
 type RefusalListener =
     dyn Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()> + Send + Sync;
 
@@ -351,7 +351,7 @@ impl Upstream {
         // A server may tie credentials to a connection, so requests share a connection only if they
         // agree in the credentials that could be tied to it.
         let credentials = if target.is_verbatim {
-            CredentialHash::of_verbatim(&headers)
+            CredentialHash::of_verbatim_headers(&headers)
         } else {
             purpose.connection_credentials(&target.uri, headers.clone())
         };

@@ -53,7 +53,7 @@ impl CredentialHash {
     /// ([`VerbatimHeaders`](crate::VerbatimHeaders)). It covers only those that a server could tie
     /// to the connection: cookies, and an `Authorization` that is not an AWS signature. A signature
     /// and the headers that it covers differ for each request.
-    pub(crate) fn of_verbatim(headers: &HeaderMap) -> Self {
+    pub(crate) fn of_verbatim_headers(headers: &HeaderMap) -> Self {
         let mut stable_headers = HeaderMap::new();
         for (name, value) in headers {
             let is_signature = value.as_bytes().starts_with(b"AWS");

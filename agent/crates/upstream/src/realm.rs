@@ -77,7 +77,9 @@ impl Upstream {
         if refresh_token.is_some() && response.status() == StatusCode::BAD_REQUEST {
             return Ok(None);
         }
-        Ok(token::from_response(response).await?.map(Secret::new))
+        Ok(token::authorization_from_response(response)
+            .await?
+            .map(Secret::new))
     }
 
     /// Sends `request` without signing in. The request goes either to the token service of

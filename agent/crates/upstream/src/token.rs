@@ -63,7 +63,7 @@ fn realm_url(parameters: &BTreeMap<String, String>, query_names: &[&str]) -> Opt
 
 /// Returns the `Authorization` with the token in a token service's response, or `None` if the
 /// service has refused the credentials.
-pub(crate) async fn from_response(
+pub(crate) async fn authorization_from_response(
     response: Response<Incoming>,
 ) -> Result<Option<HeaderValue>, UpstreamError> {
     let status = response.status();

@@ -30,7 +30,7 @@ impl Upstream {
     /// Sets the function that is called when a registry refuses a request after a token refresh. It
     /// gets that request, and the status and headers of the refusal. Only the first listener that
     /// is set takes effect.
-    pub fn on_refused_refresh(
+    pub fn set_refused_refresh_listener(
         &self,
         listener: impl Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()>
         + Send

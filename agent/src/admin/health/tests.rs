@@ -22,7 +22,7 @@ fn well() -> NodeHealth {
         images_problem: None,
         hold_problem: None,
         credential_provider_problem: None,
-        proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
+        proxy_address: SocketAddr::from(([127, 0, 0, 1], 65001)),
         draining_transfer_count: None,
         cluster: "dc1".to_owned(),
         peers: Some(peers),
@@ -42,14 +42,14 @@ fn well() -> NodeHealth {
             })
             .into(),
         hijack_hosts: Vec::new(),
-        refusing: Vec::new(),
+        registries_refusing_at_mirror: Vec::new(),
         mirrors_with_credentials: Vec::new(),
         runtime_summary: Some("docker has used this agent for quay.io".to_owned()),
         is_runtime_configured: true,
         has_runtime_skipped_agent: false,
-        challenger: None,
+        registry_demanding_credentials: None,
         runtime_problems: None,
-        missed: Vec::new(),
+        problem_misses: Vec::new(),
     }
 }
 
@@ -159,7 +159,7 @@ fn failed_checks_include_advice() {
         ),
         (
             NodeHealth {
-                missed: misses.records(),
+                problem_misses: misses.records(),
                 ..well()
             },
             "registry.example.org/app:1.2 was not shared: no pull could begin",
@@ -190,7 +190,7 @@ fn failed_checks_include_advice() {
 #[test]
 fn a_refusal_at_a_mirror_warns_against_credentials_for_it() {
     let health = NodeHealth {
-        refusing: vec!["registry.example.org".to_owned()],
+        registries_refusing_at_mirror: vec!["registry.example.org".to_owned()],
         ..well()
     };
     let message = failures(&health).concat();

@@ -23,7 +23,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use crate::admin::health::NodeHealth;
 use crate::admin::members;
 use crate::admin::outages::down_upstream_views;
-use crate::admin::process::VERSION;
+use crate::admin::process::BUILD_INFO;
 use crate::admin::pull_summary::PullSummary;
 use crate::admin::state::AdminState;
 
@@ -53,7 +53,7 @@ struct PageFeed {
 /// Streams events until the agent stops or the page closes. Returns `None` if too many pages are
 /// open.
 pub(super) fn events(admin: &Arc<AdminState>) -> Option<impl Stream<Item = Bytes> + Send + use<>> {
-    let permit = admin.feed_permits.take()?;
+    let permit = admin.open_page_permits.try_acquire()?;
     let mut tick = tokio::time::interval(UPDATE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let page = PageFeed {
@@ -128,7 +128,7 @@ impl PageFeed {
     /// Returns the data of the event `agent`.
     fn agent(&self) -> serde_json::Value {
         json!({
-            "cluster": self.admin.cluster, "build": VERSION, "proxy": self.admin.proxy_address,
+            "cluster": self.admin.cluster, "build": BUILD_INFO, "proxy": self.admin.proxy_address,
             "name": self.admin.name, "stopping": self.sent_stopping
         })
     }

@@ -41,7 +41,7 @@ struct NodeState {
     /// The pulls that have ended, as a list of `EndedPull`.
     pulls: Value,
     /// The misses, as a list of `MissView`.
-    missed: Value,
+    misses: Value,
     outages: OutagesView,
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
         health,
         traffic: agent.get("/api/v1/sources").await?,
         pulls: agent.get("/api/v1/pulls").await?,
-        missed: fetch_misses(agent).await,
+        misses: fetch_misses(agent).await,
         outages: fetch_outages(agent).await,
     };
     // The status names the node, because `kubectl exec daemonset/darter` does not say which node's
@@ -178,7 +178,7 @@ impl NodeState {
         // The status does not show running pulls.
         let running: [EndedPull; 0] = [];
         let mut pulls = PullSummary::group(&running, &ended);
-        let mut misses: Vec<MissView> = parse_or_default(&self.missed);
+        let mut misses: Vec<MissView> = parse_or_default(&self.misses);
         if !is_verbose {
             pulls.truncate(SHOWN_PULLS_MAX);
             misses.retain(|miss| miss.reason != SMALL_FILE_REASON);
@@ -209,7 +209,7 @@ impl NodeState {
             "from_registries": self.traffic["registry_bytes"],
             "past_swarm": self.traffic["passed_bytes"],
             "pulls": self.pulls,
-            "missed": self.missed,
+            "missed": self.misses,
             "sources_down": self.outages.sources_down,
             "stand_ins": self.outages.stale_responses,
         })

@@ -9,7 +9,7 @@ const IMAGE: &str = "registry.example.org/team/app:1.2";
 const MIB: u64 = 1 << 20;
 
 fn why(what: &str, view: Value) -> String {
-    text(
+    format_report(
         what,
         &parse_name(what).unwrap(),
         &parse(&view).unwrap(),

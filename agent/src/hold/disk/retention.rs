@@ -22,7 +22,8 @@ use darter_config::hold::HoldEntry;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FolderDisk, PRIVATE_DIRECTORY_MODE, ignore_not_found, list, make_directory, remove_tree,
+    FolderDisk, PRIVATE_DIRECTORY_MODE, ignore_not_found, list_directory, make_directory,
+    remove_tree,
 };
 use crate::hold::mounts::{MountCoverage, Mounts};
 
@@ -194,7 +195,7 @@ impl FolderDisk {
     pub(in crate::hold) fn sweep(&self) -> io::Result<FolderSpace> {
         let needs_space = self.bytes_above_min_free().is_ok_and(|bytes| bytes == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
-        let files = list(&self.stored_files_directory())?.into_iter();
+        let files = list_directory(&self.stored_files_directory())?.into_iter();
         // A file with an extension only contains the hash of the stored file of the same name.
         let files = files.filter(|path| path.extension().is_none());
         space.bytes = files
@@ -261,7 +262,7 @@ impl FolderDisk {
                 staying.unknown.insert(name.to_owned());
             }
         }
-        if is_removed && list(&directory.join("revisions"))?.is_empty() {
+        if is_removed && list_directory(&directory.join("revisions"))?.is_empty() {
             remove_tree(&directory)?;
         }
         Ok(())
@@ -289,7 +290,7 @@ impl FolderDisk {
             // none of the revisions is current.
             Err(_) => None,
         };
-        let mut revisions = list(&self.entry_directory(name).join("revisions"))?;
+        let mut revisions = list_directory(&self.entry_directory(name).join("revisions"))?;
         revisions.retain(|revision| Some(revision) != current.as_ref());
         Ok(revisions)
     }
@@ -349,7 +350,7 @@ fn read_or_create_marker(marker: &Path) -> OldRevision {
 /// Returns the inode and the length of each file below a directory.
 fn lengths_by_inode(directory: &Path) -> io::Result<Vec<(u64, u64)>> {
     let mut files = Vec::new();
-    for path in list(directory)? {
+    for path in list_directory(directory)? {
         match path.symlink_metadata() {
             Ok(metadata) if metadata.is_dir() => files.extend(lengths_by_inode(&path)?),
             Ok(metadata) => files.push((metadata.ino(), metadata.len())),

@@ -16,7 +16,7 @@ impl Rig {
             root.path().to_owned(),
             DiskSpace::Bytes(0),
             Box::new(|_, _| {}),
-            MountTable(Some(root.path().join("mountinfo"))),
+            MountTableSource(Some(root.path().join("mountinfo"))),
         );
         Self { root, disk }
     }
@@ -86,7 +86,7 @@ impl Rig {
     }
 
     fn keys(&self) -> Vec<String> {
-        let files = list(&self.disk.stored_files_directory())
+        let files = list_directory(&self.disk.stored_files_directory())
             .unwrap()
             .into_iter();
         let files = files.filter(|path| path.extension().is_none());
@@ -118,7 +118,7 @@ fn an_old_revision_stays_until_the_node_restarts() {
         );
         assert_eq!(fs::read_to_string(old.join("b")).unwrap(), "old");
     }
-    let mark = list(&rig.disk.entry_directory("m").join("retired"))
+    let mark = list_directory(&rig.disk.entry_directory("m").join("retired"))
         .unwrap()
         .remove(0);
     fs::write(&mark, vec![b'0'; fs::read(&mark).unwrap().len()]).unwrap();
@@ -196,7 +196,7 @@ fn a_revision_takes_its_space_first_and_a_failed_attempt_returns_it() {
     let beyond = rig.disk.stage("model", "a", "beyond", 1);
     assert!(matches!(beyond, Err(DiskError::Space { .. })));
     rig.disk.release_reservation("model").unwrap();
-    assert!(rig.keys().len() == 1 && !rig.disk.reserve("model").exists());
+    assert!(rig.keys().len() == 1 && !rig.disk.reservation_path("model").exists());
 }
 
 #[test]
@@ -248,7 +248,10 @@ fn a_resumed_download_reserves_what_its_unfinished_files_lack() {
     rig.disk.stage("m", "b", "begun", 4096).unwrap();
     rig.disk.release_reservation("m").unwrap();
     rig.disk.begin_revision("m", 2 * 4096).unwrap();
-    assert_eq!(rig.disk.reserve("m").metadata().unwrap().len(), 4096);
+    assert_eq!(
+        rig.disk.reservation_path("m").metadata().unwrap().len(),
+        4096
+    );
 }
 
 #[test]

@@ -68,14 +68,14 @@ impl<'a> ClusterCachedHubApi<'a> {
                 return Ok(saved);
             }
             if Instant::now() >= deadline {
-                return self.client.call_hub(url).await;
+                return self.client.fetch_hub_api_response(url).await;
             }
             if self.try_claim(note_id).await {
                 // The document, or the grant that lets these credentials read it, may have been
                 // recorded meanwhile.
                 let response = match self.client.saved_hub_response(url).await {
                     Some(saved) => Ok(saved),
-                    None => self.client.call_hub(url).await,
+                    None => self.client.fetch_hub_api_response(url).await,
                 };
                 // An empty text clears the note, which ends the wait of the other nodes.
                 self.pulls
@@ -130,7 +130,7 @@ impl HubApi for ClusterCachedHubApi<'_> {
         // save the documents.
         let document_tasks = self.client.hub_documents(url.clone());
         let Some(document_tasks) = document_tasks.filter(|_| is_at_commit) else {
-            return self.client.call_hub(url).await;
+            return self.client.fetch_hub_api_response(url).await;
         };
         let response = self.document(url).await.inspect_err(|error| {
             self.has_met_outage

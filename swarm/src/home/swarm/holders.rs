@@ -24,7 +24,9 @@ impl Swarm {
         match self.holder_counts[piece.0 as usize] as usize {
             0 => 0,
             holder_count => {
-                let unusable = distrusted.iter().filter(|node| self.holds(**node, piece));
+                let unusable = distrusted
+                    .iter()
+                    .filter(|node| self.has_piece(**node, piece));
                 holder_count - unusable.count()
             }
         }
@@ -73,7 +75,7 @@ impl Swarm {
         {
             let usable_holder_count = self.usable_holder_count(piece, distrusted);
             if usable_holder_count == 0
-                || self.holds(requester, piece)
+                || self.has_piece(requester, piece)
                 || zone_request
                     .is_some_and(|zone_request| !zone_request.available_in_zone.contains(piece))
                 || (request.urgent != Some(piece) && is_spreading(piece))
@@ -82,7 +84,7 @@ impl Swarm {
             }
             if let Some(last) = sources.last_mut()
                 && last.pieces.end() == piece.0
-                && self.holds(last.node, piece)
+                && self.has_piece(last.node, piece)
             {
                 last.pieces.count += 1;
                 continue;

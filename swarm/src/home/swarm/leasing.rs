@@ -13,7 +13,7 @@ use darter_tracker::{
 };
 
 use super::Swarm;
-use crate::home::lease::{SOLE_DOWNLOADER_RUNS_MAX, run_length};
+use crate::home::lease::{SOLE_DOWNLOADER_RUNS_MAX, next_run_piece_count};
 use crate::{run_length, scatter, times};
 
 /// A member counts as keeping up with the upstream if it has this share of the pieces that have
@@ -73,7 +73,7 @@ impl LeaseRequest<'_> {
         // place of a stuck fetcher, which delivers none of its run.
         let replaces_stuck_fetcher = leases.is_leased_excluding(first, self.distrusted)
             && !leases.is_leased_excluding(first, &ignored_fetchers);
-        let is_first_and_last_request = self.is_last_request && !leases.has(self.caller);
+        let is_first_and_last_request = self.is_last_request && !leases.has_lease(self.caller);
         let needs_several_pieces =
             replaces_stuck_fetcher || self.is_partial_read || is_first_and_last_request;
         let is_single_piece =
@@ -165,12 +165,12 @@ impl LeaseRequest<'_> {
         let usual_piece_count = self.usual_piece_count(self.geometry.pieces());
         let total_max = total_max + usize::from(self.requested_piece_count > usual_piece_count);
         let is_task_full = leases.run_count() - self.stuck_fetchers.len() >= total_max
-            || self.swarm.is_first_alone(self.now);
+            || self.swarm.is_first_fetcher_alone(self.now);
         // If a member may have several runs, those that are about to end do not count.
         let is_member_full = if per_member_max > 1 {
             leases.count_runs_not_ending(self.caller) >= per_member_max
         } else {
-            leases.has(self.caller)
+            leases.has_lease(self.caller)
         };
         is_task_full || is_member_full
     }
@@ -196,7 +196,7 @@ impl LeaseRequest<'_> {
 
     /// Returns the run length for a member that has not asked for a length.
     fn usual_piece_count(&self, free_piece_count: u32) -> u32 {
-        run_length(
+        next_run_piece_count(
             &self.swarm.tuning,
             &self.geometry,
             free_piece_count,
@@ -208,7 +208,7 @@ impl LeaseRequest<'_> {
     /// module `bridge`) can supply it. The `ignored_holders` do not count.
     fn is_missing(&self, piece: PieceIndex, ignored_holders: &BTreeSet<NodeId>) -> bool {
         self.geometry.contains(piece)
-            && !self.swarm.holds(self.caller, piece)
+            && !self.swarm.has_piece(self.caller, piece)
             && self.swarm.usable_holder_count(piece, ignored_holders) == 0
             && !self.swarm.other_homes.has_active_claim_on(piece, self.now)
     }
@@ -251,7 +251,8 @@ impl Swarm {
         let geometry = self.geometry?;
         let Added(registry) = request.registry;
         let stuck_fetchers = self.leases.fetchers_stuck_on_other_registry(registry, now);
-        let requested_max = run_length::BYTES_MAX / u64::from(geometry.piece_size().bytes());
+        let requested_max =
+            run_length::REQUESTED_BYTES_MAX / u64::from(geometry.piece_size().bytes());
         let lease_request = LeaseRequest {
             swarm: self,
             geometry,
@@ -301,7 +302,7 @@ impl Swarm {
         let registered_at = self.members.get(&caller)?.registered_at?;
         let is_free = |piece: &PieceIndex| {
             geometry.contains(*piece)
-                && !self.holds(caller, *piece)
+                && !self.has_piece(caller, *piece)
                 && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
                 && self.fetched_at(*piece).is_none_or(|at| at < registered_at)
         };
@@ -383,7 +384,7 @@ impl Swarm {
     /// that piece, so no other run should share the upstream's link with it. The rule does not
     /// apply if another home may have granted leases (`leasing_deferred_until` is then set),
     /// because members may have pieces that they have not reported to this home yet.
-    fn is_first_alone(&self, now: Instant) -> bool {
+    fn is_first_fetcher_alone(&self, now: Instant) -> bool {
         self.leasing_deferred_until.is_none()
             && !self.has_holders()
             && self.leases.is_in_lone_fetcher_period(now)
@@ -393,7 +394,7 @@ impl Swarm {
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
         // Other members should start fetching as soon as the first fetcher no longer has to fetch
         // alone.
-        let delay = if self.is_first_alone(now) {
+        let delay = if self.is_first_fetcher_alone(now) {
             times::REPEAT_DELAY_MIN
         } else if self.zones.count() > 1 {
             // Pieces enter a zone only when one of the zone's members calls this home, so members

@@ -123,7 +123,7 @@ fn held_datagrams_are_bounded_and_expire() {
     let (mut a, mut b) = pair();
     let first = a.seal(b"0");
     b.ask(&first);
-    for number in 1..HELD_PER_SALT_MAX {
+    for number in 1..QUEUED_PER_SALT_MAX {
         let datagram = a.seal(&[number as u8]);
         assert_eq!(b.open(&datagram), OpenOutcome::QueuedUntilSenderProven);
     }
@@ -162,7 +162,7 @@ fn a_recording_of_an_earlier_run_changes_nothing() {
         "nobody answers for another salt"
     );
     assert_eq!(b.open(&words), OpenOutcome::Drop(DropReason::Replayed));
-    assert_eq!(b.opener.known.len(), 0);
+    assert_eq!(b.opener.proven.len(), 0);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn an_answer_cannot_be_used_twice() {
 fn old_datagrams_of_a_live_sender_stay_outside_the_window() {
     let (mut a, mut b) = pair();
     let old = a.seal(b"old");
-    for _ in 0..super::super::replay::WINDOW {
+    for _ in 0..super::super::replay::WINDOW_SIZE {
         a.seal(b"to somebody else");
     }
     let challenge = b.ask(&old);

@@ -5,7 +5,7 @@
 
 use super::net::Net;
 use super::*;
-use crate::upload::{QUEUE_PER_TASK, TURNS_AHEAD, TurnTicket, UploadStep, Uploads};
+use crate::upload::{QUEUED_PEERS_PER_TASK_MAX, TURNS_AHEAD, TurnTicket, UploadStep, Uploads};
 use darter_tracker::{Added, Digest, PieceSize, PieceSource};
 use neighbour::BATCHES_PER_PEER_MAX;
 
@@ -379,7 +379,7 @@ fn uploads_stay_within_their_caps() {
             count("served") + count("ready") + count("offered")
                 <= Tuning::DEFAULT.uploads + TURNS_AHEAD
         );
-        assert!(count("waiting") <= 6 * QUEUE_PER_TASK);
+        assert!(count("waiting") <= 6 * QUEUED_PEERS_PER_TASK_MAX);
         most = most.max(count("served"));
     }
     assert_eq!(most, Tuning::DEFAULT.uploads);

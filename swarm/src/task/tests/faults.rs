@@ -121,7 +121,7 @@ impl DownloaderRig {
 
     /// The client reads the available pieces and waits for the next.
     fn read(&mut self) {
-        let next = self.task.have().prefix().min(63);
+        let next = self.task.stored_pieces().prefix().min(63);
         self.task
             .handle_reader_waiting(ReaderId(1), PieceIndex(next), self.now);
     }
@@ -586,7 +586,7 @@ fn a_second_session_keeps_the_offers_of_the_first() {
     // Both sides opened a session simultaneously. This offer predates the update above.
     rig.task
         .handle_session_opened(node(2), Bitmap::new(64), rig.now);
-    assert!(rig.task.neighbours[&node(2)].has(PieceIndex(5)));
+    assert!(rig.task.neighbours[&node(2)].offers(PieceIndex(5)));
 }
 
 #[test]
@@ -627,7 +627,7 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
             panic!("nothing is fetched")
         };
         rig.now += Duration::from_millis(300);
-        match PieceRange::gather(rig.task.have().missing())
+        match PieceRange::gather(rig.task.stored_pieces().missing())
             .first()
             .filter(|first| pieces.contains(first.first))
         {
@@ -642,7 +642,7 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
             None => rig.task.handle_timeout(rig.now),
         }
     }
-    assert!(rig.task.is_complete(), "{:?}", rig.task.have());
+    assert!(rig.task.is_complete(), "{:?}", rig.task.stored_pieces());
     assert_eq!(
         begun.len(),
         2,

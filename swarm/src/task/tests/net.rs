@@ -279,7 +279,9 @@ impl Net {
     /// The pieces that a node holds.
     pub(super) fn have(&self, node: usize) -> &Bitmap {
         let pull = self.cores[node].pull_of(&self.id);
-        pull.map_or(&self.nodes[node].stored, |pull| pull.downloader.have())
+        pull.map_or(&self.nodes[node].stored, |pull| {
+            pull.downloader.stored_pieces()
+        })
     }
 
     fn is_apart(&self, one: usize, other: usize) -> bool {

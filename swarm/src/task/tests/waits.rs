@@ -55,7 +55,11 @@ fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
     task.handle_registered(at, &home.register(me, request, start).unwrap(), start);
     for now in (1..70).map(|it| start + times::PULSE * it) {
         task.handle_alive(holder, now);
-        let next = task.have().missing().next().unwrap_or(PieceIndex(0));
+        let next = task
+            .stored_pieces()
+            .missing()
+            .next()
+            .unwrap_or(PieceIndex(0));
         task.handle_reader_waiting(ReaderId(1), next, now);
         while let Some(action) = task.poll_action() {
             match action {
@@ -75,5 +79,5 @@ fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
             }
         }
     }
-    assert_eq!(task.have().count(), PIECES);
+    assert_eq!(task.stored_pieces().count(), PIECES);
 }

@@ -20,7 +20,7 @@ impl Downloader {
     /// Like [`Self::handle_upstream_piece`] for several pieces.
     pub fn handle_upstream_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
-            self.upstream.record_piece(run, piece, now);
+            self.upstream_runs.record_piece(run, piece, now);
             self.record_fetched(run, piece, now);
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
@@ -33,14 +33,14 @@ impl Downloader {
 
     /// Handles bytes of a run that do not complete a piece.
     pub fn handle_upstream_progress(&mut self, run: RunId, now: Instant) {
-        self.upstream.record_progress(run, now);
+        self.upstream_runs.record_progress(run, now);
         self.advance(now);
     }
 
     /// Records that the upstream has not started to respond to a run's request. While that lasts,
     /// call this again within [`super::FIRST_BYTE_TIMEOUT`], or the run times out.
     pub fn handle_upstream_preparing(&mut self, run: RunId, now: Instant) {
-        self.upstream.record_preparing(run, now);
+        self.upstream_runs.record_preparing(run, now);
         self.advance(now);
     }
 
@@ -48,8 +48,8 @@ impl Downloader {
     pub fn handle_upstream_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
         let has_other_credentials = false;
         // A hedge or a tail run fetches pieces that another run covers as well.
-        if self.upstream.is_redundant(run) {
-            self.upstream
+        if self.upstream_runs.is_redundant(run) {
+            self.upstream_runs
                 .record_failure(run, error_class, has_other_credentials, now);
             return self.advance(now);
         }
@@ -62,11 +62,11 @@ impl Downloader {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_upstream_won_trial = Some(false);
             // The sample passes on to the node any pause that the upstream has asked for.
-            self.upstream.sample.record_failure(error_class);
-            self.upstream.abandon(run);
+            self.upstream_runs.sample.record_failure(error_class);
+            self.upstream_runs.abandon(run);
             return self.advance(now);
         }
-        self.upstream
+        self.upstream_runs
             .record_failure(run, error_class, has_other_credentials, now);
         if error_class == ErrorClass::IgnoresRanges {
             self.request_whole_blob_lease();
@@ -83,7 +83,7 @@ impl Downloader {
         now: Instant,
     ) {
         let has_other_credentials = true;
-        self.upstream
+        self.upstream_runs
             .record_failure(run, error_class, has_other_credentials, now);
         self.advance(now);
     }
@@ -92,7 +92,9 @@ impl Downloader {
     /// This only lets a long pause count as a failure of the upstream. The home's reply, which
     /// carries the pause, is what delays the requests.
     pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
-        self.upstream.policy.mark_failing_if_long_pause(pause, now);
+        self.upstream_runs
+            .policy
+            .mark_failing_if_long_pause(pause, now);
     }
 
     /// Decides whether the pull gives up without its blob. Call this regularly.
@@ -103,25 +105,25 @@ impl Downloader {
     ) -> Option<GiveUpReason> {
         // The retry policy is copied, because `is_wanted_piece_offered` below borrows all of
         // `self`.
-        let mut policy = self.upstream.policy;
+        let mut policy = self.upstream_runs.policy;
         let pull = PullState {
             conditions,
-            stored_piece_count: self.have().count(),
+            stored_piece_count: self.stored_pieces().count(),
             has_reason_not_to_fetch: self.has_all_wanted_pieces()
                 || self.is_prefetch_suspended()
                 || self.stalled.is_behind_other_pulls(now),
-            is_receiving_from_upstream: self.upstream.is_receiving(now),
-            is_upstream_preparing: self.upstream.is_preparing_for_any_member(now),
+            is_receiving_from_upstream: self.upstream_runs.is_receiving(now),
+            is_upstream_preparing: self.upstream_runs.is_preparing_for_any_member(now),
             has_waiting_reader: self.has_waiting_reader(),
             is_home_awaited: self.link.is_unanswered(),
             is_wanted_piece_offered: &|| {
-                self.have()
+                self.stored_pieces()
                     .missing()
                     .any(|piece| self.wants(piece) && self.is_offered(piece))
             },
         };
         let reason = policy.poll_give_up(&pull, now);
-        self.upstream.policy = policy;
+        self.upstream_runs.policy = policy;
         // A pull that has all pieces does not give up. It only awaits the check of the digest.
         if self.is_complete() { None } else { reason }
     }
@@ -129,20 +131,25 @@ impl Downloader {
     /// Whether `piece` is missing, no neighbour offers it, and the upstream keeps failing.
     #[must_use]
     pub fn is_unobtainable(&self, piece: PieceIndex) -> bool {
-        self.upstream.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
+        self.upstream_runs.policy.is_failing()
+            && !self.stored_pieces().contains(piece)
+            && !self.is_offered(piece)
     }
 
     /// Whether this node's own backoff, or one that the home has passed on from another member,
     /// delays requests to the upstream.
     #[must_use]
     pub fn is_upstream_paused(&self, now: Instant) -> bool {
-        self.upstream.policy.retry_at().is_some_and(|at| now < at)
+        self.upstream_runs
+            .policy
+            .retry_at()
+            .is_some_and(|at| now < at)
     }
 
     /// Whether a request to the upstream has failed since the upstream last delivered a piece.
     #[must_use]
     pub fn is_retrying_upstream(&self) -> bool {
-        self.upstream.policy.is_retrying()
+        self.upstream_runs.policy.is_retrying()
     }
 
     /// Whether this node has a request open at the upstream, for this task or for another.
@@ -150,7 +157,7 @@ impl Downloader {
     /// on runs.
     #[must_use]
     pub fn node_has_open_run(&self) -> bool {
-        self.upstream.open_count() + self.upstream.other_pulls_run_count > 0
+        self.upstream_runs.open_run_count() + self.upstream_runs.other_pulls_run_count > 0
     }
 
     /// Whether the home has yet to name the holders.
@@ -167,10 +174,10 @@ impl Downloader {
         // If this node wants the whole blob, any neighbour counts as a help. If it wants only
         // ranges, a neighbour may never fetch those, so only the neighbour's offers count.
         let is_missing_and_not_offered =
-            |piece: &PieceIndex| !self.have().contains(*piece) && !self.is_offered(*piece);
+            |piece: &PieceIndex| !self.stored_pieces().contains(*piece) && !self.is_offered(*piece);
         let has_no_help = self.neighbours.is_empty()
             || (self.is_partial_read() && awaited.iter().all(is_missing_and_not_offered));
-        self.upstream.policy.waits_for_rate_limit(now)
+        self.upstream_runs.policy.waits_for_rate_limit(now)
             && !self.node_has_open_run()
             && has_no_help
             && self.link.had_chance_to_name_holders()
@@ -181,19 +188,19 @@ impl Downloader {
     /// pieces may arrive in any order.
     #[must_use]
     pub fn ranges_of_scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
-        self.upstream.scattered_ranges(run)
+        self.upstream_runs.scattered_ranges(run)
     }
 
     /// Ends the backoff after the upstream's failures, because requests now use another client's
     /// credentials.
     pub fn handle_new_credentials(&mut self, now: Instant) {
-        self.upstream.policy.reset_failures();
+        self.upstream_runs.policy.reset_failures();
         self.advance(now);
     }
 
     /// Whether the upstream has refused the credentials of every client of this pull.
     #[must_use]
     pub fn is_refused_by_upstream(&self) -> bool {
-        self.upstream.policy.is_refused()
+        self.upstream_runs.policy.is_refused()
     }
 }

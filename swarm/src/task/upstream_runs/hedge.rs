@@ -29,7 +29,7 @@ impl Downloader {
                 && now >= run.measured_since + times::TIMEOUT
         };
         let runs_to_measure: Vec<_> = self
-            .upstream
+            .upstream_runs
             .runs
             .iter()
             .filter(|(_, run)| is_measurement_due(run))
@@ -40,15 +40,15 @@ impl Downloader {
             // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what
             // slows the run. `may_judge_silence` is false just after this node was frozen or
             // starved of CPU, which makes a healthy run look slow too.
-            let may_hedge = self.upstream.may_replace_slow_sources
-                && self.upstream.policy.may_request(now)
+            let may_hedge = self.upstream_runs.may_replace_slow_sources
+                && self.upstream_runs.policy.may_request(now)
                 && self.may_judge_silence(now)
                 && self
-                    .upstream
+                    .upstream_runs
                     .runs
                     .values()
                     .all(|run| run.purpose != RunPurpose::Hedge(id));
-            let Some(run) = self.upstream.runs.get_mut(&id) else {
+            let Some(run) = self.upstream_runs.runs.get_mut(&id) else {
                 continue;
             };
             // The pace is the number of pieces that arrived during this measurement, which lasted
@@ -58,7 +58,7 @@ impl Downloader {
             run.measured_since = now;
             run.measured_from_piece = run.next_piece;
             let pieces_left = run.pieces.end().saturating_sub(run.next_piece);
-            let is_slow = match self.upstream.usual_pieces_per_timeout {
+            let is_slow = match self.upstream_runs.usual_pieces_per_timeout {
                 Some(usual_pace) => {
                     usual_pace >= FAR_FASTER_FACTOR * pace.max(1) && pieces_left > 2 * pace
                 }
@@ -73,14 +73,14 @@ impl Downloader {
                 let first = PieceIndex(run.next_piece);
                 // The hedge's own pace will be compared with this one. If the whole upstream is
                 // slow, the hedge is therefore not hedged in turn.
-                self.upstream.usual_pieces_per_timeout = Some(pace);
+                self.upstream_runs.usual_pieces_per_timeout = Some(pace);
                 let rest = PieceRange {
                     first,
                     count: pieces_left,
                 };
-                let actions = self
-                    .upstream
-                    .start_redundant_run(RunPurpose::Hedge(id), rest, now);
+                let actions =
+                    self.upstream_runs
+                        .start_redundant_run(RunPurpose::Hedge(id), rest, now);
                 self.actions.extend(actions);
             }
         }
@@ -88,7 +88,7 @@ impl Downloader {
 
     /// Stops a slow run whose hedge delivers, and a hedge whose slow run has ended.
     pub(super) fn stop_losers_of_hedges(&mut self) {
-        let runs = &mut self.upstream.runs;
+        let runs = &mut self.upstream_runs.runs;
         let pairs = runs.iter().filter_map(|(id, run)| match run.purpose {
             RunPurpose::Hedge(slow_id) => Some((*id, slow_id)),
             RunPurpose::Regular | RunPurpose::Tail => None,

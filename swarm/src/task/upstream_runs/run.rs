@@ -29,7 +29,7 @@ pub(super) struct Run {
     pub(super) credited_piece_count: u32,
     /// Whether pieces have arrived since the last report to the home.
     pub(super) has_unreported_pieces: bool,
-    pub(super) reported_at: Instant,
+    pub(super) reported_to_home_at: Instant,
     pub(super) started_at: Instant,
     /// When the run's first piece arrived.
     pub(super) first_piece_at: Option<Instant>,

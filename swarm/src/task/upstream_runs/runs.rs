@@ -32,7 +32,7 @@ impl Downloader {
         now: Instant,
     ) -> Instant {
         let home_and_lease = Some((home, lease.id));
-        if self.upstream.ignores_ranges() {
+        if self.upstream_runs.ignores_ranges() {
             // The upstream serves no ranges, so this lease is useless. That the home has granted it
             // shows that no member is fetching the whole blob any more, so this node asks for a
             // lease of the whole blob.
@@ -45,15 +45,15 @@ impl Downloader {
             // `span` reaches from the lease's first piece to its last. Within it, the lease covers
             // the ranges that this node has listed in its last PullPiece call.
             let pieces =
-                scatter::leased(span, &self.link.pull_piece_calls.scattered_runs).collect();
+                scatter::leased_pieces(span, &self.link.pull_piece_calls.scattered_runs).collect();
             let actions = self
-                .upstream
+                .upstream_runs
                 .start_scattered(home_and_lease, span, pieces, now);
             self.actions.extend(actions);
             return now;
         }
         let Some(pieces) = self.first_wanted_range(lease.pieces) else {
-            self.upstream.release_lease(home_and_lease);
+            self.upstream_runs.release_lease(home_and_lease);
             let delay = if self.is_partial_read() {
                 PARTIAL_READ_RETRY
             } else {
@@ -61,7 +61,7 @@ impl Downloader {
             };
             return now + delay;
         };
-        let actions = self.upstream.start(home_and_lease, pieces, now);
+        let actions = self.upstream_runs.start(home_and_lease, pieces, now);
         self.actions.extend(actions);
         now
     }
@@ -70,8 +70,8 @@ impl Downloader {
     /// (PullPiece) immediately, since no peer has to take its pieces first.
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
-        self.upstream.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        if self.neighbours.is_empty() && self.upstream.can_start_regular_run(now) {
+        self.upstream_runs.sample.bytes += u64::from(self.geometry.piece_length(piece));
+        if self.neighbours.is_empty() && self.upstream_runs.can_start_regular_run(now) {
             self.link.schedule_pull_piece(now);
         }
     }
@@ -79,7 +79,7 @@ impl Downloader {
     /// Measures a run's time to first byte and its rate after the first piece. From these it
     /// updates the desired length of runs, which amortises the time to first byte (`run_length`).
     fn measure_run(&mut self, run: RunId, now: Instant) {
-        let upstream = &mut self.upstream;
+        let upstream = &mut self.upstream_runs;
         let Some(run) = upstream
             .runs
             .get_mut(&run)
@@ -97,7 +97,8 @@ impl Downloader {
             first_piece_at.saturating_duration_since(run.started_at + time_per_piece);
         let bytes = u64::from(pieces_after_first) * u64::from(self.geometry.piece_size().bytes());
         let previous_estimate = upstream.advice.desired_run_bytes;
-        let run_bytes = run_length::estimate(previous_estimate, time_to_first_byte, bytes, elapsed);
+        let run_bytes =
+            run_length::estimate_run_bytes(previous_estimate, time_to_first_byte, bytes, elapsed);
         upstream.advice.desired_run_bytes = run_bytes;
         upstream.sample.desired_run_bytes = Some(run_bytes);
     }
@@ -112,10 +113,10 @@ impl Downloader {
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         self.start_tail_runs(now);
-        let does_home_respond = !self.link.is_silent_or_homeless(&self.timeouts, now);
-        let stop_actions = self.upstream.end_unwanted(self.pieces.unwanted());
+        let does_home_respond = !self.link.is_silent_or_homeless(&self.silence_timeouts, now);
+        let stop_actions = self.upstream_runs.end_unwanted(self.pieces.unwanted());
         self.actions.extend(stop_actions);
-        for (id, run) in &mut self.upstream.runs {
+        for (id, run) in &mut self.upstream_runs.runs {
             let pieces_per_batch =
                 run.batch_size(&self.geometry, &self.tuning, self.pieces_per_batch_min);
             while run.credited_piece_count < READ_AHEAD_PIECES
@@ -145,7 +146,7 @@ impl Downloader {
         let actions = &mut self.actions;
         // A finished run is kept until its last pieces have been reported to the home that granted
         // its lease.
-        self.upstream.runs.retain(|id, run| {
+        self.upstream_runs.runs.retain(|id, run| {
             let finished = run.next_piece >= run.pieces.end();
             // A former home gets no reports.
             let owes_no_report = !run.has_unreported_pieces
@@ -163,7 +164,7 @@ impl Downloader {
     /// whether this pull has downloaded them or they were stored before it began. When this node
     /// offers a peer a turn, it suggests one of them.
     pub fn pieces_only_this_node_has(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
-        self.upstream
+        self.upstream_runs
             .unshared
             .iter()
             .copied()
@@ -178,12 +179,12 @@ impl Downloader {
             return;
         };
         if let Some((&run, _)) = self
-            .upstream
+            .upstream_runs
             .runs
             .iter()
             .find(|(_, run)| run.will_deliver(last_piece))
         {
-            self.upstream.abandon(run);
+            self.upstream_runs.abandon(run);
             self.actions.push_back(Action::StopRun { run });
         }
     }
@@ -195,7 +196,7 @@ impl Downloader {
             return;
         }
         let dead: Vec<RunId> = self
-            .upstream
+            .upstream_runs
             .runs
             .iter()
             .filter(|(_, run)| {
@@ -207,7 +208,7 @@ impl Downloader {
         for run in dead {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
             let switches_credentials = false;
-            self.upstream
+            self.upstream_runs
                 .record_failure(run, ErrorClass::Down, switches_credentials, now);
             self.actions.push_back(Action::StopRun { run });
         }
@@ -218,9 +219,11 @@ impl Downloader {
     /// neighbour lacks, and those that have waited for `times::GONE`.
     fn prune_awaiting_upload(&mut self, now: Instant) {
         let neighbours = &self.neighbours;
-        self.upstream.awaiting_upload.retain(|piece, fetched_at| {
-            now.saturating_duration_since(*fetched_at) < times::GONE
-                && neighbours.values().any(|neighbour| neighbour.lacks(*piece))
-        });
+        self.upstream_runs
+            .awaiting_upload
+            .retain(|piece, fetched_at| {
+                now.saturating_duration_since(*fetched_at) < times::GONE
+                    && neighbours.values().any(|neighbour| neighbour.lacks(*piece))
+            });
     }
 }

@@ -46,7 +46,7 @@ impl Downloader {
     /// Sets whether a long run may get tail runs. Call this regularly, because the value depends on
     /// the requests of the pull's current clients.
     pub fn set_may_fetch_tails(&mut self, may_fetch_tails: bool) {
-        self.upstream.may_fetch_tails = may_fetch_tails;
+        self.upstream_runs.may_fetch_tails = may_fetch_tails;
     }
 
     /// Starts as many tail runs as the node's limit on runs allows. The module `concurrency` raises
@@ -56,20 +56,20 @@ impl Downloader {
         // the run. A pull with a `window_piece_count` fetches only that many pieces ahead of its
         // readers. `are_pieces_taken_within` is false while a fetched piece has waited too long for
         // a neighbour to take it.
-        let is_allowed = self.upstream.may_fetch_tails
-            && self.upstream.may_replace_slow_sources
-            && !self.upstream.refuses_tails
+        let is_allowed = self.upstream_runs.may_fetch_tails
+            && self.upstream_runs.may_replace_slow_sources
+            && !self.upstream_runs.refuses_tails
             && self.readers.window_piece_count.is_none()
             && !self.is_partial_read()
             && self
-                .upstream
+                .upstream_runs
                 .are_pieces_taken_within(self.tuning.unshared_piece_wait_max, now);
         while is_allowed
-            && self.upstream.may_start_any_run(now)
+            && self.upstream_runs.may_start_any_run(now)
             && let Some(pieces) = self.next_tail(now)
         {
             let actions = self
-                .upstream
+                .upstream_runs
                 .start_redundant_run(RunPurpose::Tail, pieces, now);
             self.actions.extend(actions);
         }
@@ -79,7 +79,11 @@ impl Downloader {
     /// A piece is covered if it is stored, or belongs to a tail run. Returns `None` if the long run
     /// will soon reach those pieces, or if the limits allow no further run.
     fn next_tail(&self, now: Instant) -> Option<PieceRange> {
-        let long_run = self.upstream.runs.values().find(|run| self.is_long(run))?;
+        let long_run = self
+            .upstream_runs
+            .runs
+            .values()
+            .find(|run| self.is_long(run))?;
         // `credited_piece_count` counts the pieces from `next_piece` on that the long run has been
         // allowed to read.
         let long_position = long_run.next_piece + long_run.credited_piece_count;
@@ -103,7 +107,9 @@ impl Downloader {
             // read the stored pieces below it, and meanwhile the client would get no byte. So
             // the gap is filled even at the node's limit on runs.
             Some(covered) => tail_end - covered.0 - 1,
-            None if !self.upstream.can_start_regular_run(now) || !self.is_another_run_allowed() => {
+            None if !self.upstream_runs.can_start_regular_run(now)
+                || !self.is_another_run_allowed() =>
+            {
                 return None;
             }
             // At least half of the uncovered pieces are left to the long run, so that it and the
@@ -122,11 +128,11 @@ impl Downloader {
     /// Returns `piece` itself if it is stored, or else the first piece of the tail run that
     /// includes it. `None` means that only the long run would deliver it.
     fn start_of_covered(&self, piece: PieceIndex) -> Option<PieceIndex> {
-        let is_stored = self.have().contains(piece);
+        let is_stored = self.stored_pieces().contains(piece);
         if is_stored {
             return Some(piece);
         }
-        let mut runs = self.upstream.runs.values();
+        let mut runs = self.upstream_runs.runs.values();
         let tail =
             runs.find(|run| run.purpose == RunPurpose::Tail && run.pieces.contains(piece))?;
         Some(tail.pieces.first)

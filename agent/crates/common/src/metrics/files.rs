@@ -19,9 +19,9 @@ pub struct FileMetrics {
     /// Files requested.
     pub requested: Counter,
     /// Bytes sent to clients.
-    pub bytes: Counter,
+    pub sent_bytes: Counter,
     /// Duration of complete transfers.
-    pub seconds: Histogram,
+    pub duration_seconds: Histogram,
     failed: Family<FailureLabel, Counter>,
 }
 
@@ -59,15 +59,20 @@ impl FileMetrics {
                 "files_failed",
                 "Requested files that were not sent completely",
             ),
-            bytes: register_bytes(
+            sent_bytes: register_bytes(
                 registry,
                 "files_sent",
                 "Bytes of requested files that were sent",
             ),
-            seconds: Histogram::new(DURATION_BUCKET_SECONDS),
+            duration_seconds: Histogram::new(DURATION_BUCKET_SECONDS),
         };
         let help = "Duration of complete file transfers";
-        registry.register_with_unit("file_duration", help, Unit::Seconds, files.seconds.clone());
+        registry.register_with_unit(
+            "file_duration",
+            help,
+            Unit::Seconds,
+            files.duration_seconds.clone(),
+        );
         // Create each series up front, so that its first increment shows as an increase.
         for reason in [
             FileFailure::Refused,

@@ -131,7 +131,7 @@ pub(super) struct TransportLabel {
 
 /// The label of `darter_gossip_dropped_total`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct DropLabel {
+pub struct DatagramDropLabel {
     /// The value of the label `reason`.
     pub reason: DatagramDropReason,
 }

@@ -28,7 +28,7 @@ pub struct TunnelMetrics {
 
 /// The counters to which one open tunnel adds its bytes.
 #[derive(Debug)]
-pub struct TunnelGuard {
+pub struct TunnelCounters {
     /// The total of all bypasses and tunnels.
     forwarded_bytes: Counter,
     /// The total of all tunnels.
@@ -48,7 +48,7 @@ impl TunnelMetrics {
 
     /// Records a tunnel, whose bytes are also added to `forwarded_bytes`. The first tunnel to each
     /// separately counted host is logged.
-    pub fn begin(&self, host: &str, forwarded_bytes: &Counter) -> TunnelGuard {
+    pub fn begin(&self, host: &str, forwarded_bytes: &Counter) -> TunnelCounters {
         let mut hosts = lock(&self.bytes_by_host);
         let name = if hosts.contains_key(host) || hosts.len() < HOSTS_MAX {
             host
@@ -59,7 +59,7 @@ impl TunnelMetrics {
             tracing::info!("{name} is tunnelled and bypasses the swarm: it is not in hijack.hosts");
             Arc::default()
         });
-        TunnelGuard {
+        TunnelCounters {
             forwarded_bytes: forwarded_bytes.clone(),
             tunnelled_bytes: self.tunnelled_bytes.clone(),
             host_bytes: Arc::clone(host_bytes),
@@ -77,7 +77,7 @@ impl TunnelMetrics {
     }
 }
 
-impl TunnelGuard {
+impl TunnelCounters {
     /// Counts bytes received from the host.
     pub fn record_received(&self, bytes: u64) {
         self.forwarded_bytes.inc_by(bytes);

@@ -81,17 +81,17 @@ impl Importer<'_> {
         let v1_key = format!("dfget_flags {name}");
         match name {
             "--ip" if value == "0.0.0.0" || value == "::" => {
-                self.note(
+                self.add_note(
                     &flag_node.location,
                     &v1_key,
                     "left out: this address cannot be advertised; the agent detects its own",
                 );
             }
-            "--ip" => self.set("node.advertise", &v1_key, value_node, value),
+            "--ip" => self.set_result_key("node.advertise", &v1_key, value_node, value),
             "--port" => match port_or_zero(&value) {
                 // With 0, Dragonfly v1 chooses a port by itself, so `peer.listen` is left as it is.
                 Ok(0) => {}
-                Ok(port) => self.set(
+                Ok(port) => self.set_result_key(
                     "peer.listen",
                     &v1_key,
                     value_node,
@@ -103,23 +103,23 @@ impl Importer<'_> {
                 }
             },
             "--expiretime" => {
-                self.set("cache.idle", &v1_key, value_node, value);
+                self.set_result_key("cache.idle", &v1_key, value_node, value);
                 let message = "became cache.idle; without it blobs are kept until their space is \
                      needed, so that late nodes still find them";
-                self.note(&flag_node.location, &v1_key, message);
+                self.add_note(&flag_node.location, &v1_key, message);
             }
             // The value lists the query parameters that Dragonfly v1 ignores in all URLs. It
             // becomes the `filter` of each imported proxy rule, except the `direct` ones, which
             // bypass the swarm.
             "--filter" => self.ignored_query_parameters = Some(value),
-            "--locallimit" => self.set("limits.per_task", &v1_key, value_node, value),
+            "--locallimit" => self.set_result_key("limits.per_task", &v1_key, value_node, value),
             "--totallimit" => {
-                self.set("limits.download", &v1_key, value_node, value.as_str());
-                self.set("limits.upload", &v1_key, value_node, value);
+                self.set_result_key("limits.download", &v1_key, value_node, value.as_str());
+                self.set_result_key("limits.upload", &v1_key, value_node, value);
             }
             _ if SILENTLY_DROPPED.contains(&name) => {}
             _ => {
-                self.note(
+                self.add_note(
                     &flag_node.location,
                     &v1_key,
                     keys::unsupported_note(name).unwrap_or("left out: not a flag of dfget v1"),

@@ -31,7 +31,7 @@ fn every_default_is_valid_and_explained() {
             key.path
         );
         assert_eq!(
-            key.scalar,
+            key.is_scalar,
             !matches!(key.default, "[]" | "{}") && key.path != "proxy.tls",
             "{}",
             key.path
@@ -46,7 +46,7 @@ fn the_printed_defaults_are_the_defaults() {
     let yaml = defaults::yaml();
     assert_eq!(shown(parse(&yaml).unwrap()), shown(parse("{}").unwrap()));
     for key in defaults::KEYS {
-        let (_, name) = defaults::split(key.path);
+        let (_, name) = defaults::split_key_path(key.path);
         let line = format!(
             "{}{name}: {}",
             if key.is_default_neutral { "" } else { "# " },
@@ -378,7 +378,7 @@ fn the_environment_overrides_single_values() {
         );
     }
     // Every scalar has a variable.
-    for key in defaults::KEYS.iter().filter(|key| key.scalar) {
+    for key in defaults::KEYS.iter().filter(|key| key.is_scalar) {
         assert_eq!(
             shown(with_env("", &[(&defaults::env_variable_name(key.path), key.default)]).unwrap()),
             shown(parse("").unwrap())

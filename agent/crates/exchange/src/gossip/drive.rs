@@ -75,7 +75,7 @@ pub(super) struct GossipState {
     /// The time since which this node has known no peer. `None` while it knows one.
     pub(super) alone_since: watch::Sender<Option<Instant>>,
     /// The members whose latest gossip came over TCP.
-    pub(super) over_tcp: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) members_over_tcp: watch::Sender<BTreeSet<NodeId>>,
 }
 
 /// The resources and the state that the gossip task owns.
@@ -171,7 +171,7 @@ impl Gossip {
         metrics.members.set(1);
         let (roster_sender, roster) = watch::channel(Arc::new(membership.roster()));
         let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE_MAX);
-        let (events, _) = broadcast::channel(EVENT_QUEUE_MAX);
+        let (membership_events, _) = broadcast::channel(EVENT_QUEUE_MAX);
         let state = GossipState::default();
         let bootstrap_addresses = bootstrap_addresses.into();
         let alone_warning = AloneWarning::new(now());
@@ -189,7 +189,7 @@ impl Gossip {
             sending_key_id: key,
             roster: roster_sender,
             state: state.clone(),
-            events: events.clone(),
+            events: membership_events.clone(),
             metrics: metrics.clone(),
             announcer: Announcer::new(now()),
             alone_warning,
@@ -200,18 +200,18 @@ impl Gossip {
             other_cluster_log_due_at: now(),
             other_cluster_datagram_count: 0,
         };
-        let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
+        let gossip_task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
             gossip_loop.run(),
         ))));
         Ok(Self {
-            local: bound_address,
+            bound_address,
             commands,
             roster,
             state,
-            events,
+            membership_events,
             metrics,
             bootstrap_addresses,
-            task,
+            gossip_task,
         })
     }
 }
@@ -260,7 +260,7 @@ impl GossipLoop {
             self.membership.poll_timeout(),
             self.announcer.poll_timeout(),
             self.leaves_at,
-            self.alone_warning.due(),
+            self.alone_warning.due_at(),
         ];
         due.into_iter()
             .flatten()
@@ -298,7 +298,7 @@ impl GossipLoop {
         // `found` counts the addresses, except those that are only remembered from an earlier
         // start.
         self.metrics
-            .seeds
+            .bootstrap_addresses
             .set(i64::try_from(self.bootstrap_addresses.found()).unwrap_or(i64::MAX));
         self.membership
             .set_bootstrap_addresses(bootstrap_addresses, now());
@@ -460,7 +460,7 @@ impl GossipLoop {
         let members: BTreeSet<_> = self.membership.members_over_tcp().collect();
         let count = i64::try_from(members.len()).unwrap_or(i64::MAX);
         self.metrics.members_over_tcp.set(count);
-        self.state.over_tcp.send_replace(members);
+        self.state.members_over_tcp.send_replace(members);
     }
 
     /// Applies an event and returns whether the roster changed.

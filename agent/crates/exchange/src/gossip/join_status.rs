@@ -147,12 +147,12 @@ impl AloneWarning {
     }
 
     /// Returns the time from which [`Self::is_due`] is true, or `None` while a peer is known.
-    pub(super) fn due(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self) -> Option<Instant> {
         self.since.map(|_| self.warn_at)
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.due().is_some_and(|due| due <= now)
+        self.due_at().is_some_and(|due| due <= now)
     }
 
     /// Records that the caller has handled a due warning, and schedules the next one. `was_logged`
@@ -180,7 +180,7 @@ mod tests {
         let mut warned_at_minutes = Vec::new();
         let was_logged = true;
         for _ in 0..5 {
-            let now = alone_warning.due().unwrap();
+            let now = alone_warning.due_at().unwrap();
             assert!(
                 alone_warning.is_due(now) && !alone_warning.is_due(now - Duration::from_millis(1))
             );
@@ -196,12 +196,12 @@ mod tests {
         let mut alone_warning = AloneWarning::new(now);
         now += Duration::from_secs(2);
         assert_eq!(
-            (alone_warning.record_joined(now), alone_warning.due()),
+            (alone_warning.record_joined(now), alone_warning.due_at()),
             (None, None),
             "nobody was told"
         );
         alone_warning.record_alone(now);
-        assert_eq!(alone_warning.due(), Some(now + WARN_AFTER));
+        assert_eq!(alone_warning.due_at(), Some(now + WARN_AFTER));
         let was_logged = true;
         alone_warning.record_check(now + WARN_AFTER, was_logged);
         assert_eq!(
@@ -210,7 +210,7 @@ mod tests {
         );
         alone_warning.record_alone(now + 3 * WARN_AFTER);
         assert_eq!(
-            alone_warning.due(),
+            alone_warning.due_at(),
             Some(now + WARN_AFTER + REPEAT_INTERVAL_MIN)
         );
         assert_eq!(alone_warning.record_joined(now + 5 * WARN_AFTER), None);

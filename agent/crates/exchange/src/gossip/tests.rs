@@ -156,8 +156,8 @@ async fn foreign_cluster_is_counted_and_ignored() {
     assert!(stranger.gossip.roster().borrow().other_members.is_empty());
 }
 
-fn metrics_label() -> darter_common::metrics::DropLabel {
-    darter_common::metrics::DropLabel {
+fn metrics_label() -> darter_common::metrics::DatagramDropLabel {
+    darter_common::metrics::DatagramDropLabel {
         reason: darter_common::metrics::DatagramDropReason::OtherCluster,
     }
 }

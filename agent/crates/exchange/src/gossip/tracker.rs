@@ -136,13 +136,13 @@ impl GossipTracker {
             let ends_at = reachability
                 .wait_for(is_isolated)
                 .await
-                .map(|reachability| reachability.isolation.until());
+                .map(|reachability| reachability.isolation.period_end());
             let Ok(Some(ends_at)) = ends_at else {
                 // The node has stopped.
                 return std::future::pending().await;
             };
             let isolation_changed = reachability
-                .wait_for(|reachability| reachability.isolation.until() != Some(ends_at));
+                .wait_for(|reachability| reachability.isolation.period_end() != Some(ends_at));
             let _ = tokio::time::timeout_at(ends_at.into(), isolation_changed).await;
             // A second isolation may have started in the meantime.
             if !self.is_isolated() {

@@ -86,8 +86,8 @@ impl NodeView for AgentView {
         let status = blob.status();
         matches!(status, BlobStatus::Complete | BlobStatus::Incomplete).then(|| StoredBlob {
             geometry: *blob.geometry(),
-            have: blob.stored_pieces(),
-            is_whole: status == BlobStatus::Complete,
+            stored_pieces: blob.stored_pieces(),
+            is_complete: status == BlobStatus::Complete,
         })
     }
 }

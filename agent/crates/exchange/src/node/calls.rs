@@ -30,7 +30,7 @@ pub(super) struct PendingCalls<'a, T> {
     /// The outgoing calls in progress.
     pub(super) outgoing: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
     /// The tokio tasks outside the loop that wait for the reply to an outgoing call.
-    pub(super) callers: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
+    pub(super) callers_outside_loop: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
     /// The callers of incoming calls that are answered only after a search for holders.
     pub(super) waiting_for_search: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
     /// Gives each incoming call its request number.
@@ -56,7 +56,7 @@ impl<'a, T> PendingCalls<'a, T> {
             wire_tracker,
             calls_to_own_home,
             outgoing: FuturesUnordered::new(),
-            callers: BTreeMap::new(),
+            callers_outside_loop: BTreeMap::new(),
             waiting_for_search: BTreeMap::new(),
             incoming_call_count: 0,
         }
@@ -86,13 +86,13 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         match event {
             TrackerEvent::Call(home, call, caller) => {
                 let number = self.node.track_call_outside_pull(home, &*self.view, now);
-                self.calls.callers.insert(number, caller);
+                self.calls.callers_outside_loop.insert(number, caller);
                 let task = None;
                 self.send_call(home, task, number, *call);
             }
             TrackerEvent::CallAbandoned => {
                 // The event does not say which caller has stopped waiting.
-                self.calls.callers.retain(|number, caller| {
+                self.calls.callers_outside_loop.retain(|number, caller| {
                     let is_gone = caller.is_closed();
                     if is_gone {
                         self.node.handle_abandoned(*number, &*self.view, now);

@@ -41,9 +41,12 @@ impl UploadSignals {
 
     /// Registers a stream that waits for its turn.
     fn register_queued_turn(&mut self, ticket: TurnTicket) -> QueuedTurn {
-        let (give_turn, offered) = oneshot::channel();
+        let (give_turn, turn_begins) = oneshot::channel();
         self.queued_turns.insert(ticket, give_turn);
-        QueuedTurn { ticket, offered }
+        QueuedTurn {
+            ticket,
+            turn_begins,
+        }
     }
 
     /// Registers a stream whose peer has used its turn, and which waits for an upload slot.

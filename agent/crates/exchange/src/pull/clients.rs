@@ -157,7 +157,7 @@ pub(super) struct PullClients {
 impl PullClients {
     /// Adds a client. Returns whether it is both new and first in the queue.
     pub(super) fn add(&mut self, client: PullClient, now: Instant) -> bool {
-        if self.record_request(&client, now) {
+        if self.record_repeated_request(&client, now) {
             return false;
         }
         if self.queue.len() >= CLIENTS_MAX {
@@ -195,7 +195,7 @@ impl PullClients {
     }
 
     /// Records another request of a client. Returns `false` if the client is not known.
-    pub(super) fn record_request(&mut self, client: &PullClient, now: Instant) -> bool {
+    pub(super) fn record_repeated_request(&mut self, client: &PullClient, now: Instant) -> bool {
         let Some(index) = self.position(client) else {
             return false;
         };

@@ -61,7 +61,7 @@ impl Pulls {
     pub fn readable_task_name(&self, task: &TaskId) -> Option<String> {
         self.history
             .image_of(task)
-            .or_else(|| self.history.last_name_of(task))
+            .or_else(|| self.history.latest_name_of(task))
     }
 
     /// Returns the final snapshots of recent pulls, newest first.
@@ -72,7 +72,7 @@ impl Pulls {
 
     /// Returns the summaries of recent pulls, newest first.
     #[must_use]
-    pub fn ended(&self) -> Vec<EndedPull> {
+    pub fn ended_summaries(&self) -> Vec<EndedPull> {
         self.history.summaries()
     }
 

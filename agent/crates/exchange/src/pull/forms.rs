@@ -87,10 +87,10 @@ impl PlannedRange {
         if self.read.suits_excerpt(self.blob.sizes()) {
             self.blob.forget_searches(rest);
         }
-        let mut failed = std::mem::take(&mut self.known.failed);
-        failed.push((self.form, failure));
+        let mut failed_forms = std::mem::take(&mut self.known.failed_forms);
+        failed_forms.push((self.form, failure));
         self.known = Knowledge {
-            failed,
+            failed_forms,
             ..self.blob.local_knowledge(&self.read, rest)
         };
         // The first plan's check against the digest stays, because it covers the whole response.
@@ -124,7 +124,7 @@ impl PlannedRange {
     /// Returns how long the first part may wait for cache space.
     pub(super) fn cache_space_timeout(&self) -> Duration {
         // After a failure the client has waited already, and the upstream can serve it instead.
-        if self.known.failed.is_empty() {
+        if self.known.failed_forms.is_empty() {
             CACHE_SPACE_TIMEOUT
         } else {
             Duration::ZERO

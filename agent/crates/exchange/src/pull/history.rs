@@ -73,7 +73,7 @@ impl PullHistory {
 
     /// Returns the name in the latest summary of a task: a repository with any tag, or a file's
     /// host and path.
-    pub(super) fn last_name_of(&self, task: &TaskId) -> Option<String> {
+    pub(super) fn latest_name_of(&self, task: &TaskId) -> Option<String> {
         let task_text = task.to_string();
         let summaries = lock(&self.summaries);
         let summary = summaries

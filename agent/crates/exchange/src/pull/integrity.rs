@@ -28,7 +28,7 @@ const DISTRUSTED_MAX: usize = 1024;
 /// The tasks in which wrong bytes have been found.
 pub(super) struct Integrity {
     /// The tasks of which clients may have received wrong bytes.
-    damage: Arc<DamageLog>,
+    damage_log: Arc<DamageLog>,
     /// The tasks that have failed their digest check, with what members had signed about their
     /// pieces.
     distrusted: Mutex<BTreeMap<TaskId, Vec<SignedPieceStatement>>>,
@@ -40,7 +40,7 @@ impl Integrity {
     /// Reads the record of wrong bytes that an earlier agent has saved in `directory`.
     pub(super) fn load(directory: &Path) -> Self {
         Self {
-            damage: Arc::new(DamageLog::open(directory)),
+            damage_log: Arc::new(DamageLog::open(directory)),
             distrusted: Mutex::default(),
             broadcast_lock: tokio::sync::Mutex::default(),
         }
@@ -50,7 +50,7 @@ impl Integrity {
     /// `resume_offset_max`. Unlike `wrong_bytes::report_wrong_bytes`, this tells no other member
     /// and writes no file.
     pub(super) fn refuse_resume_up_to(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
-        self.damage.record(task, resume_offset_max, now);
+        self.damage_log.record(task, resume_offset_max, now);
     }
 
     /// Makes the pulls of a task use only the upstream, until one of them succeeds. `statements`

@@ -37,7 +37,7 @@ pub(super) struct TruncationWatch {
 }
 
 impl TruncationWatch {
-    pub(super) fn has_happened(&self) -> bool {
+    pub(super) fn has_ended_early(&self) -> bool {
         !self.early_end.is_empty()
     }
 }

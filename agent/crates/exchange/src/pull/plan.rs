@@ -85,7 +85,7 @@ pub(super) struct Knowledge {
     /// them has the range in it.
     pub(super) members_have_form: Vec<(Form, bool)>,
     /// The forms that have failed, oldest first.
-    pub(super) failed: Vec<(Form, Failure)>,
+    pub(super) failed_forms: Vec<(Form, Failure)>,
 }
 
 /// A failure after which another form may do better.
@@ -254,7 +254,7 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn next(&self) -> Decided<Next> {
-        let form = match self.known.failed.last() {
+        let form = match self.known.failed_forms.last() {
             Some(failed) => self.form_after_failure(*failed)?,
             None if self.prefers_excerpt()? => Some(Form::Excerpt),
             None => Some(self.non_excerpt_form()?),
@@ -335,7 +335,12 @@ impl Planner<'_> {
 
     /// Returns the form to turn to after a failure, if any. No form is tried twice.
     fn form_after_failure(&self, failed: (Form, Failure)) -> Decided<Option<Form>> {
-        let is_untried = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
+        let is_untried = |form: &Form| {
+            self.known
+                .failed_forms
+                .iter()
+                .all(|(tried, _)| tried != form)
+        };
         // If a blob is longer than two parts, streaming it in parts needs less cache space than
         // storing it whole.
         let can_split = self.sizes.is_longer_than_two_parts(self.read.length)
@@ -373,7 +378,8 @@ impl Planner<'_> {
         // A reread checks the whole file against its digest, so it is of no use without one, or if
         // this node already has the whole blob.
         let has_unchecked_digest = read.has_digest && !known.has_whole_blob;
-        if read.intent.has_sent_no_cache && self.may_use_excerpt() && known.failed.is_empty() {
+        if read.intent.has_sent_no_cache && self.may_use_excerpt() && known.failed_forms.is_empty()
+        {
             let other_form = match form {
                 Form::Excerpt => read.whole_download_form(sizes),
                 _ => Form::Excerpt,

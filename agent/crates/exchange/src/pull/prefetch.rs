@@ -201,7 +201,11 @@ fn poll_actions(pulls: &Pulls) -> (Vec<PrefetchAction<UpstreamRequest>>, Option<
             bytes = wasted_bytes,
             "no client has read the prefetched data"
         );
-        pulls.context.metrics.unread_bytes.inc_by(wasted_bytes);
+        pulls
+            .context
+            .metrics
+            .unread_prefetched_bytes
+            .inc_by(wasted_bytes);
     }
     (actions, deadline)
 }

@@ -465,7 +465,8 @@ impl RangeReader {
             wrong_bytes::check_resumption(&self.pulls, request.task, request.length, intent, &rest)
                 .await?;
         }
-        let Ok(bytes) = uncached::open_without_rate_limit(&self.pulls, request, rest).await else {
+        let Ok(bytes) = uncached::open_without_bandwidth_limit(&self.pulls, request, rest).await
+        else {
             return Ok(None);
         };
         if let Some(takeover) = &request.upstream_takeover {
@@ -491,7 +492,7 @@ impl RangeReader {
     fn is_truncated(&self) -> bool {
         self.truncation
             .as_ref()
-            .is_some_and(TruncationWatch::has_happened)
+            .is_some_and(TruncationWatch::has_ended_early)
     }
 
     fn scope(&self) -> Scope {

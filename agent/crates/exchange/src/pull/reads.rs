@@ -268,7 +268,7 @@ impl Reads {
         lock(&self.large_files).retain(|file| !tasks.contains(&file.task));
     }
 
-    pub(super) fn use_part(&self) -> PartInUse {
+    pub(super) fn count_part_in_use(&self) -> PartInUse {
         PartInUse {
             _counted: self.parts_in_use.clone(),
         }

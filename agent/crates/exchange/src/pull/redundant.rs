@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use darter_swarm::holdings::QUARTERS_ALL;
-use darter_swarm::home::swarm::ADVERTISERS;
+use darter_swarm::home::swarm::ADVERTISERS_MAX;
 use darter_tracker::TaskId;
 
 use super::pulls::Pulls;
@@ -35,7 +35,7 @@ impl Pulls {
         let mut advertisers = gossip.announced_quarters_by_peer(task);
         // Gossip reports how many quarters of a task's pieces each member has.
         advertisers.retain(|(_, quarters)| *quarters == QUARTERS_ALL);
-        advertisers.len() >= ADVERTISERS
+        advertisers.len() >= ADVERTISERS_MAX
             && !gossip.has_announced(self.context.node_key.id(), task)
             && self.reads.is_read_by_runtimes_only(task)
     }

@@ -50,7 +50,7 @@ impl NoCacheRequest {
         Some(Self {
             pulls: pulls.clone(),
             request: request.clone(),
-            was_pull_running: pulls.running.has_readers_or_prefetch(&request.task),
+            was_pull_running: pulls.running.has_readers_or_background_fetch(&request.task),
             stored_pieces: pulls
                 .context
                 .store

@@ -165,7 +165,7 @@ pub struct ClientIdentity {
     /// The repository at that registry.
     pub repository: String,
     /// The hash of the credentials that the client sends.
-    pub credential: CredentialHash,
+    pub credential_hash: CredentialHash,
     /// The quirks of the client's program. They are ignored when two identities are compared.
     pub quirks: Quirks,
 }
@@ -174,7 +174,7 @@ impl PartialEq for ClientIdentity {
     fn eq(&self, other: &Self) -> bool {
         self.registry == other.registry
             && self.repository == other.repository
-            && self.credential == other.credential
+            && self.credential_hash == other.credential_hash
     }
 }
 

@@ -190,7 +190,7 @@ impl Run {
         let mut reported_at = clock::now();
         while remaining_bytes > 0 {
             let next = body.read(UPSTREAM_READ_BYTES.min(remaining_bytes));
-            let chunk = self.receive(next, &mut reported_at).await?;
+            let chunk = self.receive_chunk(next, &mut reported_at).await?;
             remaining_bytes -= chunk.len();
             arrival.push(&chunk);
             chunks.push(chunk);
@@ -201,7 +201,7 @@ impl Run {
     /// Waits until the bandwidth limit allows more bytes, and then for the body's `next` chunk.
     /// Reports progress to the node's loop if `times::PULSE` has passed since `reported_at`, which
     /// it then updates.
-    pub(super) async fn receive(
+    pub(super) async fn receive_chunk(
         &self,
         next: impl Future<Output = Result<Option<Bytes>, UpstreamError>>,
         reported_at: &mut Instant,
@@ -231,11 +231,11 @@ impl Run {
             count: unstored.len() as u32,
         };
         let (_arrivals, chunks): (Vec<_>, Vec<_>) = unstored.drain(..).unzip();
-        self.store(pieces, chunks.concat()).await
+        self.store_and_report(pieces, chunks.concat()).await
     }
 
     /// Signs and stores pieces, and tells the node's loop.
-    pub(super) async fn store(
+    pub(super) async fn store_and_report(
         &self,
         pieces: PieceRange,
         chunks: Vec<Bytes>,

@@ -90,7 +90,7 @@ impl RunningPulls {
     }
 
     /// Returns whether the pull of a task has a reader or a background fetch, such as a prefetch.
-    pub(super) fn has_readers_or_prefetch(&self, task: &TaskId) -> bool {
+    pub(super) fn has_readers_or_background_fetch(&self, task: &TaskId) -> bool {
         self.get(task).is_some_and(|handle| {
             handle.has_background_fetch() || !lock(&handle.readers).is_empty()
         })

@@ -139,12 +139,12 @@ impl Run {
                 let length = darter_swarm::batch::length_in_bytes(blob.geometry(), pieces) as usize;
                 while buffer.len() < length {
                     let bytes = self
-                        .receive(body.try_next(), &mut progress_reported_at)
+                        .receive_chunk(body.try_next(), &mut progress_reported_at)
                         .await?;
                     buffer.extend_from_slice(&bytes);
                 }
                 let bytes = vec![buffer.split_to(length).freeze()];
-                self.store(pieces, bytes).await?;
+                self.store_and_report(pieces, bytes).await?;
             }
         }
         // A body that is read to its end lets the next request reuse its connection. That is worth

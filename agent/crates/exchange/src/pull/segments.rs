@@ -382,7 +382,7 @@ impl SegmentDelivery {
         if waiting_since.elapsed() >= self.claim_timeout {
             let account = &self.file.download.account;
             account.record_upstream_reason(UpstreamReason::PeersSlow);
-            return Some(UpstreamClaim::without_home(&self.file));
+            return Some(UpstreamClaim::ungranted(&self.file));
         }
         let claim = UpstreamClaim::acquire(&self.file).await;
         if claim.is_none() {

@@ -33,7 +33,7 @@ pub struct Successor {
 impl Successor {
     /// Records that a hot restart has happened. `connect` opens a connection to the agent that owns
     /// the cache now, and must fail once no such agent is running.
-    pub fn set(
+    pub fn set_connector(
         &self,
         connect: impl Fn() -> BoxFuture<'static, io::Result<UnixStream>> + Send + Sync + 'static,
     ) {

@@ -88,7 +88,7 @@ pub(crate) struct PullIo {
     span: Span,
     /// Sends the pull's error to its clients. Dropping this sender tells them that the pull has
     /// ended.
-    error: watch::Sender<Option<PullError>>,
+    error_sender: watch::Sender<Option<PullError>>,
     /// The status of the blob in the store.
     progress: watch::Receiver<BlobProgress>,
     jobs: JoinSet<()>,
@@ -114,7 +114,7 @@ impl PullIo {
         entry: PullEntry,
         ranges: &[Range<u64>],
         pull_client: Option<PullClient>,
-        error: watch::Sender<Option<PullError>>,
+        error_sender: watch::Sender<Option<PullError>>,
         avoids_peers: bool,
     ) -> PullInput {
         let blob = &entry.handle.blob;
@@ -155,7 +155,7 @@ impl PullIo {
             progress: blob.subscribe(),
             span: span_for(blob.task()),
             entry,
-            error,
+            error_sender,
             jobs: JoinSet::new(),
             calls: TaskTracker::new(),
             sessions: Sessions::default(),
@@ -188,7 +188,7 @@ impl PullIo {
 
     /// Returns an event for each change of the readers or of the blob's status, until the pull ends
     /// or the agent stops.
-    pub(crate) fn watch(&self) -> BoxStream<'static, PullInput> {
+    pub(crate) fn watch_changes(&self) -> BoxStream<'static, PullInput> {
         let reader_changes = stream::unfold(self.entry.handle.clone(), async |handle| {
             handle.readers_changed.notified().await;
             Some((PullEvent::ReadersChanged, handle))
@@ -215,7 +215,7 @@ impl PullIo {
     }
 
     /// Passes an event to the node.
-    pub(crate) fn handle(&mut self, event: PullEvent, step: NodeStep<'_>) {
+    pub(crate) fn handle_event(&mut self, event: PullEvent, step: NodeStep<'_>) {
         let NodeStep { node, view, now } = step;
         let task = &self.id().task;
         let view = &**view;
@@ -257,12 +257,12 @@ impl PullIo {
                 node.handle_session_ended(peer, task, peer_still_serves_pieces, now);
             }
             PullEvent::Turn(peer, turn) => {
-                self.turns.requests.remove(&peer);
+                self.turns.turn_requests.remove(&peer);
                 self.turns.keep_stream(peer, turn.turn_stream, now);
                 node.handle_turn(peer, task, turn.ticket, turn.suggested, now);
             }
             PullEvent::TurnRequestFailed(peer, refusal) => {
-                self.turns.requests.remove(&peer);
+                self.turns.turn_requests.remove(&peer);
                 node.handle_no_turn(peer, task, refusal, view, now);
             }
             // Pieces from this peer are waiting for this node's disk.

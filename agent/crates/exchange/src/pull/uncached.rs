@@ -48,7 +48,7 @@ pub(super) async fn open(
 
 /// Opens `range` as the upstream sends it, like a request that bypasses the swarm: without a
 /// bandwidth limit, and without counting towards a pull.
-pub(super) async fn open_without_rate_limit(
+pub(super) async fn open_without_bandwidth_limit(
     pulls: &Pulls,
     request: &BlobRequest,
     range: Range<u64>,

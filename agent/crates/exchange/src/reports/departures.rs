@@ -63,7 +63,7 @@ impl Departures {
     }
 
     /// Returns the members that have left, oldest first.
-    pub(super) fn all(&self) -> Vec<Member> {
+    pub(super) fn departed_members(&self) -> Vec<Member> {
         self.departed_members
             .iter()
             .map(|(member, _)| *member)

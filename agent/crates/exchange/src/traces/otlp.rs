@@ -121,7 +121,7 @@ impl TraceExporter {
     }
 
     async fn post(&self, spans: &[Span]) -> Result<(), String> {
-        let body = export(&self.resource, spans).to_string();
+        let body = encode_export_request(&self.resource, spans).to_string();
         let mut request = Request::new(UpstreamRequestBody::new(Full::new(Bytes::from(body))));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = self.url.clone();
@@ -147,7 +147,7 @@ impl TraceExporter {
 }
 
 /// Builds an OTLP export request in JSON, with ids in hexadecimal and 64-bit numbers as strings.
-pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
+pub(super) fn encode_export_request(node: &TraceResource, spans: &[Span]) -> Value {
     let resource_attributes = [
         ("service.name", "darter".into()),
         ("service.version", env!("CARGO_PKG_VERSION").into()),

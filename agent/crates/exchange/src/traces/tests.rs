@@ -48,7 +48,7 @@ fn spans_are_encoded_as_otlp_json() {
         instance: "02".into(),
     };
     let spans = [span(None, None), span(Some([2; 8]), Some("no".to_owned()))];
-    let export = otlp::export(&resource, &spans);
+    let export = otlp::encode_export_request(&resource, &spans);
     let [pull, step] =
         [0, 1].map(|at| export["resourceSpans"][0]["scopeSpans"][0]["spans"][at].clone());
     assert_eq!(

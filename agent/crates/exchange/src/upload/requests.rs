@@ -56,7 +56,7 @@ pub(crate) struct QueuedTurn {
     pub(crate) ticket: TurnTicket,
     /// Fires when it is the peer's turn, with the piece to suggest to the peer, if any. Suggestions
     /// lead peers to take different pieces.
-    pub(crate) offered: oneshot::Receiver<Option<PieceIndex>>,
+    pub(crate) turn_begins: oneshot::Receiver<Option<PieceIndex>>,
 }
 
 /// The permission to send pieces.

@@ -166,7 +166,11 @@ impl Uploader {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
-            OpeningFrame::RequestMemberName => stream.send_last(&self.member_names.own()).await,
+            OpeningFrame::RequestMemberName => {
+                stream
+                    .send_last(&self.member_names.own_name_and_zone())
+                    .await
+            }
             OpeningFrame::RequestNodeReport => stream.send_last(&(self.responders.report)()).await,
             OpeningFrame::CrossZoneBytes => {
                 stream

@@ -152,7 +152,7 @@ impl TurnServer<'_> {
 /// If this node has reached its upload rate limit, it delays the turn rather than the piece's
 /// bytes, so that the peer can download from other members in the meantime.
 async fn wait_until_due(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
-    let suggested = turn.offered.await.ok()?;
+    let suggested = turn.turn_begins.await.ok()?;
     let limit = &uploader.pulls.context.limits.upload;
     let mut capacity = std::pin::pin!(limit.wait_for_capacity());
     let mut is_waiting = limit.is_set();

@@ -91,9 +91,9 @@ pub(super) struct FactChange {
 pub(super) struct FactExchange {
     pub(super) table: Mutex<FactTable>,
     /// Notified when the table changes.
-    pub(super) changed: Notify,
+    pub(super) table_changed: Notify,
     /// Notified when the table is over its limit.
-    pub(super) over_limit: Notify,
+    pub(super) table_over_limit: Notify,
     pub(super) members: MemberClient,
     surveys: Mutex<LruCache<Scope, Arc<ScopeSurveys>>>,
     /// The time, scope and subjects of the latest fetches and surveys, oldest first. Their facts
@@ -106,8 +106,8 @@ impl FactExchange {
     pub(super) fn new(table: FactTable, members: MemberClient) -> Self {
         Self {
             table: Mutex::new(table),
-            changed: Notify::new(),
-            over_limit: Notify::new(),
+            table_changed: Notify::new(),
+            table_over_limit: Notify::new(),
             members,
             surveys: Mutex::new(LruCache::new(SURVEYED_SCOPES_MAX)),
             recent_fetches: Mutex::default(),
@@ -121,11 +121,11 @@ impl FactExchange {
         let now = WallTime::now();
         for (subject, fact) in facts {
             if table.merge(scope, subject, fact, now) {
-                self.changed.notify_one();
+                self.table_changed.notify_one();
             }
         }
         if table.is_full() {
-            self.over_limit.notify_one();
+            self.table_over_limit.notify_one();
         }
     }
 

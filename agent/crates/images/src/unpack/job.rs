@@ -51,14 +51,14 @@ const COPY_RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum JobError {
     #[error("unpacking would leave less than unpack.min_free, or a tenth of the inodes, free")]
-    Space,
+    TooLittleSpace,
     #[error(
         "cache.runtime_blobs (the chart's runtimeBlobs) is not this containerd's directory, so \
          its free space is unknown"
     )]
     WrongBlobDirectory,
     #[error("layer {0} does not match its diff ID in the image's configuration")]
-    DiffId(Digest),
+    DiffIdMismatch(Digest),
     #[error("layer {0} was not unpacked: {1}")]
     Layer(Digest, io::Error),
     #[error("a call to containerd failed: {0}")]
@@ -125,7 +125,7 @@ impl UnpackJob {
             self.runtime.delete_lease(id).await?;
             if is_full {
                 // btrfs reports freed space only after a sync.
-                self.disks.sync().await;
+                self.disks.sync_file_systems().await;
             }
         }
     }
@@ -156,7 +156,7 @@ impl UnpackJob {
         let mut missing = self.missing_steps(steps).await?;
         let mut restarts = 0;
         if !self.disks.have_room(missing).await? {
-            return Err(JobError::Space);
+            return Err(JobError::TooLittleSpace);
         }
         loop {
             let attempt_lease_id = leases::new_work_lease_id();
@@ -176,7 +176,7 @@ impl UnpackJob {
             restarts = if has_advanced { 0 } else { restarts + 1 };
             missing = still_missing;
         }
-        let superseded_lease_ids = self.list_leases().await?.of_image(top_snapshot);
+        let superseded_lease_ids = self.list_leases().await?.lease_ids_of_image(top_snapshot);
         self.lease_layers(leases::new_image_lease_id(top_snapshot), self.ttl, steps)
             .await?;
         for id in superseded_lease_ids {
@@ -223,7 +223,7 @@ impl UnpackJob {
         let copied_layers = Semaphore::new(0);
         let copy_all = async {
             for step in missing {
-                let layer_error = |error| JobError::Layer(step.blob, error);
+                let layer_error = |error| JobError::Layer(step.blob_digest, error);
                 self.copy_layer(&leased_client, step)
                     .await
                     .map_err(layer_error)?;
@@ -271,10 +271,13 @@ impl UnpackJob {
         let task = step.layer.task;
         let length = step.layer.length;
         let mut attempts = 1;
-        while !leased_client.has_blob(step.blob).await? {
+        while !leased_client.has_blob(step.blob_digest).await? {
             let chunks = content::open_without_upstream(&self.pulls, task, length, 0..length).await;
             let chunks = chunks.map_err(io::Error::other)?.map_err(io::Error::other);
-            match leased_client.write_blob(step.blob, length, chunks).await {
+            match leased_client
+                .write_blob(step.blob_digest, length, chunks)
+                .await
+            {
                 Err(_) if attempts < COPY_ATTEMPTS => sleep(COPY_RETRY_DELAY).await,
                 written => return written,
             }
@@ -307,7 +310,7 @@ impl UnpackJob {
             sleep(POLL_INTERVAL).await;
             match self.disks.have_room(&[]).await {
                 Ok(true) => {}
-                Ok(false) => return JobError::Space,
+                Ok(false) => return JobError::TooLittleSpace,
                 Err(error) => return error.into(),
             }
         }
@@ -333,7 +336,9 @@ impl UnpackJob {
     ) -> io::Result<RuntimeClient> {
         let leased_client = self.create_lease(id, needed_for).await?;
         for step in steps {
-            leased_client.add_to_lease(step.blob, step.chain_id).await?;
+            leased_client
+                .add_to_lease(step.blob_digest, step.chain_id)
+                .await?;
         }
         Ok(leased_client)
     }
@@ -347,14 +352,20 @@ async fn extract(
     key: &str,
     step: &UnpackStep<'_>,
 ) -> Result<(), JobError> {
-    let layer_error = |error| JobError::Layer(step.blob, error);
+    let layer_error = |error| JobError::Layer(step.blob_digest, error);
     let layer = step.layer;
     let extracted = leased_client
-        .extract_layer(key, step.parent, &layer.media_type, step.blob, layer.length)
+        .extract_layer(
+            key,
+            step.parent,
+            &layer.media_type,
+            step.blob_digest,
+            layer.length,
+        )
         .await;
     let (archive_digest, archive_length) = extracted.map_err(layer_error)?;
     if !step.matches_extracted_archive(&archive_digest, archive_length) {
-        return Err(JobError::DiffId(step.blob));
+        return Err(JobError::DiffIdMismatch(step.blob_digest));
     }
     leased_client
         .commit_snapshot(step.chain_id, key)

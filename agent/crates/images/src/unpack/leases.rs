@@ -64,7 +64,7 @@ impl LeaseView {
         let expired = self.image_lease_ids(if ignores_ttl { Duration::ZERO } else { ttl });
         let of_pulled = pulled_top_snapshots
             .iter()
-            .flat_map(|top| self.of_image(*top));
+            .flat_map(|top| self.lease_ids_of_image(*top));
         let work = self.ids_with_prefix(WORK_PREFIX, Duration::ZERO);
         work.into_iter().chain(of_pulled).chain(expired).next()
     }
@@ -93,7 +93,7 @@ impl LeaseView {
     }
 
     /// Returns the IDs of the leases of the image with this top snapshot.
-    pub(super) fn of_image(&self, chain_id: Digest) -> Vec<String> {
+    pub(super) fn lease_ids_of_image(&self, chain_id: Digest) -> Vec<String> {
         self.ids_with_prefix(&image_prefix(chain_id), Duration::ZERO)
     }
 

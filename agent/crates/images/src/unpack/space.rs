@@ -55,7 +55,7 @@ impl RuntimeDisks {
 
     /// Makes freed space count as free. btrfs reports freed space only after it has committed a
     /// transaction.
-    pub(super) async fn sync(&self) {
+    pub(super) async fn sync_file_systems(&self) {
         for directory in [self.snapshots_dir.clone(), self.blobs_dir.clone()] {
             let sync = move || io::Result::Ok(rustix::fs::syncfs(File::open(directory)?)?);
             // Errors are ignored, because the agent may see only one of the directories.

@@ -4,7 +4,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use darter_common::headers::fit_in_cache_entry;
+use darter_common::headers::fits_in_cache_entry;
 use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
 use darter_facts::fact::Scope;
 use darter_images::manifest::Descriptor;
@@ -166,10 +166,10 @@ pub(super) fn cacheable(access_result: AccessResult) -> Option<AccessResult> {
     let fits = match &access_result {
         AccessResult::Granted { headers, .. } => {
             let body_bytes = 0;
-            fit_in_cache_entry(headers, body_bytes)
+            fits_in_cache_entry(headers, body_bytes)
         }
         AccessResult::Refused(response) => {
-            fit_in_cache_entry(response.headers(), response.body().len())
+            fits_in_cache_entry(response.headers(), response.body().len())
         }
         _ => false,
     };

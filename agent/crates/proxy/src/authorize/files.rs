@@ -68,7 +68,7 @@ impl FileChecks {
         must_check_by_get: bool,
         ask: impl Future<Output = AccessResult>,
     ) -> AccessResult {
-        if !range::requested(&request.headers).is_short()
+        if !range::parse_range_header(&request.headers).is_short()
             || CacheControl::from_headers(&request.headers).needs_revalidation
         {
             self.forget(request);

@@ -30,7 +30,7 @@ const EXPIRED_TOKEN_TTL: Duration = Duration::from_secs(3600);
 pub(crate) struct IssuedToken {
     pub(crate) identity: OutageIdentity,
     pub(crate) requested_at: Instant,
-    pub(crate) expires: Instant,
+    pub(crate) expires_at: Instant,
 }
 
 /// The key has three elements: the registry, one hash over the token and the client's other
@@ -85,7 +85,7 @@ impl IssuedTokens {
                 repository_name,
             );
             let found = tokens.get(&key).copied();
-            found.filter(|(token, _)| now < token.expires + EXPIRED_TOKEN_TTL)
+            found.filter(|(token, _)| now < token.expires_at + EXPIRED_TOKEN_TTL)
         };
         let for_other_repository = find(None);
         let for_this_repository = find(Some(repository.name.clone()));
@@ -102,7 +102,7 @@ impl IssuedTokens {
             },
             proof: IdentityProof::TokenFetchedThroughAgent {
                 is_valid_for_repository: for_this_repository.is_some()
-                    && now < token.expires
+                    && now < token.expires_at
                     // The following call returns false if the token's own `exp` claim has passed.
                     && principal.refusal_applies_to_identity(),
                 was_accepted,

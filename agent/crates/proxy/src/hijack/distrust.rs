@@ -29,7 +29,7 @@ impl DistrustWarnings {
 
     /// Logs a warning with the remedy, unless one was logged recently for this host. Returns
     /// whether it logged.
-    pub(super) fn warn_once(&self, host: &Server) -> bool {
+    pub(super) fn warn_unless_recent(&self, host: &Server) -> bool {
         if !self.hosts.insert_if_absent(host.clone()) {
             return false;
         }
@@ -53,11 +53,11 @@ mod tests {
         let warnings = DistrustWarnings::new();
         let [first, second] =
             ["a.example:443", "b.example:5000"].map(|host| Server::https(host).unwrap());
-        assert!(warnings.warn_once(&first));
+        assert!(warnings.warn_unless_recent(&first));
         tokio::time::advance(LOG_INTERVAL / 2).await;
-        assert!(!warnings.warn_once(&first));
-        assert!(warnings.warn_once(&second));
+        assert!(!warnings.warn_unless_recent(&first));
+        assert!(warnings.warn_unless_recent(&second));
         tokio::time::advance(LOG_INTERVAL / 2).await;
-        assert!(warnings.warn_once(&first));
+        assert!(warnings.warn_unless_recent(&first));
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
 
 /// Splits a URL's path into the repository, the revision (a branch, tag or commit) and the file's
 /// path within the repository.
-pub(super) fn split(path: &str) -> Option<(&str, &str, &str)> {
+pub(super) fn split_file_path(path: &str) -> Option<(&str, &str, &str)> {
     let (repository, rest) = split_repository(path)?;
     // A revision such as `refs/pr/1` may appear in the URL with its two slashes unescaped.
     let slashes_in_revision = if rest.starts_with("refs/") { 2 } else { 0 };
@@ -55,7 +55,7 @@ pub(super) fn split(path: &str) -> Option<(&str, &str, &str)> {
 
 /// Returns whether a file's URL names a commit, and not a branch or tag that can move.
 pub(super) fn is_at_commit(url: &Uri) -> bool {
-    split(url.path()).is_some_and(|(_, revision, _)| is_commit(revision))
+    split_file_path(url.path()).is_some_and(|(_, revision, _)| is_commit(revision))
 }
 
 /// Returns the commit that the hub's response names.
@@ -67,7 +67,7 @@ pub(super) fn named_commit(response_headers: &HeaderMap) -> Option<&str> {
 /// Returns the file's URL at the commit that the hub's response names.
 pub(super) fn url_at_named_commit(url: &Uri, response_headers: &HeaderMap) -> Option<Uri> {
     let commit = named_commit(response_headers)?;
-    let (repository, _, file) = split(url.path())?;
+    let (repository, _, file) = split_file_path(url.path())?;
     let path = format!("{repository}/resolve/{commit}/{file}{}", query_suffix(url));
     let mut parts = url.clone().into_parts();
     parts.path_and_query = Some(path.parse().ok()?);
@@ -173,7 +173,10 @@ mod tests {
             "/datasets/resolve/m",
         ] {
             let path = format!("{repository}/resolve/main/resolve/w");
-            assert_eq!(split(&path), Some((repository, "main", "resolve/w")));
+            assert_eq!(
+                split_file_path(&path),
+                Some((repository, "main", "resolve/w"))
+            );
         }
     }
 

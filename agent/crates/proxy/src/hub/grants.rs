@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::expiring::Expiring;
-use darter_common::headers::fit_in_cache_entry;
+use darter_common::headers::fits_in_cache_entry;
 use darter_common::lock::lock;
 use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
 use darter_upstream::{Auth, CredentialHash, UpstreamRequest};
@@ -81,7 +81,7 @@ impl HubGrants {
     /// with the commit in place of any branch or tag.
     pub(super) fn insert(&self, request: &UpstreamRequest, file: &HubFile) {
         let url_bytes = request.url.to_string().len() + file.url.to_string().len();
-        if fit_in_cache_entry(&file.headers, url_bytes)
+        if fits_in_cache_entry(&file.headers, url_bytes)
             && let Some(url) = file_url::url_at_named_commit(&request.url, &file.headers)
         {
             let now = Instant::now();

@@ -145,7 +145,7 @@ impl HubRequest<'_> {
         if !file.is_at_commit {
             return None;
         }
-        let (repository, revision, path) = file_url::split(file.url.path())?;
+        let (repository, revision, path) = file_url::split_file_path(file.url.path())?;
         let url = paths::api_url(self.hub, repository, &format!("paths-info/{revision}"), "")?;
         let mut api_request = whole_unconditional_request(upstream_request, url);
         api_request.headers.insert(

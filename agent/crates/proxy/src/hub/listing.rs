@@ -48,7 +48,7 @@ pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) ->
             links.to_agent_path(&url)?
         ))
     };
-    rewrite::json_entry(object, |object| {
+    rewrite::edit_json_entry(object, |object| {
         let Some(fields) = object.as_object_mut() else {
             return false;
         };
@@ -66,7 +66,7 @@ pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) ->
 /// Returns a listing's entry without its Xet hint, or `None` if the entry needs no change. A file
 /// keeps its hint if it is so large that huggingface_hub downloads it only with Xet.
 pub(super) fn without_xet_hint(entry: &[u8]) -> Option<Vec<u8>> {
-    rewrite::json_entry(entry, |entry| {
+    rewrite::edit_json_entry(entry, |entry| {
         let size = entry.get("size").and_then(Value::as_u64);
         if size.is_some_and(|size| size > WITHOUT_XET_BYTES_MAX) {
             return false;

@@ -49,7 +49,7 @@ pub(super) fn is_public_hub(hub: &Endpoint) -> bool {
 
 /// Returns whether `url` is a file of a repository on the hub, as in `/org/model/resolve/main/a`. A
 /// path with dot segments (`.` or `..`) does not count, because its repository would be unknown.
-pub(crate) fn is_file(hub: &Endpoint, url: &Uri) -> bool {
+pub(crate) fn is_file_url(hub: &Endpoint, url: &Uri) -> bool {
     let is_api_or_bucket = |path: &str| {
         ["/api/", "/buckets/"]
             .iter()
@@ -130,7 +130,10 @@ mod tests {
             ] {
                 let url: Uri = format!("{base}{path}").parse().unwrap();
                 assert_eq!(
-                    (super::is_file(&hub, &url), is_file_listing_url(&hub, &url)),
+                    (
+                        super::is_file_url(&hub, &url),
+                        is_file_listing_url(&hub, &url)
+                    ),
                     (is_file, is_listing),
                     "{url}"
                 );

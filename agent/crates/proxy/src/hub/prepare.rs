@@ -128,7 +128,7 @@ impl OutagePreparation {
             // agent.
             let entry_depth = 1;
             let scanner = EntryScanner::json(entry_depth);
-            response = rewrite::entries(response, scanner, listing::without_xet_hint);
+            response = rewrite::edit_entries(response, scanner, listing::without_xet_hint);
         }
         let (head, body) = response.into_parts();
         let body = Limited::new(body, DOCUMENT_BYTES_MAX).boxed_unsync();

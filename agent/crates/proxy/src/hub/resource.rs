@@ -109,8 +109,8 @@ impl HubItem {
 impl HubResource {
     /// Returns `None` if the URL is not one with which clients load a model.
     pub(crate) fn parse(hub: &Endpoint, url: &Uri) -> Option<Self> {
-        let (repository_url_path, revision, item) = if paths::is_file(hub, url) {
-            let (repository_url_path, revision, path) = file_url::split(url.path())?;
+        let (repository_url_path, revision, item) = if paths::is_file_url(hub, url) {
+            let (repository_url_path, revision, path) = file_url::split_file_path(url.path())?;
             let item = HubItem::File(unescape(&format!("/{path}"))?);
             (repository_url_path.to_owned(), revision, item)
         } else {

@@ -123,7 +123,7 @@ pub(super) fn use_sealed_password(
 
 /// Returns the node identity for a read of an image, if one of the kubelet's credential providers
 /// matches its name.
-pub(super) fn identity(
+pub(super) fn node_identity_for(
     providers: &Arc<CredentialProviders>,
     upstream: &Upstream,
     client_request: &ClientRequest,

@@ -197,7 +197,7 @@ impl IndexPage {
     /// Points the link of a file in a JSON page (PEP 691) at the agent. Returns `None` if the entry
     /// stays as it is.
     pub(super) fn rewrite_json_file_entry(&self, file: &[u8]) -> Option<Vec<u8>> {
-        rewrite::json_entry(file, |file| {
+        rewrite::edit_json_entry(file, |file| {
             let digest = file["hashes"]["sha256"].as_str();
             let url = file["url"].as_str();
             let Some(link) = url.and_then(|url| self.rewritten_link(digest, url)) else {

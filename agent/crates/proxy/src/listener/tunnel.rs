@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use darter_common::http::Io;
 use darter_common::lock::lock;
-use darter_common::metrics::TunnelGuard;
+use darter_common::metrics::TunnelCounters;
 use darter_common::server::Server;
 use darter_upstream::dial::ATTEMPT_TIMEOUT;
 use darter_upstream::dial::link::UpstreamStream;
@@ -67,7 +67,7 @@ pub(super) async fn dial(
 pub(super) async fn relay(
     client: impl Io,
     server: UpstreamStream,
-    guard: &TunnelGuard,
+    guard: &TunnelCounters,
     stop: &CancellationToken,
 ) -> u64 {
     let total_bytes = AtomicU64::new(0);

@@ -17,7 +17,7 @@ use crate::s3::{S3Request, S3State};
 /// The state that the adapters keep between requests.
 pub(crate) struct Adapters {
     pub(crate) services: Arc<Services>,
-    pub(crate) registries: RegistryState,
+    pub(crate) registry_state: RegistryState,
     hub_grants: HubGrants,
     /// The servers to which the package index is known to link.
     linked_hosts: Arc<LinkedHosts>,
@@ -25,10 +25,14 @@ pub(crate) struct Adapters {
 }
 
 impl Adapters {
-    pub(super) fn new(services: Arc<Services>, registries: RegistryState, sizes: &Sizes) -> Self {
+    pub(super) fn new(
+        services: Arc<Services>,
+        registry_state: RegistryState,
+        sizes: &Sizes,
+    ) -> Self {
         Self {
             services,
-            registries,
+            registry_state,
             hub_grants: HubGrants::new(sizes),
             linked_hosts: Arc::new(LinkedHosts::default()),
             s3: S3State::new(),
@@ -57,7 +61,7 @@ impl Adapters {
         client_request: &'a ClientRequest,
     ) -> Box<dyn Adapter + 'a> {
         let services = &self.services;
-        let registry_state = &self.registries;
+        let registry_state = &self.registry_state;
         match &client_request.item {
             Item::Registry(path) => Box::new(RegistryRequest::new(
                 services,

@@ -163,7 +163,7 @@ impl OutcomeResolver {
     fn driver<'a>(
         &'a self,
         direct_route_request: &'a Arc<ClientRequest>,
-        via: Option<Arc<ClientRequest>>,
+        via_route_request: Option<Arc<ClientRequest>>,
     ) -> FailoverDriver<'a> {
         let stale = StaleResponder {
             adapters: &self.adapters,
@@ -174,7 +174,7 @@ impl OutcomeResolver {
             adapters: &self.adapters,
             stale,
             direct_route_request,
-            via,
+            via_route_request,
         }
     }
 

@@ -87,7 +87,7 @@ impl Challenges {
     }
 
     /// Records the challenges among the `headers` of the registry's 401.
-    pub(super) fn record(
+    pub(super) fn record_challenges(
         &self,
         client_request: &ClientRequest,
         path: &RegistryPath,
@@ -131,7 +131,7 @@ impl Challenges {
 
     /// Returns the latest challenges for the request's repository, or else those for the root. An
     /// empty list means that the registry has served such a request without a challenge.
-    pub(super) fn last(
+    pub(super) fn latest_challenges(
         &self,
         client_request: &ClientRequest,
         path: &RegistryPath,

@@ -304,7 +304,7 @@ async fn serve_from_any_task(
     let opened = copies.open_any(tasks, length, range_to_read).await;
     Ok(opened.map(|(task, bytes)| {
         let headers = default_blob_headers(&digest);
-        shared::reply(request, task, bytes, headers, range, length)
+        shared::swarm_reply(request, task, bytes, headers, range, length)
     }))
 }
 

@@ -313,7 +313,7 @@ impl<'a> RegistryRequest<'a> {
         ClientIdentity {
             registry: self.repository.registry.clone(),
             repository: self.repository.name.clone(),
-            credential: self.client_request.upstream_request.credential_hash(),
+            credential_hash: self.client_request.upstream_request.credential_hash(),
             quirks: self.client_request.quirks,
         }
     }

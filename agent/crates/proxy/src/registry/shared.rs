@@ -125,7 +125,7 @@ fn shared_image_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, I
     let may_serve_from_nodes = images
         .repositories()
         .policy(name.qualified_repository())
-        .shared
+        .is_shared
         && client_request.is_read()
         && is_pull(
             &client_request.method,
@@ -170,7 +170,7 @@ async fn serve(
         );
     });
     let to_reply = |bytes| {
-        reply(
+        swarm_reply(
             request,
             content.digest_only_task(),
             bytes,
@@ -188,7 +188,7 @@ pub(super) fn requested_range(
     request: &RegistryRequest<'_>,
     length: u64,
 ) -> Result<Option<Range<u64>>, Refusal> {
-    let requested = range::requested(request.client_request.headers());
+    let requested = range::parse_range_header(request.client_request.headers());
     let mut ranges = resolve_ranges(&requested, length)?;
     if ranges.len() > 1 {
         return Err(Refusal::UnservableRanges);
@@ -198,7 +198,7 @@ pub(super) fn requested_range(
 
 /// Returns the reply that streams `bytes`, which are the `range` of a task, or the whole task if
 /// that is `None`. `length` is the length of the whole task.
-pub(super) fn reply(
+pub(super) fn swarm_reply(
     request: &RegistryRequest<'_>,
     task: TaskId,
     bytes: BlobStream,

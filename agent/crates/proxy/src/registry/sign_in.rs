@@ -314,7 +314,11 @@ async fn challenges_for_root(
     if policy == WhenRegistryDown::Deny || !is_before_sign_in(client_request, request.path) {
         return None;
     }
-    let challenges = match request.state.challenges.last(client_request, request.path) {
+    let challenges = match request
+        .state
+        .challenges
+        .latest_challenges(client_request, request.path)
+    {
         Some(last_challenges) => last_challenges,
         None => {
             let server_scope = request.repository.fact_scope().server_scope();
@@ -388,7 +392,10 @@ async fn challenges_for_repository(
     if schemes.peek().is_none() || public_access.value().is_some() {
         return None;
     }
-    let last_challenges = request.state.challenges.last(client_request, request.path);
+    let last_challenges = request
+        .state
+        .challenges
+        .latest_challenges(client_request, request.path);
     let generated = || {
         Some(vec![
             schemes.find_map(|scheme| generate_challenge(request, scheme))?,

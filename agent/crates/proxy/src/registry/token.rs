@@ -271,7 +271,7 @@ impl TokenRequest<'_> {
         let issued = IssuedToken {
             identity,
             requested_at,
-            expires: requested_at + lifetime.min(LIFETIME_MAX),
+            expires_at: requested_at + lifetime.min(LIFETIME_MAX),
         };
         let repositories = self.repositories(form);
         for token in ["token", "access_token"]

@@ -22,7 +22,7 @@ use crate::per_registry::PerRegistry;
 
 /// Returns the credentials with which the agent can refresh the client's token, if that token is
 /// valid and was fetched through the agent.
-pub(super) fn delegation(request: &RegistryRequest<'_>) -> Option<Delegation> {
+pub(super) fn delegation_for_refresh(request: &RegistryRequest<'_>) -> Option<Delegation> {
     let IdentityProof::TokenFetchedThroughAgent {
         is_valid_for_repository: true,
         ..
@@ -49,7 +49,7 @@ pub(crate) fn revoke_on_refused_refresh(
     let weak_services = Arc::downgrade(services);
     services
         .upstream
-        .on_refused_refresh(move |request, refusal| {
+        .set_refused_refresh_listener(move |request, refusal| {
             let services_and_route = weak_services.upgrade().and_then(|services| {
                 let route_info =
                     route_info_for(&services, &request, refusal.headers(), &outage_policies)?;

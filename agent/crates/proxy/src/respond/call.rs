@@ -61,7 +61,7 @@ impl DownloadMetrics {
             let chunk = ready!(chunks.poll_next_unpin(cx));
             match &chunk {
                 Some(Ok(bytes)) => {
-                    self.metrics.files.bytes.inc_by(bytes.len() as u64);
+                    self.metrics.files.sent_bytes.inc_by(bytes.len() as u64);
                     remaining_bytes =
                         remaining_bytes.map(|count| count.saturating_sub(bytes.len() as u64));
                 }
@@ -81,7 +81,7 @@ impl DownloadMetrics {
         if remaining_bytes == Some(0) && self.failure.take().is_some() {
             self.metrics
                 .files
-                .seconds
+                .duration_seconds
                 .observe(self.started_at.elapsed().as_secs_f64());
         }
     }

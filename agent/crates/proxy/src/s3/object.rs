@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use darter_common::cache_control::CacheControl;
 use darter_common::expiring::Expiring;
-use darter_common::headers::{fit_in_cache_entry, list_elements};
+use darter_common::headers::{fits_in_cache_entry, list_elements};
 use darter_swarm::hash::add_field;
 use darter_tracker::TaskId;
 use darter_upstream::{
@@ -184,7 +184,7 @@ impl KnownObjects {
     pub(super) fn insert(&self, request: &UpstreamRequest, signer: &str, object: ObjectVersion) {
         self.remove(request, signer);
         let other_bytes = 0;
-        if !fit_in_cache_entry(&object.headers, other_bytes) {
+        if !fits_in_cache_entry(&object.headers, other_bytes) {
             return;
         }
         let table = if object.needs_kms() {

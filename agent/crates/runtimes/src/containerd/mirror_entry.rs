@@ -31,7 +31,7 @@ pub(super) fn plan_registry_files(
     // copied into a new directory for this registry. An inherited entry for the agent may have been
     // made for other registries, so it is removed, and this registry gets a new one.
     if hosts.inherited_from().is_some() {
-        hosts.remove(&setup.agent_url());
+        hosts.remove_host(&setup.agent_url());
     }
     let inherited_from = if hosts.document.is_empty() {
         None
@@ -150,7 +150,7 @@ pub(super) fn link_below_unsplit_config_path(
             if !plan.notes.contains(&note) {
                 plan.notes.push(note);
             }
-            let link = |name| DesiredFile::link(unsplit_path.join(name), target);
+            let link = |name| DesiredFile::symlink(unsplit_path.join(name), target);
             plan.files.extend(target.file_name().map(link));
         }
     }

@@ -219,7 +219,7 @@ impl ContainerdSettings {
 
     /// Returns whether a file of version 3 or later, the format of containerd 2, sets an empty
     /// `config_path`.
-    pub(super) fn has_empty_config_path(&self) -> bool {
+    pub(super) fn has_empty_config_path_in_v3_file(&self) -> bool {
         let is_empty = |file: &ConfigFile| {
             Some(file.registry()?.get("config_path")?.as_str()?.is_empty() && file.version() >= 3)
         };

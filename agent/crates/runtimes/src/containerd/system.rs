@@ -92,7 +92,7 @@ fn lookup_for_version(
         ));
         return Ok(lookup);
     }
-    let default_since = if settings.has_empty_config_path() {
+    let default_since = if settings.has_empty_config_path_in_v3_file() {
         DEFAULT_PATH_IF_EMPTY_SINCE
     } else {
         DEFAULT_PATH_SINCE

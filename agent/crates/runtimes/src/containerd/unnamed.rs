@@ -99,11 +99,11 @@ pub(super) fn plan(
             !is_default_in_last_folder && !source_folder.ends_with(DEFAULT_FOLDER)
         }) {
             plan.files
-                .push(DesiredFile::link(settings.folder.clone(), source_folder));
+                .push(DesiredFile::symlink(settings.folder.clone(), source_folder));
         }
     }
     let entry = agent_entry(
-        &upstream::for_default_folder(&default_settings.document),
+        &upstream::for_default_directory(&default_settings.document),
         setup.tls_cert(),
     );
     insert_agent_entry_first(

@@ -44,7 +44,7 @@ const PUBLIC_MODE: u32 = 0o644;
 #[derive(Debug)]
 pub struct ClusterOptions {
     /// The number of agents, 1 to [`AGENTS_MAX`].
-    pub agents: usize,
+    pub agent_count: usize,
     /// The `darter` binary.
     pub program: PathBuf,
     /// The registry that the agents trust, and whose TLS they intercept.
@@ -90,10 +90,10 @@ impl LocalCluster {
     /// # Errors
     /// Fails if a file or a port is unavailable.
     pub fn prepare(options: &ClusterOptions, subnet: &Subnet) -> anyhow::Result<Self> {
-        if !(1..=AGENTS_MAX).contains(&options.agents) {
+        if !(1..=AGENTS_MAX).contains(&options.agent_count) {
             bail!(
                 "cannot start {} agents: the range is 1 to {AGENTS_MAX}",
-                options.agents
+                options.agent_count
             );
         }
         let directory = tempfile::Builder::new().prefix("darter-demo-").tempdir();
@@ -101,7 +101,8 @@ impl LocalCluster {
             .with_context(|| format!("cannot write {}", std::env::temp_dir().display()))?;
         // The agents avoid the registry's port, because an agent refuses to connect to a local
         // address with one of its own port numbers.
-        let addresses = subnet.agent_addresses(options.agents, options.registry.address.port());
+        let addresses =
+            subnet.agent_addresses(options.agent_count, options.registry.address.port());
         let addresses = addresses.context("cannot find addresses for the agents")?;
         let secret_file = directory.path().join("secret");
         create_file(&secret_file, &generate_secret()?, PRIVATE_MODE)?;
@@ -112,7 +113,7 @@ impl LocalCluster {
             ca_file = Some(path);
         }
         let mut cluster = Self {
-            agents: Vec::with_capacity(options.agents),
+            agents: Vec::with_capacity(options.agent_count),
             directory,
         };
         for (own_addresses, number) in addresses.iter().zip(1..) {

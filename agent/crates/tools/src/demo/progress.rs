@@ -187,12 +187,12 @@ mod tests {
         );
         let mut printed = vec![0; 2];
         assert!(progress.due_lines(&mut printed).is_empty());
-        transfers[0].set_expected(1000);
-        transfers[0].add(240);
+        transfers[0].set_expected_bytes(1000);
+        transfers[0].add_done_bytes(240);
         assert!(progress.due_lines(&mut printed).is_empty());
-        transfers[0].add(300);
-        transfers[1].set_expected(10);
-        transfers[1].add(10);
+        transfers[0].add_done_bytes(300);
+        transfers[1].set_expected_bytes(10);
+        transfers[1].add_done_bytes(10);
         let lines = progress.due_lines(&mut printed);
         assert_eq!(lines, ["one: 50 %", "two: 100 %"]);
         assert!(progress.due_lines(&mut printed).is_empty());

@@ -120,7 +120,7 @@ impl Default for RegistryOptions {
 #[derive(Debug)]
 pub struct DemoRegistry {
     address: SocketAddr,
-    shared: Arc<RegistryState>,
+    state: Arc<RegistryState>,
     accept_loop: AbortOnDropHandle<()>,
 }
 
@@ -138,7 +138,7 @@ impl DemoRegistry {
             AbortOnDropHandle::new(tokio::spawn(accept(listener, Arc::clone(&state))));
         Ok(Self {
             address,
-            shared: state,
+            state: state,
             accept_loop,
         })
     }
@@ -153,28 +153,28 @@ impl DemoRegistry {
     #[must_use]
     pub fn stats(&self) -> RegistryStats {
         let blobs = self
-            .shared
+            .state
             .blobs
             .iter()
-            .map(|(digest, served)| (*digest, served.counters.read()))
+            .map(|(digest, served)| (*digest, served.counters.snapshot()))
             .collect();
-        self.shared.totals.read(blobs)
+        self.state.totals.snapshot(blobs)
     }
 
     /// Serves the blob with a wrong byte in its middle from the next request on.
     pub fn corrupt(&self, digest: Digest) {
-        lock(&self.shared.corrupt).insert(digest);
+        lock(&self.state.corrupt).insert(digest);
     }
 
     /// Serves the blob intact from the next request on.
     pub fn heal(&self, digest: &Digest) {
-        lock(&self.shared.corrupt).remove(digest);
+        lock(&self.state.corrupt).remove(digest);
     }
 
     /// Imitates a rate limit: responds with 429 and `Retry-After` to the next blob GET, and to all
     /// others within `pause` of it. A GET of only the first byte counts as a HEAD, and is exempt.
     pub fn throttle(&self, pause: Duration) {
-        *lock(&self.shared.throttle) = Throttle {
+        *lock(&self.state.throttle) = Throttle {
             pause: Some(pause),
             throttled_request_times: Vec::new(),
         };
@@ -183,7 +183,7 @@ impl DemoRegistry {
     /// Returns the times of the blob GETs that have got a 429 since the last call of `throttle`.
     #[must_use]
     pub fn throttled_requests(&self) -> Vec<Instant> {
-        lock(&self.shared.throttle).throttled_request_times.clone()
+        lock(&self.state.throttle).throttled_request_times.clone()
     }
 
     /// Stops listening and closes all connections.

@@ -133,7 +133,7 @@ impl DemoReport {
     }
 
     /// Returns whether all checks passed.
-    pub(super) fn ok(&self) -> bool {
+    pub(super) fn all_checks_passed(&self) -> bool {
         self.problems().is_empty()
     }
 
@@ -188,7 +188,7 @@ impl DemoReport {
             // Not rounded, so that comparing it with `REGISTRY_OVER_IMAGE_MAX` agrees with `ok`.
             registry_over_image: self.registry_over_image(),
             warm_registry_bytes: self.warm_registry_bytes,
-            ok: self.ok(),
+            ok: self.all_checks_passed(),
         };
         // Numbers, strings and lists always serialize.
         serde_json::to_string(&json).unwrap_or_default()
@@ -251,7 +251,7 @@ impl fmt::Display for DemoReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let wide = self.table(PeerColumns::OnePerPeer);
         let narrow = || self.table(PeerColumns::OneForAll);
-        writeln!(f, "{}", if wide.fits() { wide } else { narrow() })?;
+        writeln!(f, "{}", if wide.fits_terminal() { wide } else { narrow() })?;
         writeln!(
             f,
             "image             {:>12}",
@@ -351,7 +351,7 @@ mod tests {
         let mut report = report();
         change(&mut report);
         let problems = report.problems();
-        assert_eq!(report.ok(), problems.is_empty());
+        assert_eq!(report.all_checks_passed(), problems.is_empty());
         assert_eq!(
             report.to_string().matches("WRONG: ").count(),
             problems.len()

@@ -24,7 +24,7 @@ impl Table {
     }
 
     /// Returns whether the table fits a terminal.
-    pub(super) fn fits(&self) -> bool {
+    pub(super) fn fits_terminal(&self) -> bool {
         let widths = self.column_widths();
         widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1) <= LINE_MAX
     }

@@ -64,7 +64,7 @@ pub(super) struct FileCounts {
     pub(super) failed: usize,
     /// The total bytes of the fetched files, and the time until the last of them was complete. Only
     /// the download of a model sets this, from the sizes that the hub has listed.
-    pub(super) transferred: Option<(u64, Duration)>,
+    pub(super) fetched_bytes_and_time: Option<(u64, Duration)>,
 }
 
 impl FileCounts {
@@ -130,11 +130,11 @@ pub(super) fn print_summary(
         fetched,
         skipped,
         failed,
-        transferred,
+        fetched_bytes_and_time,
     } = *counts;
     let noun = if fetched == 1 { "file" } else { "files" };
     let mut line = format!("{}: {fetched} {noun} fetched", folder.display());
-    if let Some((bytes, time)) = transferred {
+    if let Some((bytes, time)) = fetched_bytes_and_time {
         line += &format!(" ({} in {:.1} s)", ByteSize(bytes), time.as_secs_f64());
     }
     for (number, what) in [(skipped, "already present"), (failed, "failed")] {

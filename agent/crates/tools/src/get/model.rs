@@ -168,8 +168,9 @@ impl FolderDownload<'_> {
             .is_err_and(|error| hub_error_status(error) == Some(StatusCode::TOO_MANY_REQUESTS));
         let result = result.map_err(|error| error_chain(&error));
         if let (Ok(_), Some(size)) = (&result, file.size) {
-            let (bytes, _elapsed) = self.counts.transferred.unwrap_or_default();
-            self.counts.transferred = Some((bytes.saturating_add(size), self.began.elapsed()));
+            let (bytes, _elapsed) = self.counts.fetched_bytes_and_time.unwrap_or_default();
+            self.counts.fetched_bytes_and_time =
+                Some((bytes.saturating_add(size), self.began.elapsed()));
         }
         // On a terminal, the progress bar takes the place of the result line of each file.
         let display_mode = match self.display_mode {

@@ -60,7 +60,7 @@ pub(crate) enum OutputError {
 }
 
 impl OutputError {
-    fn write(path: &Path, source: io::Error) -> Self {
+    fn write_failed(path: &Path, source: io::Error) -> Self {
         Self::Write {
             path: path.display().to_string(),
             source,
@@ -93,7 +93,7 @@ impl OutputPath {
             }
             _ => {
                 std::fs::create_dir_all(parent_directory(path))
-                    .map_err(|source| OutputError::write(path, source))?;
+                    .map_err(|source| OutputError::write_failed(path, source))?;
                 return Ok(Self(path.to_owned()));
             }
         };
@@ -228,7 +228,7 @@ fn writer_result(
     writer: Result<Result<(), OutputError>, tokio::task::JoinError>,
 ) -> Result<(), OutputError> {
     writer.unwrap_or_else(|error| {
-        Err(OutputError::write(
+        Err(OutputError::write_failed(
             Path::new("the file"),
             io::Error::other(error),
         ))

@@ -54,7 +54,7 @@ impl ProgressPoller {
 
     /// Polls until the future is dropped. Without a poller it never polls, but does not return
     /// either.
-    pub(super) async fn watch(poller: Option<&Self>, meter: &TransferMeter) -> Infallible {
+    pub(super) async fn poll_forever(poller: Option<&Self>, meter: &TransferMeter) -> Infallible {
         loop {
             sleep(POLL_INTERVAL).await;
             Self::poll_once(poller, meter).await;

@@ -109,7 +109,7 @@ impl TransferMeter {
         }
     }
 
-    pub(super) fn add(&self, bytes: usize) {
+    pub(super) fn add_done_bytes(&self, bytes: usize) {
         self.done_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
@@ -369,7 +369,7 @@ mod tests {
             });
             let resumable = true;
             meter.reset(0, 100, resumable);
-            meter.add(30);
+            meter.add_done_bytes(30);
             let generation = 1;
             assert_eq!(meter.shown(), (shown_bytes, 200, generation));
         }

@@ -216,7 +216,7 @@ impl Transfer<'_> {
         let meter = self.meter;
         let body_result = tokio::select! {
             body_result = self.read_body(route, response, sink) => body_result,
-            never = ProgressPoller::watch(poller.as_ref(), meter) => match never {},
+            never = ProgressPoller::poll_forever(poller.as_ref(), meter) => match never {},
         };
         // A last poll gets the final figures for the result line.
         ProgressPoller::poll_once(poller.as_ref(), meter).await;
@@ -352,7 +352,7 @@ impl Transfer<'_> {
             };
             window_time += read_started.elapsed();
             window_bytes += frame.len() as u64;
-            self.meter.add(frame.len());
+            self.meter.add_done_bytes(frame.len());
             let frame_bytes = frame.len();
             sink.write(frame).await?;
             self.limits.throttle(frame_bytes).await;

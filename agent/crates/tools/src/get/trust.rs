@@ -77,7 +77,7 @@ pub(super) fn build_upstream_client(
             .iter()
             .map(|file| config::read_ca_certificates(file))
             .collect();
-        RegistryTls::trusting(extra_cas.map_err(anyhow::Error::msg)?.concat())?
+        RegistryTls::trusting_for_all_registries(extra_cas.map_err(anyhow::Error::msg)?.concat())?
     };
     // Direct requests must bypass the agent, even if the environment names it as the proxy.
     let agent_port = match &options.agent {

@@ -12,7 +12,7 @@ use crate::error;
 use crate::error::NetError;
 use crate::frame::{IncomingStream, PeerStream};
 use crate::link::QuicLink;
-use crate::peer::{Peer, canonical};
+use crate::peer::{Peer, unmap_ipv4};
 use crate::quic::{self, Timing};
 use crate::tls::TlsConfigs;
 use crate::tunnelled::TunnelledEndpoint;
@@ -43,7 +43,7 @@ pub(super) async fn dial(
             return std::future::pending().await;
         };
         sleep(udp_head_start).await;
-        tunnels.dial(canonical(peer.addr));
+        tunnels.dial(unmap_ipv4(peer.addr));
         connect(endpoint, &tls, peer, timing).await
     };
     let (connection, is_tunnelled) = tokio::select! {
@@ -110,7 +110,7 @@ pub(super) async fn serve(
             Ok(halves) => halves,
             Err(error) => return error,
         };
-        let remote = canonical(link.connection.remote_address());
+        let remote = unmap_ipv4(link.connection.remote_address());
         let incoming = IncomingStream {
             peer: link.peer,
             remote,

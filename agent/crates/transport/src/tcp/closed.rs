@@ -40,7 +40,7 @@ pub(super) async fn report_until_port_opens(
         if started_at.elapsed() > timing.silence_timeout {
             return false;
         }
-        sleep(timing.keep_alive).await;
+        sleep(timing.keep_alive_interval).await;
     }
     let mut was_closed = false;
     let mut is_open = false;

@@ -30,7 +30,7 @@ use crate::error::{ErrorChain, NetError};
 use crate::frame::{IncomingStream, PeerStream};
 use crate::keyed::KeyedTasks;
 use crate::link::LiveConnections;
-use crate::peer::{Peer, canonical};
+use crate::peer::{Peer, unmap_ipv4};
 use crate::quic::Timing;
 use crate::refusals::RefusalLog;
 use crate::selection::TCP_DIAL_WAIT;
@@ -208,14 +208,14 @@ impl TcpPool {
                     None => break,
                 },
                 (stream, remote) = accept(&self.listener) => self.handle_incoming(stream, remote),
-                (remote, result) = self.handshakes.next() => self.handle_handshake(remote, result),
-                ((peer, _), dialled) = self.dials.next() => self.handle_dial(peer, dialled),
-                (peer, returned) = self.checked_out.next() => self.handle_returned(peer, returned),
-                (peer, ended) = self.serving.next() => {
+                (remote, result) = self.handshakes.next_ended() => self.handle_handshake(remote, result),
+                ((peer, _), dialled) = self.dials.next_ended() => self.handle_dial(peer, dialled),
+                (peer, returned) = self.checked_out.next_ended() => self.handle_returned(peer, returned),
+                (peer, ended) = self.serving.next_ended() => {
                     debug!(%peer, ?ended, "an accepted TCP connection ended");
                     self.remove_if_empty(peer);
                 }
-                (peer, opened) = self.port_probes.next() => if matches!(opened, Ok(true)) {
+                (peer, opened) = self.port_probes.next_ended() => if matches!(opened, Ok(true)) {
                     self.failed_peers.remove(&peer.id);
                 },
                 _ = sweep.tick() => self.close_expired_idle(),
@@ -418,7 +418,7 @@ impl TcpPool {
 
     fn handle_incoming(&mut self, stream: TcpStream, remote: SocketAddr) {
         // A dual-stack listener reports an IPv4 peer by its IPv4-mapped address.
-        let remote = canonical(remote);
+        let remote = unmap_ipv4(remote);
         let count_from_address = self.handshakes.count(|other| other.ip() == remote.ip());
         // Beyond either limit, the connection is dropped, and its dialler falls back to QUIC.
         if self.handshakes.len() < HANDSHAKES_MAX && count_from_address < HANDSHAKES_PER_ADDRESS_MAX
@@ -437,7 +437,7 @@ impl TcpPool {
     ) {
         match result {
             Ok(Ok(Accepted::Tls(stream))) => self.handle_accepted(remote, *stream),
-            Ok(Ok(Accepted::Tunnel(stream))) => self.tunnels.admit(stream, remote),
+            Ok(Ok(Accepted::Tunnel(stream))) => self.tunnels.accept_connection(stream, remote),
             Ok(Err(error)) => match tls_error(&error) {
                 Some(reason) => self.refusals.record(remote.ip(), reason),
                 None => debug!(%remote, %error, "an incoming TCP connection failed"),

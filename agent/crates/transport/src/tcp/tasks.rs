@@ -192,7 +192,7 @@ pub(super) async fn supervise(
     // This restarts the timer for silence, because silence between two streams does not count.
     checked_out.with(Conn::begin_stream);
     let period = timing
-        .keep_alive
+        .keep_alive_interval
         .min(first_byte_timeout / CHECKS_PER_TIMEOUT);
     let mut ticker = tokio::time::interval_at(Instant::now() + period, period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -205,7 +205,7 @@ pub(super) async fn supervise(
                 return Err(NetError::TransportClosed);
             }
             _ = ticker.tick() => checked_out.with(|conn| {
-                conn.keep_alive_tick(timing.keep_alive, timing.silence_timeout, first_byte_timeout);
+                conn.keep_alive_tick(timing.keep_alive_interval, timing.silence_timeout, first_byte_timeout);
             }),
         }
     };

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use crate::peer::canonical;
+use crate::peer::unmap_ipv4;
 use crate::quic::Timing;
 
 /// The first byte of a tunnel. It is the TLS record type for application data, with which no TLS
@@ -90,7 +90,7 @@ impl DatagramTunnels {
         Ok(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 let (stream, remote) = super::socket::accept(&listener).await;
-                self.admit(stream, canonical(remote));
+                self.accept_connection(stream, unmap_ipv4(remote));
             }
         })))
     }
@@ -109,7 +109,7 @@ impl DatagramTunnels {
     }
 
     /// Takes over an accepted connection, of which nothing has been read.
-    pub(super) fn admit(&self, mut stream: TcpStream, remote: SocketAddr) {
+    pub(super) fn accept_connection(&self, mut stream: TcpStream, remote: SocketAddr) {
         let is_accepted = true;
         self.start_tunnel(remote, is_accepted, async move {
             super::socket::configure_socket(&stream, &TIMING)?;
@@ -242,7 +242,7 @@ mod tests {
         let mut dialled = dialled.unwrap();
         let (accepted, remote) = listener.accept().await.unwrap();
         dialled.write_u8(greeting).await.unwrap();
-        tunnels.admit(accepted, remote);
+        tunnels.accept_connection(accepted, remote);
         expect_greeting(&mut dialled).await.ok().map(|()| dialled)
     }
 

@@ -32,7 +32,7 @@ fn with_timing(mode: TransportMode, seed: u8, timing: Timing) -> (Transport, Arc
 
 fn fallbacks(metrics: &Metrics, reason: FallbackToQuicReason) -> u64 {
     metrics
-        .tcp_fallbacks
+        .fallbacks_to_quic
         .get_or_create(&TcpFallbackLabel { reason })
         .get()
 }
@@ -73,7 +73,7 @@ async fn idle_connection_is_reused() {
     tokio::spawn(darter_testing::bound_jumps());
     let timing = Timing {
         silence_timeout: Duration::from_millis(400),
-        keep_alive: Duration::from_millis(50),
+        keep_alive_interval: Duration::from_millis(50),
         ..TIMING
     };
     let a = TransportNode::with(TransportKind::Tcp, 1, timing);
@@ -82,10 +82,10 @@ async fn idle_connection_is_reused() {
     tokio::time::sleep(timing.silence_timeout * 2).await;
     // Pause long enough for both sides to run their liveness checks.
     let mut near = a.open(&b).await.unwrap();
-    tokio::time::sleep(timing.keep_alive * 2).await;
+    tokio::time::sleep(timing.keep_alive_interval * 2).await;
     near.send(&7u8).await.unwrap();
     let mut incoming = b.accept().await;
-    tokio::time::sleep(timing.keep_alive * 2).await;
+    tokio::time::sleep(timing.keep_alive_interval * 2).await;
     incoming.stream.send(&8u8).await.unwrap();
     assert_eq!(near.receive().await.unwrap(), Some(8u8));
     assert_eq!(incoming.remote, first);
@@ -327,7 +327,7 @@ async fn stalled_stream_moves_later_streams_to_quic() {
         TransportMode::Auto,
         2,
         Timing {
-            keep_alive: DEADLINE,
+            keep_alive_interval: DEADLINE,
             ..TIMING
         },
     );

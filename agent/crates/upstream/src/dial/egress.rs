@@ -52,7 +52,7 @@ impl Egress {
         // The certificate is looked up by the server, and not by the request's certificate ID. A
         // request that began before a reload still has the ID of the previous certificate.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
-        let certified_key = certificate.map(|certificate| certificate.key.clone());
+        let certified_key = certificate.map(|certificate| certificate.certified_key.clone());
         self.tls
             .start_tls(link, name, port, extra_ca, certified_key)
             .await

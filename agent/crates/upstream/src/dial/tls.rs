@@ -73,7 +73,9 @@ impl RegistryTls {
 
     /// Trusts the system roots and `cas` for every registry. This is for commands that run outside
     /// the agent.
-    pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Self, TlsSetupError> {
+    pub fn trusting_for_all_registries(
+        cas: Vec<CertificateDer<'static>>,
+    ) -> Result<Self, TlsSetupError> {
         let system_roots = rustls_native_certs::load_native_certs().certs;
         Ok(Self {
             default_config: config_trusting([system_roots.into(), cas.into()])?,

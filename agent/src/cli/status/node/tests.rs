@@ -57,7 +57,7 @@ fn bypassed_bytes_do_not_count_as_saved() {
         traffic: json!({
             "registry_bytes": 0, "passed_bytes": 54 * MIB, "peers": {"10.0.0.1:15001": MIB / 2}
         }),
-        missed: json!([{
+        misses: json!([{
             "host": "r.example", "passed": true, "requests": 2, "bytes": 54 * MIB,
             "last": "2026-12-21T12:00:00Z",
             "names": ["r.example/a:1", "r.example/b:1"], "says": "no pull could begin",
@@ -94,7 +94,7 @@ fn json_has_every_check_with_all_its_lines() {
             "peers": {"10.0.0.1:15001": 20, "10.0.0.2:15001": 1}
         }),
         pulls: json!([]),
-        missed: json!([]),
+        misses: json!([]),
         outages: OutagesView::default(),
     };
     let expected = json!({

@@ -126,7 +126,7 @@ impl Net {
         let Some(task) = self.cores[node].downloaders().next() else {
             return;
         };
-        let next = task.have().prefix();
+        let next = task.stored_pieces().prefix();
         let complete = task.is_complete();
         let this = &mut self.nodes[node];
         if this.reader.replace(next) == Some(next) {
@@ -137,7 +137,7 @@ impl Net {
             .max(now - std::mem::replace(&mut this.read_at, now));
         if complete {
             this.done_at.get_or_insert(now - self.start);
-            this.stored = task.have().clone();
+            this.stored = task.stored_pieces().clone();
             self.with(node, |core, view| {
                 core.end_pull(&id, PullEnding::Complete, view, now)
             });

@@ -50,8 +50,8 @@ impl NodeView for NetView<'_> {
         let have = &self.net.nodes[self.node].stored;
         (!have.is_empty()).then(|| StoredBlob {
             geometry: self.net.geometry,
-            have: have.clone(),
-            is_whole: have.is_full(),
+            stored_pieces: have.clone(),
+            is_complete: have.is_full(),
         })
     }
 }

@@ -183,7 +183,7 @@ pub async fn check_resumption(
     let this_node_refuses = |offset| {
         pulls
             .integrity
-            .damage
+            .damage_log
             .refuses_resumption(task, offset, clock::now())
     };
     // A range that may resume a download is an `OpenEndedRange` if it has no end, and a
@@ -265,7 +265,7 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
             task,
             reach: resume_offset_max,
         } => {
-            let damage = pulls.integrity.damage.clone();
+            let damage = pulls.integrity.damage_log.clone();
             let now = clock::now();
             damage.record(*task, *resume_offset_max, now);
             let saved = timeout(SAVE_TIMEOUT, spawn_blocking(move || damage.save(now)));
@@ -276,7 +276,7 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
         }
         DamageNotice::IsResumeRefused { task, offset } => pulls
             .integrity
-            .damage
+            .damage_log
             .refuses_resumption(*task, *offset, clock::now()),
         DamageNotice::WrongPieces { task, pieces } => {
             let task = *task;
@@ -335,10 +335,11 @@ async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
         return false;
     };
     // Without an offset, `refuses_resumption` is true only shortly after the damage was recorded.
-    let has_recent_damage = pulls
-        .integrity
-        .damage
-        .refuses_resumption(*task, None, clock::now());
+    let has_recent_damage =
+        pulls
+            .integrity
+            .damage_log
+            .refuses_resumption(*task, None, clock::now());
     // A file without a digest may just have failed the checksum that its S3 store sends with it. A
     // running pull may then be about to store one of the wrong pieces, and no later check would
     // catch that. So the copy counts as wrong already.

@@ -157,7 +157,7 @@ impl PartsReader {
             started_at: Instant::now(),
             remaining_bytes: request.range.end - offset,
             error: None,
-            _in_use: pulls.reads.use_part(),
+            _in_use: pulls.reads.count_part_in_use(),
             file,
         })
     }
@@ -434,7 +434,7 @@ impl FileInParts {
 
     /// Starts fetching a later part while the client reads the current one.
     fn prefetch_part(self, offset: u64, space_timeout: Duration) -> PendingPart {
-        let in_use = self.pulls.reads.use_part();
+        let in_use = self.pulls.reads.count_part_in_use();
         let job = async move {
             let (mut part, copy) = self.open_part(offset, space_timeout).await?;
             // A pull continues only while a reader waits for a piece, so this job waits for the

@@ -114,7 +114,7 @@ fn a_range_is_read_where_it_is_or_where_it_costs_least() {
 #[rustfmt::skip]
 fn after_a_failure_no_form_is_tried_twice() {
     let short = || layer(5000..6000);
-    let after = |held: &[Form], failed: &[(Form, Failure)]| asked(held, |it| it.failed = failed.into());
+    let after = |held: &[Form], failed: &[(Form, Failure)]| asked(held, |it| it.failed_forms = failed.into());
     let small = with(layer(0..MIB), |it| it.length = MIB);
     assert_plans([
         ("no room", layer(0..LAYER), after(&[], &[(Whole, NoRoom)]), serve(Parts)),

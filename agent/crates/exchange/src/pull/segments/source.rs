@@ -95,7 +95,7 @@ pub(super) struct UpstreamClaim {
 impl UpstreamClaim {
     /// Requests the claim. A node without a home to ask always gets it.
     pub(super) async fn acquire(file: &SegmentedFile) -> Option<Self> {
-        let mut claim = Self::without_home(file);
+        let mut claim = Self::ungranted(file);
         // The home may grant the claim even if this future is cancelled.
         claim.may_be_granted = true;
         claim.may_be_granted = claim.request_lease().await;
@@ -104,7 +104,7 @@ impl UpstreamClaim {
 
     /// Creates a claim that no home has granted. A node reads with such a claim once it has waited
     /// too long for a granted one.
-    pub(super) fn without_home(file: &SegmentedFile) -> Self {
+    pub(super) fn ungranted(file: &SegmentedFile) -> Self {
         Self {
             file: file.clone(),
             may_be_granted: false,

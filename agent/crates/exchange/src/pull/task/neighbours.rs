@@ -81,7 +81,7 @@ impl Sessions {
 #[derive(Default)]
 pub(super) struct PendingTurns {
     /// The tokio tasks that each wait for a turn from one peer.
-    pub(super) requests: BTreeMap<NodeId, AbortHandle>,
+    pub(super) turn_requests: BTreeMap<NodeId, AbortHandle>,
     /// The streams on which this node has asked peers for turns, and which the next request can
     /// reuse. Each has the time since which it is idle.
     idle_streams: BTreeMap<NodeId, (TurnStream, Instant)>,
@@ -92,7 +92,7 @@ pub(super) struct PendingTurns {
 impl PendingTurns {
     /// Cancels the request for a turn.
     pub(super) fn cancel_request(&mut self, peer: NodeId) {
-        if let Some(tokio_task) = self.requests.remove(&peer) {
+        if let Some(tokio_task) = self.turn_requests.remove(&peer) {
             tokio_task.abort();
         }
     }
@@ -140,7 +140,7 @@ impl PendingTurns {
     /// streams.
     pub(super) fn close(&mut self) {
         let tokio_tasks = self
-            .requests
+            .turn_requests
             .values()
             .chain(self.batches_in_transit.values());
         for tokio_task in tokio_tasks {

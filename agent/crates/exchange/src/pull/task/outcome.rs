@@ -21,7 +21,7 @@ impl PullIo {
         if self.entry.pulls.running.is_stopping() {
             return Some(Err(PullError::Stopping));
         }
-        if let Some(error) = self.status.fatal.take() {
+        if let Some(error) = self.status.fatal_error.take() {
             return Some(Err(error));
         }
         node.pull_of(&self.id().task)?;

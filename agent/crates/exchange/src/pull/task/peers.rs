@@ -67,7 +67,7 @@ impl PullIo {
                         Err(error) => PullEvent::TurnRequestFailed(to, error.kind_to_report()),
                     }
                 });
-                self.turns.requests.insert(to, job);
+                self.turns.turn_requests.insert(to, job);
             }
             NodeMessage::TakeTurn(ticket, pieces) => {
                 let job = self.spawn(|pulls, handle| async move {

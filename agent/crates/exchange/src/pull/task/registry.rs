@@ -181,7 +181,7 @@ impl PullIo {
             open.is_retried = true;
             // `start_probes` includes the run's own client only if that client has repeated its
             // request to this agent, so this pretends that it has.
-            self.clients.record_request(&waiting_client, now);
+            self.clients.record_repeated_request(&waiting_client, now);
         }
         let sent_at = open.started_at;
         for client in self.clients.start_probes(&waiting_client, sent_at, now) {

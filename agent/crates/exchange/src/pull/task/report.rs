@@ -128,10 +128,10 @@ impl PullIo {
     /// Tells the clients the outcome, and stops the pull's jobs. The last messages for neighbours
     /// and homes get a short time to be sent.
     pub(crate) fn close(mut self, outcome: Result<(), PullError>) {
-        // `error` is the channel on which the clients wait. Dropping it tells them that the pull
-        // has ended.
-        self.error.send_replace(outcome.err());
-        drop(self.error);
+        // `error_sender` is the channel on which the clients wait. Dropping it tells them that the
+        // pull has ended.
+        self.error_sender.send_replace(outcome.err());
+        drop(self.error_sender);
         self.turns.close();
         for run in self.runs.values() {
             run.job.abort();

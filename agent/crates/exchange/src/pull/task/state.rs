@@ -102,7 +102,7 @@ pub(super) struct PullStatus {
     /// then with it. `None` until a client joins.
     pub(super) short_and_full_repository: Option<[String; 2]>,
     /// An error that ends the pull at once.
-    pub(super) fatal: Option<PullError>,
+    pub(super) fatal_error: Option<PullError>,
     pub(super) started_at: Instant,
     /// The number of this blob's pieces that the store had dropped as corrupt before the pull.
     /// `PullIo::poll_outcome` sets it when it first runs.
@@ -117,7 +117,7 @@ impl PullStatus {
     pub(super) fn new(short_and_full_repository: Option<[String; 2]>, now: Instant) -> Self {
         Self {
             short_and_full_repository,
-            fatal: None,
+            fatal_error: None,
             started_at: now,
             lost_pieces_at_start: None,
             has_had_neighbours: false,
@@ -127,6 +127,6 @@ impl PullStatus {
 
     /// Ends the pull with `error`, unless an earlier error has already ended it.
     pub(super) fn fail(&mut self, error: PullError) {
-        self.fatal.get_or_insert(error);
+        self.fatal_error.get_or_insert(error);
     }
 }

@@ -25,7 +25,7 @@ impl PullIo {
     /// Returns the piece that a client waits for, or else the one that a client would need next:
     /// the first missing piece.
     fn next_needed_piece(&self, downloader: &Downloader) -> Option<PieceIndex> {
-        let stored_pieces = downloader.have();
+        let stored_pieces = downloader.stored_pieces();
         let mut reader_positions = self.readers.positions.values().copied();
         let awaited = reader_positions.find(|piece| !stored_pieces.contains(*piece));
         // A partial read wants only some of the pieces, so the first missing one may not be needed.

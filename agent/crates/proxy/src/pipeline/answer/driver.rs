@@ -52,7 +52,7 @@ pub(super) struct FailoverDriver<'a> {
     /// The request to the server that the client has asked for. Its route is `RouteId::Own`.
     pub(super) direct_route_request: &'a Arc<ClientRequest>,
     /// The same request to a pull-through cache. Its route is `RouteId::Via`.
-    pub(super) via: Option<Arc<ClientRequest>>,
+    pub(super) via_route_request: Option<Arc<ClientRequest>>,
 }
 
 impl FailoverDriver<'_> {
@@ -61,7 +61,10 @@ impl FailoverDriver<'_> {
             // The request cannot be repeated, or its kind of upstream has no stale responses.
             return FailoverResult::Upstream(self.send(RouteId::Own).await);
         };
-        let via_route = self.via.as_ref().and_then(|via| self.route_config(via));
+        let via_route = self
+            .via_route_request
+            .as_ref()
+            .and_then(|via| self.route_config(via));
         let monitor = &self.adapters.services.monitor;
         let mut failover = Failover::new(direct_route, via_route, monitor, clock::now());
         let mut attempts = FuturesUnordered::new();
@@ -150,7 +153,7 @@ impl FailoverDriver<'_> {
     }
 
     fn request_on(&self, route: RouteId) -> Arc<ClientRequest> {
-        match (route, &self.via) {
+        match (route, &self.via_route_request) {
             (RouteId::Via, Some(via)) => via.clone(),
             _ => self.direct_route_request.clone(),
         }
@@ -162,7 +165,7 @@ impl FailoverDriver<'_> {
 
     fn look_up_stale(&self, candidates: Vec<Candidate>) -> BoxFuture<'_, StaleResult> {
         let candidates = self.with_requests(candidates);
-        async move { StaleResult::LookedUp(self.stale.look_up(&candidates).await) }.boxed()
+        async move { StaleResult::LookedUp(self.stale.first_stale_kind(&candidates).await) }.boxed()
     }
 
     fn serve_stale(&self, candidates: Vec<Candidate>) -> BoxFuture<'_, StaleResult> {

@@ -33,7 +33,10 @@ pub(super) struct StaleResponder<'a> {
 impl StaleResponder<'_> {
     /// Finds the first candidate that has a stale response, and returns the kind of that response.
     /// Nothing is served or recorded.
-    pub(super) async fn look_up(&self, candidates: &[CandidateRequest]) -> Option<StaleKind> {
+    pub(super) async fn first_stale_kind(
+        &self,
+        candidates: &[CandidateRequest],
+    ) -> Option<StaleKind> {
         for (candidate, request) in candidates {
             let adapter = self.adapters.for_request(request);
             if let Some(stale) = adapter

@@ -38,7 +38,7 @@ fn start(program: PathBuf) -> anyhow::Result<LocalCluster> {
     };
     LocalCluster::start(
         &ClusterOptions {
-            agents: 2,
+            agent_count: 2,
             program,
             registry,
             overrides: serde_json::Value::Null,
@@ -122,7 +122,7 @@ async fn startup_failures_are_reported() {
     for agents in [0, AGENTS_MAX + 1] {
         let program = PathBuf::from("/nowhere/darter");
         let options = ClusterOptions {
-            agents,
+            agent_count: agents,
             program,
             registry: registry.clone(),
             overrides: serde_json::Value::Null,

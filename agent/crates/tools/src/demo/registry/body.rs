@@ -106,7 +106,7 @@ pub(super) struct RangeStream {
     pub(super) sent_whole_flag: Option<Arc<AtomicBool>>,
     pub(super) sent_bytes: Arc<AtomicU64>,
     /// Counts this response as open until the body is dropped.
-    pub(super) _open: OpenResponseGuard,
+    pub(super) _open_response_guard: OpenResponseGuard,
 }
 
 impl ResponseBody {

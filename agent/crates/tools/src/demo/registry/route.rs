@@ -293,7 +293,7 @@ fn range_stream(state: &RegistryState, served: &Arc<ServedBlob>, range: Range<u6
         sent_whole_flag: (range == (0..served.blob.length()))
             .then(|| Arc::clone(&served.was_sent_whole)),
         sent_bytes: served.counters.record_get(range.clone()),
-        _open: state.totals.count_open_response(),
+        _open_response_guard: state.totals.count_open_response(),
         remaining: range,
     }
 }

@@ -23,7 +23,7 @@ pub struct RegistryStats {
     /// Requests answered 401.
     pub unauthorized: u64,
     /// The peak number of blob responses that were being sent at the same time.
-    pub blob_gets_at_once: u64,
+    pub peak_concurrent_blob_gets: u64,
 }
 
 impl RegistryStats {
@@ -50,7 +50,7 @@ impl RegistryStats {
 
     /// Returns the sum of [`BlobStats::access_checks`] over all blobs.
     #[must_use]
-    pub fn blob_heads(&self) -> u64 {
+    pub fn blob_access_checks(&self) -> u64 {
         self.blobs.values().map(|blob| blob.access_checks).sum()
     }
 }
@@ -146,12 +146,12 @@ impl Totals {
         OpenResponseGuard(Arc::clone(&self.open))
     }
 
-    pub(super) fn read(&self, blobs: BTreeMap<Digest, BlobStats>) -> RegistryStats {
+    pub(super) fn snapshot(&self, blobs: BTreeMap<Digest, BlobStats>) -> RegistryStats {
         RegistryStats {
             blobs,
             manifest_requests: self.manifest_requests.load(Ordering::Relaxed),
             unauthorized: self.unauthorized.load(Ordering::Relaxed),
-            blob_gets_at_once: self.open.peak.load(Ordering::Relaxed),
+            peak_concurrent_blob_gets: self.open.peak.load(Ordering::Relaxed),
         }
     }
 }
@@ -189,7 +189,7 @@ impl LiveBlobCounters {
         sent
     }
 
-    pub(super) fn read(&self) -> BlobStats {
+    pub(super) fn snapshot(&self) -> BlobStats {
         let gets = lock(&self.gets);
         let served = gets.responses.iter().map(|(range, sent)| ServedGet {
             range: range.clone(),
@@ -256,7 +256,7 @@ mod tests {
         for _ in 0..LISTED_GETS_MAX + 3 {
             counters.record_get(0..2).fetch_add(2, Ordering::Relaxed);
         }
-        let stats = counters.read();
+        let stats = counters.snapshot();
         assert_eq!(stats.served.len(), LISTED_GETS_MAX);
         assert_eq!(
             (stats.gets, stats.body_bytes),

@@ -481,7 +481,7 @@ async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
     drop(stream);
     let end = Instant::now() + DEADLINE;
     // Each connection holds the state, as do the registry and its listener.
-    while Arc::strong_count(&registry.shared) > 2 {
+    while Arc::strong_count(&registry.state) > 2 {
         assert!(Instant::now() < end, "the connection is still served");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -20,7 +20,7 @@ const SAFE_OPEN_FLAGS: OFlags = OFlags::NOFOLLOW
 #[derive(Debug)]
 pub(super) enum ExistingFile {
     /// The path does not exist.
-    Nothing,
+    Missing,
     /// A regular file of this user, with no other hard link.
     Own(File),
     /// Anything else, which must not be written or trusted.
@@ -31,7 +31,7 @@ pub(super) enum ExistingFile {
 pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingFile> {
     let file = match rustix::fs::open(path, access | SAFE_OPEN_FLAGS, Mode::empty()) {
         Ok(file) => File::from(file),
-        Err(Errno::NOENT) => return Ok(ExistingFile::Nothing),
+        Err(Errno::NOENT) => return Ok(ExistingFile::Missing),
         // A symlink, an inaccessible file, a directory or a socket.
         Err(Errno::LOOP | Errno::ACCESS | Errno::PERM | Errno::ISDIR | Errno::NXIO) => {
             return Ok(ExistingFile::Untrusted);

@@ -85,11 +85,12 @@ impl PartialFile {
             let path = sibling_path(target.path(), slot, "part");
             let state_path = sibling_path(target.path(), slot, "state");
             let existing_state = own::open_existing(&state_path, OFlags::RDONLY)
-                .map_err(|source| OutputError::write(&state_path, source))?;
+                .map_err(|source| OutputError::write_failed(&state_path, source))?;
             if matches!(existing_state, ExistingFile::Untrusted) {
                 continue;
             }
-            let locked = open_and_lock(&path).map_err(|source| OutputError::write(&path, source));
+            let locked =
+                open_and_lock(&path).map_err(|source| OutputError::write_failed(&path, source));
             if let Some(file) = locked? {
                 let resume_point =
                     read_resume_point(&file, &state_path, &url_hash).unwrap_or_default();
@@ -115,7 +116,7 @@ impl PartialFile {
             first.display(),
             SLOTS_MAX - 1
         ));
-        Err(OutputError::write(target.path(), source))
+        Err(OutputError::write_failed(target.path(), source))
     }
 
     /// Empties the file, and records the version that it is about to receive. Without a version,
@@ -145,7 +146,7 @@ impl PartialFile {
         let text = serde_json::to_vec(&state).map_err(|error| self.write_error(error.into()))?;
         let written =
             own::create_new(&self.state_path).and_then(|mut state| state.write_all(&text));
-        written.map_err(|source| OutputError::write(&self.state_path, source))?;
+        written.map_err(|source| OutputError::write_failed(&self.state_path, source))?;
         self.keep_on_drop = true;
         Ok(())
     }
@@ -204,13 +205,13 @@ impl PartialFile {
             self.remove_state()?;
             fs::rename(&self.path, &self.target)
         });
-        renamed.map_err(|source| OutputError::write(&self.target, source))?;
+        renamed.map_err(|source| OutputError::write_failed(&self.target, source))?;
         self.keep_on_drop = true;
         remove_abandoned(&self.target);
         // The rename is only durable once the directory is synced.
         let synced =
             File::open(parent_directory(&self.target)).and_then(|folder| folder.sync_all());
-        synced.map_err(|source| OutputError::write(&self.target, source))
+        synced.map_err(|source| OutputError::write_failed(&self.target, source))
     }
 
     /// Removes the state file. Fails if `self.path` now leads to another invocation's partial file,
@@ -241,7 +242,7 @@ impl PartialFile {
     }
 
     fn write_error(&self, source: io::Error) -> OutputError {
-        OutputError::write(&self.path, source)
+        OutputError::write_failed(&self.path, source)
     }
 }
 
@@ -260,7 +261,7 @@ fn remove_abandoned(target: &Path) {
         let path = sibling_path(target, slot, "part");
         let state_path = sibling_path(target, slot, "state");
         if let Ok(ExistingFile::Own(file)) = own::open_existing(&path, OFlags::RDWR)
-            && let Ok(ExistingFile::Own(_) | ExistingFile::Nothing) =
+            && let Ok(ExistingFile::Own(_) | ExistingFile::Missing) =
                 own::open_existing(&state_path, OFlags::RDONLY)
             && file.try_lock().is_ok()
             && is_same_file(&file, &path).unwrap_or(false)
@@ -298,7 +299,7 @@ fn open_and_lock(path: &Path) -> io::Result<Option<File>> {
         let file = match own::open_existing(path, OFlags::RDWR)? {
             ExistingFile::Own(file) => file,
             ExistingFile::Untrusted => return Ok(None),
-            ExistingFile::Nothing => match own::create_new(path) {
+            ExistingFile::Missing => match own::create_new(path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 created => created?,
             },
