@@ -69,8 +69,9 @@ impl Seeds {
         self.addresses.borrow().clone()
     }
 
-    /// Like [`Self::addresses`], but with this agent's own addresses first. Those are the host's
-    /// addresses that a source has returned, if the agent listens on all of the host's addresses.
+    /// Returns this agent's own addresses that a source has named, followed by [`Self::addresses`],
+    /// which leaves them out. Own addresses are listed only if the agent listens on all of the
+    /// host's addresses.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
         let own_addresses = self

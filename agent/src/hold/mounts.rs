@@ -71,8 +71,9 @@ impl Mounts {
         let in_proc = fs::read_dir("/proc").into_iter().flatten().flatten();
         let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
         // The agent sees all processes of the host only if it can read the name of process 1, and
-        // that name differs from its own. In a container, process 1 is the agent itself. Under
-        // systemd's `ProtectProc`, process 1 is hidden.
+        // that name differs from its own. In a container of darter's image, process 1 is the agent
+        // itself. A container with an init process, as from `docker run --init`, is mistaken for
+        // the host. Under systemd's `ProtectProc`, process 1 is hidden.
         let sees_host = fs::read("/proc/1/comm").is_ok_and(|init_name| {
             fs::read("/proc/self/comm").is_ok_and(|agent_name| agent_name != init_name)
         });

@@ -106,8 +106,8 @@ fn describe_lack_of_room(pod: &Pod, old: Option<&Pod>) -> Option<String> {
         Some(old) if old.is_terminating => None,
         Some(old) => Some(format!(
             "{name} has no room beside the running agent, so the rollout waits. That agent makes \
-             room once its clients are idle, unless it serves docker. If it does not, run \
-             `kubectl -n {namespace} delete pod {}`",
+             room once its clients are idle, unless it serves docker. If the rollout keeps \
+             waiting, run `kubectl -n {namespace} delete pod {}`",
             old.name
         )),
         None => Some(format!(

@@ -1,5 +1,7 @@
-//! The adapter for S3. In this module, a *store* is an S3 server, and a *signer* is the access key
-//! in a request's signature. The agent has no S3 key, so it has the store authorise each request.
+//! The adapter for S3. In this module, a *store* is an S3 server, and a *signer* is the
+//! `Credential` in a request's `Authorization`: an access key's ID with a date, region and service.
+//! Presigned URLs and anonymous clients all have the empty signer. The agent has no S3 key, so it
+//! has the store authorise each request.
 //!
 //! How it does that depends on the client's signature:
 //!

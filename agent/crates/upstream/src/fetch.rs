@@ -38,7 +38,7 @@ impl Upstream {
         length: u64,
     ) -> Result<RangeBody, UpstreamError> {
         let permit = self.acquire_permit(request).await?;
-        let mut body = self.fetch_urgent(request, bytes, length).await?;
+        let mut body = self.fetch_without_slot(request, bytes, length).await?;
         body._permit = permit;
         Ok(body)
     }
@@ -52,11 +52,11 @@ impl Upstream {
         Ok(self.limits.acquire_fetch(&target, credential).await)
     }
 
-    /// Fetches bytes that a response to a client is waiting for. Unlike `fetch`, it does not wait
-    /// for a slot, because the agent may read the bodies of other fetches slowly on purpose, so
-    /// that their slots stay taken for long. Urgent fetches are bounded by the number of responses
-    /// to clients.
-    pub async fn fetch_urgent(
+    /// Fetches bytes that a response to a client is waiting for, or a probe. Unlike `fetch`, it
+    /// does not wait for a slot, because the agent may read the bodies of other fetches slowly on
+    /// purpose, so that their slots stay taken for long. Such fetches are bounded by the number of
+    /// responses to clients.
+    pub async fn fetch_without_slot(
         &self,
         request: &UpstreamRequest,
         bytes: Range<u64>,

@@ -496,7 +496,7 @@ fn loses_tls(from: &UpstreamTarget, to: &UpstreamTarget) -> bool {
 /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
 /// particular version of a file. Such a request is for content that is verified by its digest, or
 /// it is a file's access check, which has yet to learn the version.
-fn may_redirect_to_plain_http(request: &UpstreamRequest) -> bool {
+pub(super) fn may_redirect_to_plain_http(request: &UpstreamRequest) -> bool {
     request.version.is_none()
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::credential_hash::CredentialHash;
+use super::redirect::may_redirect_to_plain_http;
 use super::request::UpstreamRequest;
 use super::target::UpstreamTarget;
 
@@ -22,8 +23,8 @@ const TARGET_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of cached targets. Beyond this, the least recently used is evicted.
 const TARGETS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// The URL, the client's credentials, and whether a digest protects the bytes. A target that was
-/// reached by a redirect from HTTPS to plain HTTP may be safe only with a digest.
+/// The URL, the client's credentials, and whether the request may follow a redirect from HTTPS to
+/// plain HTTP. A request that may not must never get a target that was reached that way.
 type RedirectKey = (String, CredentialHash, bool);
 
 /// The cached redirect targets.
@@ -70,8 +71,9 @@ impl RedirectCache {
 
     pub(super) fn forget(&self, request: &UpstreamRequest) {
         let (url, credential, _) = cache_key(request);
-        for has_digest in [false, true] {
-            self.targets.remove(&(url.clone(), credential, has_digest));
+        for may_use_plain_http in [false, true] {
+            self.targets
+                .remove(&(url.clone(), credential, may_use_plain_http));
         }
     }
 }
@@ -80,9 +82,6 @@ fn cache_key(request: &UpstreamRequest) -> RedirectKey {
     (
         request.sent_url().to_string(),
         request.credential_hash(),
-        // `version` is the version of a file, such as an `ETag`, that the response must have. It is
-        // `None` for content that a digest names. It is also `None` in the access check of a file,
-        // which has yet to learn the version, so that check counts as protected too.
-        request.version.is_none(),
+        may_redirect_to_plain_http(request),
     )
 }

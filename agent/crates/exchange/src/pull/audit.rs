@@ -121,7 +121,7 @@ async fn run_audit(pulls: &Pulls, task: TaskId) {
             let evidence = Evidence {
                 resume_offset_max,
                 copies: wrong_copies,
-                is_discarded_by_pull: false,
+                pull_will_discard_own_copy: false,
             };
             wrong_bytes::report_wrong_bytes(pulls, task, evidence).await;
         }

@@ -36,8 +36,8 @@ use super::{audit, excerpt};
 /// ask the members, for each of its parts, whether they have that part.
 const CONCURRENT_PLANS_MAX: usize = 32;
 
-/// The time limit for the background read in `OtherCopy::refresh_unless_equal`, whose only purpose
-/// is to have an excerpt audited.
+/// The time limit for the background read in `OtherCopy::discard_if_wrong`, whose only purpose is
+/// to have an excerpt audited.
 const EXCERPT_READ_TIMEOUT: Duration = times::TIMEOUT;
 
 /// The `scanned_bytes` of a range that is not counted as part of a scan (see `open`).
@@ -250,7 +250,7 @@ impl OtherCopy {
             checksum.update(&chunk);
             let remaining_bytes = length.saturating_sub(chunk.len() as u64);
             if remaining_bytes == 0 {
-                copy.refresh_unless_equal(checksum.clone().finalize())
+                copy.discard_if_wrong(checksum.clone().finalize())
                     .boxed()
                     .await;
             }
@@ -261,7 +261,7 @@ impl OtherCopy {
 
     /// Checks this copy, so that it is discarded if it is wrong. `expected_checksum` is the CRC-32
     /// of the bytes that the client has received.
-    async fn refresh_unless_equal(&self, expected_checksum: u32) {
+    async fn discard_if_wrong(&self, expected_checksum: u32) {
         if self.client_reads_verified_blob {
             // This node has the right bytes, so the check needs no upstream. The other copy is the
             // excerpt. It is enough to read the excerpt's range from peers: at the end of that

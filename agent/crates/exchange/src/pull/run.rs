@@ -162,7 +162,7 @@ impl Run {
         let length = geometry.length();
         if is_awaited {
             upstream
-                .fetch_urgent(&self.upstream_request, range, length)
+                .fetch_without_slot(&self.upstream_request, range, length)
                 .await
         } else {
             upstream.fetch(&self.upstream_request, range, length).await

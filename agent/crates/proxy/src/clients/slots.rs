@@ -135,8 +135,8 @@ impl<C> ConnectionSlots<C> {
         }
     }
 
-    /// Evicts the longest-idle client if another is waiting for its slot. Returns when to call this
-    /// again if nothing else happens.
+    /// Evicts the idle client that has been evictable for longest, if another is waiting for its
+    /// slot. Returns when to call this again if nothing else happens.
     pub(crate) fn evict_idle(&mut self, now: Instant) -> Option<Instant> {
         // Evict one client at a time. The port's loop calls this again once the evicted client's
         // task has ended.

@@ -8,7 +8,8 @@
 //!
 //! The *principal* is the client, as its credentials identify it. Its *identity* is the one under
 //! which its grants are recorded for outages. There are two anonymous identities, with and without
-//! a token, and a refusal of one applies to both.
+//! a token. A refusal of one applies to both, except for a Bearer challenge to a request without
+//! credentials.
 //!
 //! A registry's vulnerability scanner may refuse the GET of a manifest, and still allow its HEAD.
 //! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
@@ -307,8 +308,8 @@ pub(super) async fn revoke_if_password_rejected(
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
     // registry then refuses. But the token for a right password may lack access too. So the agent
-    // tests the password at the token service. With the reason `Restricted`, the password counts as
-    // wrong only if it fails that test.
+    // tests the password at the token service. `Restricted` says that the password has only got
+    // less access than expected, so the grants stay if the test has no result.
     if matches!(
         principal.proof,
         IdentityProof::TokenFetchedThroughAgent { .. }

@@ -59,7 +59,7 @@ pub struct Evidence {
     /// Whether a running pull will discard this node's copy itself. Until it does, that pull still
     /// has its lease, so other members cannot fetch the leased pieces and complete their wrong
     /// copies.
-    pub(in crate::pull) is_discarded_by_pull: bool,
+    pub(in crate::pull) pull_will_discard_own_copy: bool,
 }
 
 impl Evidence {
@@ -122,9 +122,9 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
     let Evidence {
         resume_offset_max,
         copies,
-        is_discarded_by_pull,
+        pull_will_discard_own_copy,
     } = evidence;
-    let to_discard_here = if is_discarded_by_pull {
+    let to_discard_here = if pull_will_discard_own_copy {
         &[][..]
     } else {
         &copies

@@ -209,7 +209,7 @@ impl PartsReader {
                 .pulls
                 .context
                 .upstream
-                .fetch_urgent(upstream_request, 0..1, *length);
+                .fetch_without_slot(upstream_request, 0..1, *length);
         if let Ok(Err(error @ UpstreamError::LengthMismatch)) =
             timeout(LENGTH_CHECK_TIMEOUT, first_byte).await
         {

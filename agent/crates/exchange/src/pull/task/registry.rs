@@ -113,7 +113,7 @@ impl PullIo {
                 let evidence = Evidence {
                     resume_offset_max: Some(u64::MAX),
                     copies: Vec::from_iter(wrong_copy.await),
-                    is_discarded_by_pull: true,
+                    pull_will_discard_own_copy: true,
                 };
                 wrong_bytes::report_wrong_bytes(&run.pulls, *run.handle.blob.task(), evidence)
                     .await;
@@ -190,7 +190,7 @@ impl PullIo {
                 let upstream = &pulls.context.upstream;
                 let geometry = handle.blob.geometry();
                 let probe =
-                    |range| upstream.fetch_urgent(&client.request, range, geometry.length());
+                    |range| upstream.fetch_without_slot(&client.request, range, geometry.length());
                 let error = if is_retry {
                     // Only a quick response to the same range shows that the run hangs. A failure
                     // or a delay proves nothing, because the upstream may be busy with the run that

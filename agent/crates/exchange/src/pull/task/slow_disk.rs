@@ -79,11 +79,13 @@ impl PullIo {
             // serve them. Some member must fetch each part from the upstream. The blob is therefore
             // truncated only if the upstream is up and serves ranges.
             self.range_support_probe = Some(self.spawn(move |pulls, pull_handle| async move {
-                // `fetch_urgent` does not wait for one of the slots that limit concurrent fetches.
-                let probe = pulls
-                    .context
-                    .upstream
-                    .fetch_urgent(&request_for_parts, 0..1, length);
+                // `fetch_without_slot` does not wait for one of the slots that limit concurrent
+                // fetches.
+                let probe =
+                    pulls
+                        .context
+                        .upstream
+                        .fetch_without_slot(&request_for_parts, 0..1, length);
                 let serves_ranges = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if serves_ranges && should_share_parts {
                     // After a truncation, everything beyond the first missing piece is fetched
