@@ -72,7 +72,9 @@ fn redact_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> Ve
             // variable such as `DARTER_SECRET` may hold a secret, and the agent can run with such a
             // variable, in pass-through mode. An operator may also have put a secret into a setting
             // that expects the path of the secret's file.
+            let expects_secret_file = name.ends_with("_FILE") || name.ends_with("_KEY");
             let is_harmless_setting = darter_config::is_known_variable(&name)
+                && !(expects_secret_file && darter_config::may_be_secret(value.as_ref()))
                 && !darter_config::looks_like_secret(&value.to_string_lossy());
             let is_safe = is_harmless_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
@@ -109,6 +111,7 @@ mod tests {
             ("PATHS", "s3cret"),
             ("darter_verify", "s3cret"),
             ("DARTER_SECRET", "s3cret"),
+            ("DARTER_ADMIN_TOKEN_FILE", "s3cret"),
             ("DARTER_HIJACK_KEY", "-----BEGIN PRIVATE KEY----- s3cret"),
             ("DARTER_VERIFY", "before_stream"),
             (

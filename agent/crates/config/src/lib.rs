@@ -48,6 +48,7 @@ pub mod quantity;
 mod read;
 mod repositories;
 pub mod scalar;
+mod secret_values;
 mod show;
 mod sources;
 mod text;
@@ -72,7 +73,7 @@ pub use inputs::{DEFAULT_CONFIG_FILE, env_variables};
 pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
 pub use repositories::{KEPT_COPIES_MAX, RepositoryPolicies, RepositoryPolicy};
-pub use scalar::looks_like_secret;
+pub use secret_values::{looks_like_secret, may_be_secret, shown_path};
 pub use types::{
     AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
     LimitsConfig, MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig,

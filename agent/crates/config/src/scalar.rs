@@ -15,6 +15,7 @@ use regex::Regex;
 use super::quantity::{self, UnitBase};
 use super::types::{Transport, VerifyMode, WhenRegistryDown};
 use crate::log_filter;
+use crate::secret_values;
 
 /// A parsed value or an error message.
 pub(super) type ParseResult<T> = Result<T, String>;
@@ -150,7 +151,7 @@ pub(super) fn name(text: &str) -> ParseResult<String> {
 pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
     if text.is_empty() {
         Err("the path is empty".to_owned())
-    } else if looks_like_secret(text) {
+    } else if secret_values::looks_like_secret(text) {
         // If this were accepted as a path, the later error about the missing file would quote the
         // secret.
         Err("this is the content of a file: give the file's path instead".to_owned())
@@ -159,26 +160,14 @@ pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
     }
 }
 
-/// Returns whether a value looks like a PEM key or like a cluster's secret, which `darter secret`
-/// prints in base64. Operators sometimes give those in place of a file's path.
-#[must_use]
-pub fn looks_like_secret(text: &str) -> bool {
-    use base64::Engine as _;
-
-    let text = text.trim();
-    // The padding tells a secret from a long path that happens to be valid base64.
-    let is_padded_base64 =
-        text.ends_with('=') && base64::prelude::BASE64_STANDARD.decode(text).is_ok();
-    is_padded_base64 || text.contains('\n') || text.contains("-----BEGIN")
-}
-
 /// An absolute path.
 pub(super) fn absolute_path(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
     if path.is_absolute() {
         Ok(path)
     } else {
-        Err(format!("'{text}' must be absolute, as in /var/lib/darter"))
+        let shown = secret_values::shown_path(&path);
+        Err(format!("{shown} must be absolute, as in /var/lib/darter"))
     }
 }
 

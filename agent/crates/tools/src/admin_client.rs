@@ -116,7 +116,7 @@ impl AdminArgs {
     ) -> anyhow::Result<(StatusCode, Bytes)> {
         let read_token = |file: &PathBuf| {
             std::fs::read_to_string(file)
-                .with_context(|| format!("{} cannot be read", file.display()))
+                .with_context(|| format!("{} cannot be read", darter_config::shown_path(file)))
         };
         let token = self.token_file.as_ref().map(read_token).transpose()?;
         let is_on_this_host = || host::has_address(self.admin.ip().to_canonical());
