@@ -472,12 +472,13 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyho
     )
 }
 
-/// Returns whether a URL has user info, or is presigned.
+/// Returns whether a URL has user info or a query. Servers put signatures and tokens into the query
+/// under many names, so any query counts.
 fn has_credentials_in_url(url: &str) -> bool {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // The scheme and the empty text between its two slashes come first.
     let authority = address.split('/').nth(2).unwrap_or_default();
-    authority.contains('@') || darter_proxy::has_signature(query)
+    authority.contains('@') || !query.is_empty()
 }
 
 /// Hides the secrets in a command's argument. An image's name has no secrets, and is returned whole
@@ -529,7 +530,8 @@ mod tests {
             ("http://token@files.example", true),
             ("https://b.example/f?X-Amz-Date=a&X-Amz-Signature=b", true),
             ("https://files.example/f@1", false),
-            ("https://files.example?by=a@b", false),
+            ("https://files.example/f?token=a", true),
+            ("https://files.example/f?", false),
         ] {
             assert_eq!(has_credentials_in_url(url), expected, "{url}");
         }

@@ -89,4 +89,3 @@ pub use identify::node_credentials::{PasswordSealer, SEALED_PASSWORD_PREFIX};
 pub use listener::transfers::{REQUEST_GAP_MAX, Transfer, TransferPurpose, Transfers};
 pub use listener::{ListenerKind, Proxy};
 pub use outcome::{Failure, Reply, ServedFrom};
-pub use signed::has_signature;

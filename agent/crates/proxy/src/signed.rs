@@ -74,15 +74,6 @@ pub(crate) fn is_signature_parameter<'a>(
         })
 }
 
-/// Returns whether a URL's query has a signature, which makes the URL a credential.
-#[must_use]
-pub fn has_signature(query: &str) -> bool {
-    let names = query.split('&').filter_map(|pair| pair.split('=').next());
-    names
-        .clone()
-        .any(|name| is_signature_parameter(names.clone(), name))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
