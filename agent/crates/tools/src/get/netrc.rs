@@ -101,8 +101,14 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
                     machine: Some(word),
                     ..NetrcEntry::default()
                 }),
-                (ExpectedToken::Login, Some(entry)) => entry.login = Some(word),
-                (ExpectedToken::Password, Some(entry)) => entry.password = Some(word),
+                // The first value counts. A second one may belong to another host, whose `machine`
+                // line has been commented out.
+                (ExpectedToken::Login, Some(entry)) => {
+                    entry.login.get_or_insert(word);
+                }
+                (ExpectedToken::Password, Some(entry)) => {
+                    entry.password.get_or_insert(word);
+                }
                 (ExpectedToken::Login | ExpectedToken::Password | ExpectedToken::Ignored, _) => {}
             }
         }
@@ -191,6 +197,12 @@ mod tests {
             find("machine h\nlogin \"a password b", "h", None),
             Err(UnclosedQuote(2))
         );
+    }
+
+    #[test]
+    fn the_password_of_a_disabled_entry_does_not_replace_the_one_above() {
+        let file = "machine a login u password p\n# machine b\nlogin v password w";
+        assert_eq!(find_pair(file, "a", None), pair("u", "p"));
     }
 
     #[test]
