@@ -181,6 +181,10 @@ fn is_valid_prefix(prefix: &str) -> bool {
 
 /// Returns whether the path after `/v2/` lists repositories, tags or referrers, or names an upload.
 fn is_listing(rest: &str) -> bool {
+    // A server could resolve such a path to one outside the registry's API.
+    if may_have_dot_segments(rest) {
+        return false;
+    }
     // The patterns have the segments in reverse order, the last one first.
     let mut segments = rest.rsplit('/');
     matches!(
@@ -191,6 +195,15 @@ fn is_listing(rest: &str) -> bool {
             | [Some(UPLOADS_SEGMENT), Some("blobs"), _]
             | [_, Some(UPLOADS_SEGMENT), Some("blobs")]
     )
+}
+
+/// Returns whether a path has `..` as a segment, or an escape or a backslash that could hide one.
+fn may_have_dot_segments(path: &str) -> bool {
+    let path = path.to_ascii_lowercase().replace("%2e", ".");
+    path.split('/').any(|segment| segment.starts_with(".."))
+        || ["%2f", "%5c", "\\"]
+            .iter()
+            .any(|separator| path.contains(separator))
 }
 
 fn parse_referrers(rest: &str) -> Option<(&str, Resource)> {
@@ -304,6 +317,9 @@ mod tests {
             ("/v2/a/blobs/uploads/", Some(Resource::Listing)),
             ("/v2/a/blobs/uploads/0a1b", Some(Resource::Listing)),
             ("/v2/a/tags/list", Some(Resource::Listing)),
+            ("/v2/../api/referrers/..", Some(Resource::Other)),
+            ("/v2/a/%2E%2e/../x/tags/list", Some(Resource::Other)),
+            ("/v2/a%2f..%2f../tags/list", Some(Resource::Other)),
             ("/v2/a/blobs/tags/list", Some(Resource::Listing)),
             ("/v2/a/blobs/manifests/v1", Some(Resource::Tag("v1".into()))),
             ("/api/docker/v2/", Some(Resource::Root)),
