@@ -41,7 +41,9 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let over_tls: Vec<_> = setup
         .registries
         .iter()
-        .filter(|host| !lists_host(&plain_http, host))
+        .filter(|host| {
+            !lists_host(&plain_http, host) || is_intercepted_or_bypassed(config, no_proxy, host)
+        })
         .cloned()
         .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
@@ -119,15 +121,17 @@ pub(super) fn plain_http_registries(
         }
     }
     plain_http.retain(|entry| {
-        let is_excluded = |host: HostPort| {
-            is_intercepted(config, &host)
-                || no_proxy
-                    .iter()
-                    .any(|bypassed| same_registry(bypassed, &host))
-        };
+        let is_excluded = |host| is_intercepted_or_bypassed(config, no_proxy, &host);
         !is_loopback(entry) && !entry.parse().is_ok_and(is_excluded)
     });
     Ok(plain_http)
+}
+
+fn is_intercepted_or_bypassed(config: &Config, no_proxy: &[HostPort], host: &HostPort) -> bool {
+    is_intercepted(config, host)
+        || no_proxy
+            .iter()
+            .any(|bypassed| same_registry(bypassed, host))
 }
 
 /// Returns whether an entry of `insecure-registries`, a host or a network, is on loopback.
