@@ -305,7 +305,9 @@ mod tests {
     fn pull(now: Instant) -> Pull {
         let geometry = Geometry::new(8 << 20, PieceSize::new(1 << 20).unwrap()).unwrap();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
-        let (have, homes, random_seed) = (Bitmap::new(8), vec![node(9)], 1);
+        let have = Bitmap::new(8);
+        let homes = vec![node(9)];
+        let random_seed = 1;
         let downloader = Downloader::new(id, geometry, have, homes, random_seed, now);
         let avoids_peers = false;
         Pull::new(downloader, avoids_peers)
@@ -358,7 +360,8 @@ mod tests {
     fn a_node_told_to_advertise_reports_completion_only_once_verified() {
         let now = Instant::now();
         let mut pull = pull(now);
-        let (unverified, verified) = (false, true);
+        let unverified = false;
+        let verified = true;
         assert_eq!(pull.poll_quarters_to_gossip(unverified), None);
         let reported = ReportPieceResponse {
             lease: LeaseState::Over,

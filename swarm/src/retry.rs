@@ -392,7 +392,8 @@ mod tests {
             ErrorClass::Limited(5 * SECOND),
             ErrorClass::Limited(280 * SECOND),
         ] {
-            let (stored_piece_count, is_offered) = (0, false);
+            let stored_piece_count = 0;
+            let is_offered = false;
             let (after, give_up_reason) = end_of(error_class, stored_piece_count, is_offered);
             assert!(after < HEADERS_DELAY_MAX, "{error_class:?}: {after:?}");
             assert_eq!(

@@ -110,7 +110,8 @@ mod tests {
 
     fn member_keys(secret_byte: u8) -> (ClusterKeys, NodeKey) {
         let cluster_keys = ClusterKeys::new("lab", &[[secret_byte; 32]]).unwrap();
-        let (key_seed, epoch) = ([9; 32], 5);
+        let key_seed = [9; 32];
+        let epoch = 5;
         let node_key = NodeKey::new(&cluster_keys, &key_seed, epoch).unwrap();
         (cluster_keys, node_key)
     }

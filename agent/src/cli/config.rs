@@ -196,7 +196,8 @@ mod tests {
             "proxies: [{regx: 'blobs/sha256.*'}]\nratelimit: 100M\n",
         )
         .unwrap();
-        let (offline, show) = (false, false);
+        let offline = false;
+        let show = false;
         let import = |overwrite| {
             format!(
                 "{:?}",
@@ -204,7 +205,8 @@ mod tests {
             )
         };
         let code = |code: u8| format!("{:?}", ExitCode::from(code));
-        let (overwrite, no_overwrite) = (true, false);
+        let overwrite = true;
+        let no_overwrite = false;
         assert_eq!(import(no_overwrite), code(0));
         assert_eq!(format!("{:?}", super::check(&output, show)), code(0));
         std::fs::write(&output, "mine").unwrap();

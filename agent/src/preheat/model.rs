@@ -226,7 +226,8 @@ impl<'a> HubModel<'a> {
         if self.model.path().is_empty() {
             return;
         }
-        let (root_folder, is_recursive) = ("", true);
+        let root_folder = "";
+        let is_recursive = true;
         let mut next_url = self
             .model
             .tree_url(&self.hub_url, commit, root_folder, is_recursive);

@@ -329,7 +329,8 @@ fn build_resolver(servers: &[SocketAddr]) -> Result<TokioResolver, LookupError> 
             let trust_negative_responses = true;
             NameServerConfig::new(server.ip(), trust_negative_responses, connections.into())
         };
-        let (local_domain, search_domains) = (None, Vec::new());
+        let local_domain = None;
+        let search_domains = Vec::new();
         let name_servers = servers.iter().map(server_config).collect();
         let config = ResolverConfig::from_parts(local_domain, search_domains, name_servers);
         TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_daemon_set_is_complete_when_every_node_has_a_ready_pod() {
-        let (earlier_generation, current_generation) = (1, 2);
+        let earlier_generation = 1;
+        let current_generation = 2;
         let complete = |observed_generation: i64, desired: i32, ready: i32| {
             let status = json!({"observedGeneration": observed_generation,
                 "desiredNumberScheduled": desired, "numberReady": ready,

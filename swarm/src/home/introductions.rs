@@ -262,7 +262,8 @@ mod tests {
         let (mut graph, nodes) = graph_of(3, |_| 0);
         let newcomer = NodeId::from_bytes([1; 16]);
         let mut rng = StdRng::seed_from_u64(6);
-        let (zone, sort_key) = (0, 1);
+        let zone = 0;
+        let sort_key = 1;
         graph.insert(newcomer, zone, sort_key);
         let first_two = BTreeSet::from([nodes[0], nodes[1]]);
         assert_eq!(

@@ -211,7 +211,10 @@ mod tests {
             "ff02::1",
             "::ffff:0.0.0.0",
         ] {
-            let (gossip_port, peer_port, epoch, zone) = (1, 1, 1, 0);
+            let gossip_port = 1;
+            let peer_port = 1;
+            let epoch = 1;
+            let zone = 0;
             let wire: WireIdentity = (
                 ip.parse().unwrap(),
                 gossip_port,

@@ -619,7 +619,8 @@ impl Downloader {
         }
         // An upstream trial that is due takes the place of the usual call.
         if let Some(lacking) = self.request_trial(now) {
-            let (urgent, can_fetch) = (None, true);
+            let urgent = None;
+            let can_fetch = true;
             return self.send_pull_piece(home, lacking, urgent, can_fetch, now);
         }
         // A piece that a reader has waited too long for is *urgent*. The home is then asked at the

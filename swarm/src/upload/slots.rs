@@ -285,7 +285,8 @@ mod tests {
         }
         simulate(&mut slots, 100, 10.0, 15.0, 40.0);
         assert!(slots.current_count() < Tuning::DEFAULT.uploads);
-        let (concurrent_uploads, download_rate) = (1, None);
+        let concurrent_uploads = 1;
+        let download_rate = None;
         slots.record_upload(
             PIECE_BYTES,
             Duration::from_secs(1),

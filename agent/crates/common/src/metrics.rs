@@ -570,7 +570,8 @@ mod tests {
         let is_failing = false;
         metrics.set_health_check_failing("cache", is_failing);
         metrics.set_certificate_expiry("hijack.cert", 0);
-        let (is_ready, missing_bytes) = (true, 0);
+        let is_ready = true;
+        let missing_bytes = 0;
         metrics.set_hold_gauges([("model", is_ready, missing_bytes)]);
         metrics.record_fallback_to_quic(FallbackToQuicReason::Full);
         metrics.record_datagram_dropped(DatagramDropReason::Full);

@@ -249,7 +249,9 @@ mod tests {
     #[test]
     fn a_changed_limit_reaches_waiters() {
         paused_runtime().block_on(async {
-            let (download, upload, per_task) = (1 << 20, 1 << 20, UNLIMITED);
+            let download = 1 << 20;
+            let upload = 1 << 20;
+            let per_task = UNLIMITED;
             let limits = RateLimits::new(download, upload, per_task);
             let task = limits.new_task_limit();
             let begin = Instant::now();
@@ -258,7 +260,8 @@ mod tests {
             limits.upload.record_bytes(100 << 20);
             let change = async {
                 sleep(Duration::from_secs(10)).await;
-                let (download, upload) = (UNLIMITED, 30 << 20);
+                let download = UNLIMITED;
+                let upload = 30 << 20;
                 limits.set(download, upload, per_task);
             };
             // Each of these gives the time that a waiter has waited: one for the download limit,

@@ -98,7 +98,8 @@ mod tests {
             ((0, Err("first")), (0, Err("second")), (0, Err("first"))),
         ] {
             let began = Instant::now();
-            let (both_families, ipv4) = (fake_lookup(both_families), fake_lookup(ipv4));
+            let both_families = fake_lookup(both_families);
+            let ipv4 = fake_lookup(ipv4);
             let result =
                 with_ipv4_fallback(both_families, ipv4, |found| *found != "no route").await;
             assert_eq!(

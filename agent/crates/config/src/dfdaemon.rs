@@ -102,7 +102,8 @@ pub fn import(file: &str, text: &str, skips_host_checks: bool) -> Result<Importe
         )
     })?;
     // The result is read like any configuration, but without environment variables.
-    let (file_name, variables) = ("", std::iter::empty());
+    let file_name = "";
+    let variables = std::iter::empty();
     match super::read(file_name, &yaml, variables, skips_host_checks) {
         Ok((config, unchecked)) => {
             notes.push(Problem::new(ConfigLocation::NoPosition, "", NO_PEERS_NOTE));

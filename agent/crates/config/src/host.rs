@@ -46,7 +46,8 @@ mod tests {
                 });
             }
         }
-        let (allows_ipv4, allows_ipv6) = (false, false);
+        let allows_ipv4 = false;
+        let allows_ipv6 = false;
         assert_eq!(outward_address(allows_ipv4, allows_ipv6), None);
     }
 }

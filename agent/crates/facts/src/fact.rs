@@ -611,7 +611,8 @@ mod tests {
             vec![(Subject::TrustedRepositoryName, fact("a", 990))],
             at(1000),
         );
-        let (asked_at, received_at) = (at(1000), at(1004));
+        let asked_at = at(1000);
+        let received_at = at(1004);
         let offset = sent.sender_clock_offset(asked_at, received_at);
         assert_eq!(
             sent.into_receiver_time(offset, received_at)[0].1,

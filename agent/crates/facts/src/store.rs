@@ -98,7 +98,9 @@ impl FactStore {
     /// Creates the store of a node without members or a disk.
     #[must_use]
     pub fn without_peers_or_disk() -> Self {
-        let (directory, credentials_ttl, transport_and_roster) = (None, None, None);
+        let directory = None;
+        let credentials_ttl = None;
+        let transport_and_roster = None;
         let members = MemberClient::new(transport_and_roster);
         Self::open(directory, credentials_ttl, members, Sizes::DEFAULT)
     }

@@ -486,7 +486,8 @@ mod tests {
             at(2),
         );
         confirm(index, ManifestType::OciIndex, 1);
-        let (on_current_release, on_old_release) = (false, true);
+        let on_current_release = false;
+        let on_old_release = true;
         assert_eq!(forecast(on_current_release).by_digest, Audience::Nobody);
         assert_eq!(forecast(on_old_release).by_digest, Audience::Unknown);
         confirm(amd64, ManifestType::OciImage, 2);

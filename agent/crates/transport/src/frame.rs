@@ -291,7 +291,8 @@ impl Drop for FrameReceiver {
         // peer to stop sending when the stream is dropped, which costs an extra packet:
         // <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/recv_stream.rs>
         if let RecvHalf::Quic(stream, _) = &mut self.half {
-            let (bytes_max, in_order) = (1, true);
+            let bytes_max = 1;
+            let in_order = true;
             let _ = stream.read_chunk(bytes_max, in_order).now_or_never();
         }
     }

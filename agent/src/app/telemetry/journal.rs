@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn only_the_named_stream_is_the_journal() {
-        let (device, inode) = (8, 22);
+        let device = 8;
+        let inode = 22;
         for (stream, expected) in [
             ("8:22", true),
             ("8:23", false),

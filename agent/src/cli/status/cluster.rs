@@ -357,7 +357,8 @@ mod tests {
             },
         };
         let nodes = Vec::from_iter((1..=500).map(node));
-        let (brief, verbose) = (false, true);
+        let brief = false;
+        let verbose = true;
         snapshot::assert_matches("status-cluster", &overview(&nodes[..3], brief));
         assert!(overview(&nodes, brief).ends_with("and 480 more, which --verbose lists\n"));
         assert!(overview(&nodes, verbose).contains("node-500"));

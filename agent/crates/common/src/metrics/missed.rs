@@ -543,7 +543,8 @@ mod tests {
     fn a_problem_lasts_until_a_request_to_its_host_succeeds() {
         let misses = MissLog::default();
         let cache_fits_any_blob = true;
-        let (layer_from_swarm, other_request) = (true, false);
+        let layer_from_swarm = true;
+        let other_request = false;
         let problems = || -> Vec<_> {
             let records = misses
                 .records()

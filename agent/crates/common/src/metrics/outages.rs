@@ -225,7 +225,8 @@ mod tests {
             log.record_stale_response(&item(name), is_down, age);
         };
         let record_while_rate_limited = |name: &str| {
-            let (is_down, age) = (false, None);
+            let is_down = false;
+            let age = None;
             log.record_stale_response(&item(name), is_down, age);
         };
         let oldest_age = Some(Duration::from_secs(9));

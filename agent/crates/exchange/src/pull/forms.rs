@@ -379,7 +379,8 @@ impl RequestedBlob {
         let Some(home) = tracker.home(&task) else {
             return false;
         };
-        let (geometry, own_pieces) = (None, None);
+        let geometry = None;
+        let own_pieces = None;
         let request = RegisterRequest::new(task, geometry, own_pieces);
         let Ok(Ok(response)) = timeout(HOME_CALL_TIMEOUT, tracker.register(home, request)).await
         else {

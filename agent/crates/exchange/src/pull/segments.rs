@@ -185,7 +185,8 @@ impl SegmentedFile {
         }
         let home = context.tracker.home(&segment)?;
         // A registration without a geometry asks the home for the geometry that it knows.
-        let (geometry, stored_pieces) = (None, None);
+        let geometry = None;
+        let stored_pieces = None;
         let request = RegisterRequest::new(segment, geometry, stored_pieces);
         let reply = context.tracker.register(home, request).await.ok()?;
         reply.geometry.map(|geometry| geometry.length())

@@ -42,7 +42,8 @@ pub fn verify_digest<E: Send + 'static>(
 
 /// Passes on the last chunk only once `chunks` have ended without an error.
 pub(super) fn withhold_last_chunk<E: Send + 'static>(chunks: Chunks<E>) -> Chunks<E> {
-    let (length, unused_end_bytes) = (None, 0);
+    let length = None;
+    let unused_end_bytes = 0;
     withhold_end(chunks, length, unused_end_bytes)
 }
 

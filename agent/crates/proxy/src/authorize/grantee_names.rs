@@ -217,7 +217,9 @@ impl PasswordHasher {
 /// Returns the Argon2id hash of `password_hash`, which is a fast hash of the password. Stored
 /// grants depend on the parameters of Argon2id, so those must not change.
 fn slow_hash(password_hash: CredentialHash, salt: &[u8], memory_kib: u32) -> Option<[u8; 32]> {
-    let (iterations, lanes, default_output_length) = (2, 1, None);
+    let iterations = 2;
+    let lanes = 1;
+    let default_output_length = None;
     let parameters =
         argon2::Params::new(memory_kib, iterations, lanes, default_output_length).ok()?;
     let argon2 = Argon2::new(

@@ -363,7 +363,8 @@ mod tests {
             &[],
             &response,
         );
-        let (from_client, from_operator) = (false, true);
+        let from_client = false;
+        let from_operator = true;
         // The server may select the file by `File`, which the filter hides.
         assert_ne!(
             task_with_filter(&["File"], from_client),

@@ -136,7 +136,9 @@ impl HubFacts {
                 false
             }
             (404, Some(ENTRY_NOT_FOUND_CODE)) => {
-                let (length, digest, grant_class) = (0, None, None);
+                let length = 0;
+                let digest = None;
+                let grant_class = None;
                 let saved = documents::to_saved_response(status, headers, length, digest);
                 let revision = commit.unwrap_or(&self.resource.revision);
                 self.record_served(revision, saved, grant_class);

@@ -109,7 +109,8 @@ mod tests {
                 .into(),
             agent_host_names: Vec::new(),
         };
-        let (signed, unsigned) = (true, false);
+        let signed = true;
+        let unsigned = false;
         // An empty string means that the URL refers to no store.
         for (url, expected) in [
             ("http://minio.example:9000", "http://minio.example:9000"),

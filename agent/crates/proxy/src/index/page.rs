@@ -190,7 +190,8 @@ impl IndexPage {
         }
         let digest = link.trim().split_once("#sha256=").map(|(_, digest)| digest);
         let link = html::escape(&self.rewritten_link(digest, &link)?);
-        let (before, after) = (&tag[..link_range.start], &tag[link_range.end..]);
+        let before = &tag[..link_range.start];
+        let after = &tag[link_range.end..];
         Some([before, &link, after].concat().into())
     }
 

@@ -219,7 +219,8 @@ impl TokenRequest<'_> {
             // tokens through the agent is replaced with one that expires at once. Before the agent
             // relays the next challenge, it therefore probes whether it can reach that realm.
             let challenges = &self.state.challenges;
-            let (is_through_agent, lifetime) = (false, Duration::ZERO);
+            let is_through_agent = false;
+            let lifetime = Duration::ZERO;
             challenges.record_tokens_through_agent(
                 (self.target.registry.clone(), realm),
                 is_through_agent,

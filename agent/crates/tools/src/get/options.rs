@@ -268,7 +268,8 @@ impl SourceUrl {
     fn from_model(model: Model, user_hub: &UserHub) -> Result<Self, String> {
         let hub: Self = user_hub.url().parse()?;
         let hub_url = hub.url.as_str();
-        let (commit, with_sizes) = (None, false);
+        let commit = None;
+        let with_sizes = false;
         let url = match model.possible_file_path() {
             Some(file) => model.file_url(hub_url, commit, file),
             None => model.revision_info_url(hub_url, model.revision(), with_sizes),

@@ -88,7 +88,8 @@ impl Egress {
                 return Ok(link);
             }
             let name = server_name(&proxy_host)?;
-            let (extra_ca, client_certificate) = (None, None);
+            let extra_ca = None;
+            let client_certificate = None;
             self.tls
                 .start_tls(link, name, proxy_port, extra_ca, client_certificate)
                 .await

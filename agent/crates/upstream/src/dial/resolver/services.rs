@@ -100,7 +100,8 @@ impl ClusterDns {
         });
         let (namespace, domain) = namespace_and_domain
             .ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
-        let (local_domain, search_domains) = (None, Vec::new());
+        let local_domain = None;
+        let search_domains = Vec::new();
         let servers =
             ResolverConfig::from_parts(local_domain, search_domains, config.name_servers().into());
         let mut builder =
