@@ -20,6 +20,7 @@
 
 pub mod cache_control;
 pub mod clock;
+pub mod dot_segments;
 pub mod expiring;
 pub mod hash;
 pub mod headers;

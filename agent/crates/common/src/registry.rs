@@ -8,6 +8,7 @@
 use darter_tracker::{Digest, TaskId};
 use http::Uri;
 
+use crate::dot_segments::has_dot_segments;
 use crate::url::redact;
 
 /// The root of the API.
@@ -182,7 +183,7 @@ fn is_valid_prefix(prefix: &str) -> bool {
 /// Returns whether the path after `/v2/` lists repositories, tags or referrers, or names an upload.
 fn is_listing(rest: &str) -> bool {
     // A server could resolve such a path to one outside the registry's API.
-    if may_have_dot_segments(rest) {
+    if has_dot_segments(rest) {
         return false;
     }
     // The patterns have the segments in reverse order, the last one first.
@@ -195,15 +196,6 @@ fn is_listing(rest: &str) -> bool {
             | [Some(UPLOADS_SEGMENT), Some("blobs"), _]
             | [_, Some(UPLOADS_SEGMENT), Some("blobs")]
     )
-}
-
-/// Returns whether a path has `..` as a segment, or an escape or a backslash that could hide one.
-fn may_have_dot_segments(path: &str) -> bool {
-    let path = path.to_ascii_lowercase().replace("%2e", ".");
-    path.split('/').any(|segment| segment.starts_with(".."))
-        || ["%2f", "%5c", "\\"]
-            .iter()
-            .any(|separator| path.contains(separator))
 }
 
 fn parse_referrers(rest: &str) -> Option<(&str, Resource)> {

@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
+use darter_common::dot_segments::has_dot_segments;
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
@@ -61,7 +62,7 @@ pub(crate) use self::resource::HubResource;
 use self::stale::{FileBodyLocation, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::client_request::{CONDITIONAL_HEADERS, ClientRequest, FileHints};
-use crate::endpoint::{Endpoint, has_dot_segments};
+use crate::endpoint::Endpoint;
 use crate::file::name;
 use crate::forward::UpstreamResponse;
 use crate::open::{self, SWARM_FILE_BYTES_MIN};

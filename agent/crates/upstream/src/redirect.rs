@@ -151,7 +151,7 @@ impl Upstream {
         } else {
             set_range(&mut headers, ranges);
         }
-        let allows_plain_http = may_redirect_to_plain_http(request);
+        let allows_plain_http = request.may_redirect_to_plain_http();
         let followed = self
             .follow_redirects(
                 Purpose::ContentOrAccessCheck,
@@ -232,7 +232,7 @@ impl Upstream {
         let mut headers = headers::for_cross_origin(&headers::for_blob(&request.headers));
         set_range(&mut headers, ranges);
         let first_hop = Hop::to_other_host(target);
-        let allows_plain_http = may_redirect_to_plain_http(request);
+        let allows_plain_http = request.may_redirect_to_plain_http();
         self.follow_redirects(
             Purpose::ContentOrAccessCheck,
             allows_plain_http,
@@ -266,7 +266,7 @@ impl Upstream {
         let mut headers = headers::for_blob(&request.headers);
         headers.extend(extra_headers.unwrap_or_default());
         let first_hop = self.first_hop(&request.sent_url(), &request.auth)?;
-        let allows_plain_http = may_redirect_to_plain_http(request);
+        let allows_plain_http = request.may_redirect_to_plain_http();
         self.follow_redirects(
             Purpose::ContentOrAccessCheck,
             allows_plain_http,
@@ -491,13 +491,6 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
 /// it.
 fn loses_tls(from: &UpstreamTarget, to: &UpstreamTarget) -> bool {
     from.server.is_https() && !to.server.is_https() && !to.is_configured_for_http
-}
-
-/// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
-/// particular version of a file. Such a request is for content that is verified by its digest, or
-/// it is a file's access check, which has yet to learn the version.
-pub(super) fn may_redirect_to_plain_http(request: &UpstreamRequest) -> bool {
-    request.version.is_none()
 }
 
 /// Returns whether the response is a 429 or a 503, which ask for a pause.

@@ -12,7 +12,6 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::credential_hash::CredentialHash;
-use super::redirect::may_redirect_to_plain_http;
 use super::request::UpstreamRequest;
 use super::target::UpstreamTarget;
 
@@ -82,6 +81,6 @@ fn cache_key(request: &UpstreamRequest) -> RedirectKey {
     (
         request.sent_url().to_string(),
         request.credential_hash(),
-        may_redirect_to_plain_http(request),
+        request.may_redirect_to_plain_http(),
     )
 }

@@ -208,6 +208,13 @@ impl UpstreamRequest {
             _ => String::new(),
         }
     }
+
+    /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
+    /// particular version of a file. Such a request is for content that is verified by its digest,
+    /// or it is a file's access check, which has yet to learn the version.
+    pub(super) fn may_redirect_to_plain_http(&self) -> bool {
+        self.version.is_none()
+    }
 }
 
 impl fmt::Debug for UpstreamRequest {

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use darter_common::dot_segments::has_dot_segments;
 use darter_upstream::claims::user_and_password;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Uri};
 
 use crate::client_request::Item;
+use crate::endpoint::Endpoint;
 use crate::endpoint::parser::{EndpointKind, EndpointRequest, Target};
-use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::outcome::Refusal;
 
 /// The endpoint for a model hub.

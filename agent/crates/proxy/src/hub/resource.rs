@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use darter_common::dot_segments::has_dot_segments;
 use darter_facts::access::RequiredGrant;
 use darter_facts::fact::Subject;
 use http::Uri;
 
 use super::{file_url, paths};
-use crate::endpoint::{Endpoint, has_dot_segments, unescape};
+use crate::endpoint::{Endpoint, unescape};
 use crate::outage::{SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT};
 
 /// The query parameters that such URLs are known to have. Any other may be a credential.
