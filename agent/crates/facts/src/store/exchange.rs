@@ -190,7 +190,14 @@ impl FactExchange {
         let local_facts = &self.local_facts(scope, vec![subject]);
         let compare = |home| async move {
             let reply = self.send(home, FactPurpose::Compare, scope, local_facts);
-            self.merge(scope, reply.await.unwrap_or_default());
+            let facts = reply.await.unwrap_or_default();
+            // The caller reads the table only after the slowest home has replied, and must find a
+            // withdrawal there. Other replies are so frequent that they would displace the
+            // protection of other facts.
+            for (subject, _) in facts.iter().filter(|(_, fact)| fact.is_withdrawn()) {
+                self.protect_from_eviction(scope, std::slice::from_ref(subject));
+            }
+            self.merge(scope, facts);
         };
         join_all(self.homes(scope).into_iter().flatten().map(compare)).await;
     }
