@@ -98,8 +98,9 @@ impl Upstream {
 
     /// Requests ranges from the request's cached target, if there is one. The upstream is not asked
     /// then, so a success does not show that the client still has access. If there is no such
-    /// target, or the target fails, the upstream is asked. The request must not have headers that a
-    /// signature covers (`UpstreamRequest::verbatim`).
+    /// target, or the target fails, the upstream is asked. Do not use this for a request whose
+    /// headers the client has signed, as an S3 client does (`UpstreamRequest::verbatim`), because
+    /// this function changes the headers.
     pub async fn get_ranges_from_cached_target(
         &self,
         request: &UpstreamRequest,

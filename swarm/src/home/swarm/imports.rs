@@ -4,9 +4,10 @@
 //! home does that for one member per zone and piece. That member is the piece's *importer*, and the
 //! holder is its *exporter*.
 //!
-//! While few members have the whole blob, those holders are *spared*: once one of them sends a
-//! piece to any member, other zones must import the piece from that member (see `exporters`). A
-//! zone is *starved* if one of its readers waits for a piece that only spared holders have.
+//! While few members have the whole blob, those holders are *spared*: they do not export a piece
+//! that another member has or is about to get, unless the piece was fetched under a lease (see
+//! `exporters`). A zone is *starved* if one of its readers waits for a piece that only they have,
+//! and that they do not export for this reason.
 //!
 //! The *caller* is the member whose `PullPiece` call the home is answering. Its *distrusted*
 //! members are those from which it cannot get pieces: those that it has complained about, those

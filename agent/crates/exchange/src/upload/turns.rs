@@ -129,8 +129,9 @@ impl TurnServer<'_> {
                 }
                 () = sleep(times::PULSE) => {}
             }
-            // Any traffic to the peer shows that this node is alive. A keepalive is sent only if
-            // there was none, so one keepalive covers all streams of that peer.
+            // Any QUIC packet to the peer shows that this node is alive. A keepalive is sent only
+            // if there was none, so one keepalive covers all QUIC streams of that peer. Over TCP,
+            // each stream sends its own.
             let packet_count = self.transport.quic_packets_sent(self.peer);
             let now = Instant::now();
             // On the first pass, the wait has already lasted one `PULSE`.

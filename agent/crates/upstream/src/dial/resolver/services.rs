@@ -29,17 +29,17 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(700);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long addresses are used without a further lookup, after a lookup that got no answer. While
-/// the DNS is down, one connection per Service and interval waits for [`LOOKUP_TIMEOUT`].
+/// the DNS is down, one connection per known Service and interval waits for [`LOOKUP_TIMEOUT`].
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The number of Services that are remembered. Beyond it the least recently used is forgotten, and
 /// cannot be resolved while the cluster's DNS is down.
 const SERVICES_MAX: usize = 256;
 
-/// The top-level domains of those public upstreams whose names have two labels, such as quay.io and
-/// pypi.org. These never count as the namespace in `NAME.NAMESPACE`. Otherwise a lookup of such an
-/// upstream could wait for the cluster's DNS, and the owner of a namespace `io` could create a
-/// Service with the upstream's name.
+/// The most common top-level domains of public upstreams whose names have two labels, such as
+/// quay.io and pypi.org. These never count as the namespace in `NAME.NAMESPACE`. Otherwise a lookup
+/// of such an upstream could wait for the cluster's DNS, and the owner of a namespace `io` could
+/// create a Service with the upstream's name.
 const PUBLIC_TOP_LEVEL_DOMAINS: [&str; 5] = ["co", "com", "io", "net", "org"];
 
 /// The reason that a name did not resolve as a Service. The caller may retry.
