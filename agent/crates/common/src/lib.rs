@@ -7,9 +7,10 @@
 //!   ignores a mutex's poisoning.
 //! - Output: [`readable`] text, the output and exit codes of commands ([`terminal`]), a rotating
 //!   [`log_file`], a [`url`] without its secrets and the program's [`version`].
-//! - Networking: [`host`] names, a [`server`] in canonical form, darter's own HTTP [`headers`], the
-//!   header `Proxy-Status` ([`proxy_status`]), one-off [`http`] requests, a way to [`resolve`] host
-//!   names, and this host's source address on the kernel's [`route`] to another host.
+//! - Networking: [`host`] names, a [`server`] in canonical form, the [`dot_segments`] of a URL's
+//!   path, darter's own HTTP [`headers`], the header `Proxy-Status` ([`proxy_status`]), one-off
+//!   [`http`] requests, a way to [`resolve`] host names, and this host's source address on the
+//!   kernel's [`route`] to another host.
 //! - Nodes: their [`labels`], and selectors for them.
 //! - Clients: the [`quirks`] of client programs, the kinds of container [`runtime`], and the header
 //!   `Cache-Control` ([`cache_control`]).

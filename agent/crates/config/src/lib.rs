@@ -15,6 +15,7 @@
 //! - `sources`, `repositories` and [`hold`] parse the sections `discovery`, `repositories` and
 //!   `hold`, and [`log_filter`] parses the key `log`.
 //! - `files` and `text` read referenced files, and [`imported_cas`] the runtime's CAs.
+//! - `secret_values` hides a secret that was given in place of its file's path.
 //! - `credentials` lists the files with secrets and certificates, and [`validity`] checks the
 //!   validity periods of certificates.
 //! - `check` and `interception` validate values against each other, and `mistakes` warns of values

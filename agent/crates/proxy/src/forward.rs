@@ -120,7 +120,8 @@ impl Forwarder {
         *http_request.uri_mut() = request.sent_url();
         *http_request.headers_mut() = request.headers.clone();
         http_request.extensions_mut().insert(request.auth.clone());
-        // `verbatim` says which headers must stay unchanged, because a signature covers them.
+        // `verbatim` says which headers must stay unchanged, because the client's signature covers
+        // them.
         if let Some(verbatim) = request.verbatim {
             http_request.extensions_mut().insert(verbatim);
         }

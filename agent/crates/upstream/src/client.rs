@@ -237,8 +237,8 @@ impl Upstream {
 
     /// Forwards a request to its absolute URI, streaming both bodies. Hop-by-hop headers are
     /// removed in both directions, and `Host` comes from the URI, unless the extension
-    /// [`VerbatimHeaders`] says that a signature covers the headers. Nothing else changes unless
-    /// the agent signs in, and redirects are not followed.
+    /// [`VerbatimHeaders`] says that the client's signature covers the headers. Nothing else
+    /// changes unless the agent signs in, and redirects are not followed.
     ///
     /// The request may have an [`Auth`] as an extension. The agent signs in only for a GET or HEAD
     /// without a body.

@@ -39,7 +39,7 @@ pub struct UpstreamRequest {
     /// or the range of an S3 request whose signature covers `Range`. `None` stands for the whole
     /// file.
     pub part: Option<FilePart>,
-    /// Set if a signature covers the headers, so that the agent may not change them.
+    /// Set if the client's signature covers the headers, so that the agent may not change them.
     pub verbatim: Option<VerbatimHeaders>,
     /// Set if the server is a pull-through cache in front of another registry.
     pub namespace: Option<PullThroughNamespace>,
@@ -67,9 +67,9 @@ pub struct FilePart {
     pub file_length: u64,
 }
 
-/// Says which headers of a request must reach the upstream unchanged, because a signature covers
-/// them, as in S3. `Host` is among them, so the caller must have checked that the client's `Host`
-/// cannot select another virtual host than the one that the client may use.
+/// Says which headers of a request must reach the upstream unchanged, because the client's
+/// signature covers them, as in S3. `Host` is among them, so the caller must have checked that the
+/// client's `Host` cannot select another virtual host than the one that the client may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum VerbatimHeaders {
     /// All headers but `Range`.

@@ -44,8 +44,8 @@ pub(super) struct UpstreamTarget {
     /// The private CA of the registry that has sent the agent to this URL, by a redirect or by
     /// naming its token service. That CA is trusted for this URL's host too.
     pub(super) inherited_ca: Option<PrivateCa>,
-    /// Whether a signature covers the request's headers, so that they are sent unchanged (see
-    /// [`VerbatimHeaders`](crate::VerbatimHeaders)).
+    /// Whether the client's signature covers the request's headers, so that they are sent unchanged
+    /// (see [`VerbatimHeaders`](crate::VerbatimHeaders)).
     pub(super) is_verbatim: bool,
 }
 

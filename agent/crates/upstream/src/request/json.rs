@@ -30,7 +30,8 @@ pub(super) struct RequestJson {
     /// `None` if the agent may sign in neither with the operator's `credentials_file` nor
     /// anonymously. This field does not restrict signing in with a delegation.
     may_log_in: Option<MayLogIn>,
-    /// The headers that must reach the upstream unchanged, because a signature covers them.
+    /// The headers that must reach the upstream unchanged, because the client's signature covers
+    /// them.
     verbatim: Option<VerbatimHeaders>,
     /// The delegation with which the agent signs in once the client's token has expired, as a
     /// header that `stored_form` encodes. The map is empty if there is no such delegation.
