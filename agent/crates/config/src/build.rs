@@ -73,10 +73,10 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         endpoints: reader.nullable_value_or_default("endpoints.listen", scalar::listen),
     };
     check::validate_listeners(reader, &listeners);
-    let token_file = reader.nullable_value_or_default("admin.token_file", scalar::file);
+    let token_file = reader.nullable_value_or_default("admin.token_file", scalar::secret_file);
     let token = read_admin_token(reader, token_file.as_deref());
     let public_metrics = reader.value_or_default("admin.public_metrics", scalar::boolean);
-    let secret_file = reader.nullable_value_or_default("secret_file", scalar::file);
+    let secret_file = reader.nullable_value_or_default("secret_file", scalar::secret_file);
     let secrets = match &secret_file {
         Some(file) => read_secrets(reader, file),
         None => Vec::new(),
@@ -332,7 +332,14 @@ fn read_tls_identity(
         .or(map.non_null_at_path("key"))?
         .location;
     let cert_file = reader.required(map, location, path, "cert", WHY_REQUIRED, scalar::file);
-    let key_file = reader.required(map, location, path, "key", WHY_REQUIRED, scalar::file);
+    let key_file = reader.required(
+        map,
+        location,
+        path,
+        "key",
+        WHY_REQUIRED,
+        scalar::secret_file,
+    );
     let cert_file = cert_file?;
     let key_file = key_file?;
     // For another machine, the first call returns true, so the second runs too. Each call lists its
@@ -647,7 +654,7 @@ fn read_registry(
             Err(message) => reader.report_field_problem(map, path, "ca_file", message),
         }
     }
-    let via_credentials_file = reader.field(map, path, "credentials_file", scalar::file);
+    let via_credentials_file = reader.field(map, path, "credentials_file", scalar::secret_file);
     let credentials_check = match (&via_credentials_file, &via) {
         (Some(_), None) if map.non_null_at_path("via").is_none() => {
             Err("needs `via`, the registry that the credentials are for".to_owned())

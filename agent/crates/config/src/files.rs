@@ -273,7 +273,7 @@ pub(super) fn describe_read_error(path: &Path, error: &io::Error) -> String {
         }
         _ => String::new(),
     };
-    format!("{} cannot be read{who}: {error}", crate::shown_path(path))
+    format!("{} cannot be read{who}: {error}", path.display())
 }
 
 /// Reads a configuration file of at most `max` bytes as text.

@@ -71,9 +71,9 @@ pub struct HoldEntry {
     /// How often the upstream is asked for a new revision.
     pub refresh_interval: Duration,
     /// How long an old revision of the folder stays if no pod is known to have it mounted. With
-    /// `None`, it stays until the node reboots. It stays for only 2 minutes if the agent can see
-    /// that it is unused: the entry has `namespaces`, and the setting `cache.mount_table` shows the
-    /// agent the mounts of their volume claims.
+    /// `None`, it stays until the node reboots, or for 2 minutes if the agent can see that it is
+    /// unused. The agent can see that if the entry has `namespaces`, and the setting
+    /// `cache.mount_table` shows the agent the mounts of their volume claims.
     pub keep_old: Option<Duration>,
 }
 
@@ -192,7 +192,7 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             node_selector: reader
                 .field(map, &path, "nodes", bounded_text)
                 .unwrap_or_else(|| "all".to_owned()),
-            login_file: reader.field(map, &path, "login_file", scalar::absolute_path),
+            login_file: reader.field(map, &path, "login_file", scalar::absolute_secret_file),
             wants_held_folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
             namespaces: reader.scalars(
                 map.non_null_at_path("namespaces"),

@@ -160,14 +160,29 @@ pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
     }
 }
 
+/// The path of a file with a password, a token or a key. Later messages quote the path, so a value
+/// that may be the secret itself is refused here.
+pub(super) fn secret_file(text: &str) -> ParseResult<PathBuf> {
+    let path = file(text)?;
+    if secret_values::may_be_secret(&path) {
+        return Err("no file has this name: give the path of the file, not its content".to_owned());
+    }
+    Ok(path)
+}
+
+/// Like [`secret_file`], for a path that must be absolute.
+pub(super) fn absolute_secret_file(text: &str) -> ParseResult<PathBuf> {
+    secret_file(text)?;
+    absolute_path(text)
+}
+
 /// An absolute path.
 pub(super) fn absolute_path(text: &str) -> ParseResult<PathBuf> {
     let path = file(text)?;
     if path.is_absolute() {
         Ok(path)
     } else {
-        let shown = secret_values::shown_path(&path);
-        Err(format!("{shown} must be absolute, as in /var/lib/darter"))
+        Err(format!("'{text}' must be absolute, as in /var/lib/darter"))
     }
 }
 

@@ -21,9 +21,8 @@ pub fn looks_like_secret(text: &str) -> bool {
     is_padded_base64 || text.contains('\n') || text.contains("-----BEGIN")
 }
 
-/// Returns whether a value that should be a file's path could be a password, a token or a key.
-/// Unlike [`looks_like_secret`], this also holds for some valid paths, such as `token`. So it is a
-/// reason to hide the value, and not to refuse it.
+/// Returns whether a value that should be a file's path could be a password, a token or a key. That
+/// includes a bare name such as `token`, unless such a file exists.
 #[must_use]
 pub fn may_be_secret(path: &Path) -> bool {
     let text = path.to_string_lossy();

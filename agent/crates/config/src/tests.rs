@@ -711,3 +711,20 @@ fn the_peer_port_needs_tcp_unless_quic_only() {
         assert_eq!(tried.is_ok(), free, "{transport}: {tried:?}");
     }
 }
+
+// Security rule S16: secrets are not printed.
+#[test]
+fn a_secret_in_place_of_its_path_is_refused_without_being_quoted() {
+    for text in [
+        "admin: {token_file: s3cret}",
+        "secret_file: s3cret",
+        "registries: {a.example: {via: 'https://b.example', credentials_file: 'user:s3cret'}}",
+        "hold: {a: {source: 'hf://org/model', login_file: hf_s3cret}}",
+    ] {
+        let problems = wrong(text).join("\n");
+        assert!(
+            problems.contains("not its content") && !problems.contains("s3cret"),
+            "{problems}"
+        );
+    }
+}

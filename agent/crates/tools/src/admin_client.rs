@@ -37,8 +37,17 @@ pub struct AdminArgs {
     pub admin: SocketAddr,
     /// The file with the admin token (`admin.token_file`). For the local agent, the default comes
     /// from its configuration.
-    #[arg(long, value_name = "FILE", env = "DARTER_ADMIN_TOKEN_FILE")]
+    #[arg(long, value_name = "FILE", env = TOKEN_FILE_VARIABLE, hide_env_values = may_variable_hold_token())]
     pub token_file: Option<PathBuf>,
+}
+
+const TOKEN_FILE_VARIABLE: &str = "DARTER_ADMIN_TOKEN_FILE";
+
+/// Returns whether the variable may have been set to the token itself. `--help` shows the values of
+/// variables, and must not show that one.
+fn may_variable_hold_token() -> bool {
+    std::env::var_os(TOKEN_FILE_VARIABLE)
+        .is_some_and(|value| darter_config::may_be_secret(value.as_ref()))
 }
 
 impl AdminArgs {
