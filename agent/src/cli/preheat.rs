@@ -91,7 +91,7 @@ pub struct PreheatArgs {
     /// The agent to contact.
     #[command(flatten)]
     pub agent: AdminArgs,
-    /// Allow sending passwords and tokens to a remote agent without encryption.
+    /// Allow sending passwords, tokens and URLs with a query to a remote agent without encryption.
     #[arg(long)]
     pub unencrypted: bool,
 }
@@ -176,8 +176,8 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     let mut hub_settings = None;
     let mut authorization = None;
     let (kind, url) = if args.what.starts_with("http://") || args.what.starts_with("https://") {
-        if has_credentials_in_url(&args.what) {
-            secret_labels.push("the credentials in the URL");
+        if may_have_secret_in_url(&args.what) {
+            secret_labels.push("the URL, which may hold a password or a token,");
         }
         (PreheatKind::File, args.what.clone())
     } else if args.what.starts_with(model::SCHEME) {
@@ -472,13 +472,12 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secret_labels: &[&str]) -> anyho
     )
 }
 
-/// Returns whether a URL has user info or a query. Servers put signatures and tokens into the query
-/// under many names, so any query counts.
-fn has_credentials_in_url(url: &str) -> bool {
-    let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    // The scheme and the empty text between its two slashes come first.
-    let authority = address.split('/').nth(2).unwrap_or_default();
-    authority.contains('@') || !query.is_empty()
+/// Returns whether a URL has a part that the logs hide: user info, a token in its path, or a query.
+/// Servers put signatures and tokens into the query under many names, so any query counts.
+fn may_have_secret_in_url(url: &str) -> bool {
+    let without_fragment = url.split('#').next().unwrap_or_default();
+    let url = without_fragment.trim_end_matches('?');
+    redact(url) != url
 }
 
 /// Hides the secrets in a command's argument. An image's name has no secrets, and is returned whole
@@ -531,9 +530,10 @@ mod tests {
             ("https://b.example/f?X-Amz-Date=a&X-Amz-Signature=b", true),
             ("https://files.example/f@1", false),
             ("https://files.example/f?token=a", true),
+            ("https://conda.example/t/token/channel/f", true),
             ("https://files.example/f?", false),
         ] {
-            assert_eq!(has_credentials_in_url(url), expected, "{url}");
+            assert_eq!(may_have_secret_in_url(url), expected, "{url}");
         }
     }
 
