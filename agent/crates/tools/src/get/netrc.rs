@@ -73,6 +73,16 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             in_macro = !line.is_empty();
             continue;
         }
+        if begins_entry(line) {
+            // The following values are another host's, even if this line is commented out or the
+            // entry above lacks its last value. Until a `machine` is read, they go to an entry that
+            // matches no host.
+            expected = ExpectedToken::Key;
+            entries.push(NetrcEntry {
+                machine: Some(String::new()),
+                ..NetrcEntry::default()
+            });
+        }
         let mut rest = line.trim_start();
         while !rest.is_empty() {
             // A value may begin with `#`. If it were dropped as a comment, the next entry's
@@ -101,19 +111,33 @@ fn parse_entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
                     machine: Some(word),
                     ..NetrcEntry::default()
                 }),
-                // The first value counts. A second one may belong to another host, whose `machine`
-                // line has been commented out.
-                (ExpectedToken::Login, Some(entry)) => {
-                    entry.login.get_or_insert(word);
-                }
-                (ExpectedToken::Password, Some(entry)) => {
-                    entry.password.get_or_insert(word);
-                }
+                (ExpectedToken::Login, Some(entry)) => entry.login = Some(word),
+                (ExpectedToken::Password, Some(entry)) => entry.password = Some(word),
                 (ExpectedToken::Login | ExpectedToken::Password | ExpectedToken::Ignored, _) => {}
             }
         }
     }
     Ok(entries)
+}
+
+/// Returns whether a line is `machine HOST` or `default`, alone or before the entry's first field.
+/// The line may be commented out.
+fn begins_entry(line: &str) -> bool {
+    let line = line.to_ascii_lowercase();
+    let words: Vec<&str> = line
+        .trim_start()
+        .trim_start_matches('#')
+        .split_whitespace()
+        .collect();
+    match words.as_slice() {
+        ["machine", _, fields @ ..] | ["default", fields @ ..] => {
+            matches!(
+                fields.first(),
+                None | Some(&("login" | "password" | "account"))
+            )
+        }
+        _ => false,
+    }
 }
 
 /// Returns the first word of `text`, and the remaining text. A quoted word may contain spaces,
@@ -202,6 +226,16 @@ mod tests {
     #[test]
     fn the_password_of_a_disabled_entry_does_not_replace_the_one_above() {
         let file = "machine a login u password p\n# machine b\nlogin v password w";
+        assert_eq!(find_pair(file, "a", None), pair("u", "p"));
+        for above in [
+            "machine a login u\n#machine b",
+            "machine a login u password\nmachine b",
+        ] {
+            let file = format!("{above}\nlogin v password w");
+            assert_eq!(find_pair(&file, "a", None), pair("u", ""), "{file}");
+        }
+        // An ordinary comment does not end the entry.
+        let file = "machine a\n# machine for the nightly builds\nlogin u password p";
         assert_eq!(find_pair(file, "a", None), pair("u", "p"));
     }
 
