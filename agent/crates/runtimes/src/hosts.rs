@@ -9,7 +9,7 @@
 //! finds the file.
 //!
 //! If docker uses containerd's image store, it reads such files too, from a directory of its own;
-//! see `docker::trust`.
+//! see `docker::trust_agent_ca`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

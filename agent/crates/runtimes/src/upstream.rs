@@ -55,7 +55,7 @@ pub(super) fn find(
     let agent_url = setup.agent_url();
     let other_hosts: Vec<_> = hosts_in_order(document)
         .into_iter()
-        .filter(|(url, _)| *url != agent_url)
+        .filter(|(url, _)| !is_agent(url, &agent_url))
         .collect();
     let first_index_with = |capability| {
         other_hosts
@@ -147,14 +147,18 @@ pub(super) fn find(
     Err(Problem::new(cause, remedy).into())
 }
 
+/// Returns whether a host's URL in a `hosts.toml` names the agent. It may end in the API's root.
+fn is_agent(url: &str, agent_url: &str) -> bool {
+    url.trim_end_matches('/').trim_end_matches("/v2") == agent_url
+}
+
 /// Returns the URL of the first host that containerd would ask for pulls before the agent at
 /// `agent_url`. `text` is the content of a `hosts.toml`. Returns `None` if there is none, or if the
 /// agent is not listed.
 pub(super) fn host_before_agent(text: &str, agent_url: &str) -> Option<String> {
     let document = text.parse().ok()?;
     let hosts = hosts_in_order(&document);
-    let is_agent = |url: &str| url.trim_end_matches("/v2") == agent_url;
-    let position = hosts.iter().position(|(url, _)| is_agent(url))?;
+    let position = hosts.iter().position(|(url, _)| is_agent(url, agent_url))?;
     let mut earlier = hosts[..position].iter();
     let (url, _) = earlier.find(|(_, entry)| has_capability(entry, "pull"))?;
     Some(redacted_host_url(url))

@@ -295,6 +295,13 @@ fn registries_without_tls_go_through_the_agent_as_well() {
         .run(RuntimeKind::Docker, CONFIG, &["10.77.0.1:5000"])
         .unwrap();
     assert!(stage.read(drop_in).contains(plain));
+    // An intercepted registry in such a network still needs the agent's CA.
+    let yaml = stage.hijack("10.77.0.1:5000");
+    stage
+        .run(RuntimeKind::Docker, &yaml, &["10.77.0.1:5000"])
+        .unwrap();
+    let certificates = Path::new("/etc/docker/certs.d/10.77.0.1:5000");
+    assert!(stage.root.locate(certificates).exists());
     // They need no CA.
     let stage = NodeFixture::new();
     let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry \
