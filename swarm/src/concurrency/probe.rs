@@ -15,12 +15,14 @@ use crate::times;
 const PROBE_FACTOR: usize = 3;
 
 /// Limit on the runs of a probe. On a slow link, more runs would delay the pieces that a client
-/// needs first.
+/// needs first. So with more than half as many runs open already, a probe cannot show a significant
+/// speedup.
 const PROBE_RUNS_MAX: usize = 6;
 
-/// A probe lasts for the time that this many pieces take at the rate of the fastest run before the
-/// probe. Even if the probe's runs share one link, each of them has then delivered a piece.
-const PROBE_PIECES: f64 = 4.0;
+/// A probe lasts for the time that this many batches of pieces take at the rate of the fastest run
+/// before the probe. Even if the probe's runs share one link, each of them has then delivered a
+/// batch.
+const PROBE_BATCHES: f64 = 4.0;
 
 /// After a significant speedup, the limit on runs is the speedup times this. The smallest
 /// significant speedup, which is 2, thus allows 16 runs. That is as many as a home leases to a
@@ -78,10 +80,10 @@ impl SpeedupProbe {
         }
     }
 
-    /// Starts a probe. `fastest_rate` is that of the fastest open run, in bytes per second. The
-    /// caller passes the bytes that have just arrived as `piece_bytes`.
-    fn start(piece_bytes: u64, fastest_rate: f64, open_runs: usize, now: Instant) -> Self {
-        let seconds = PROBE_PIECES * piece_bytes as f64 / fastest_rate;
+    /// Starts a probe. `fastest_rate` is that of the fastest open run, in bytes per second.
+    /// `batch_bytes` is the size of the piece, or batch of pieces, that has just arrived.
+    fn start(batch_bytes: u64, fastest_rate: f64, open_runs: usize, now: Instant) -> Self {
+        let seconds = PROBE_BATCHES * batch_bytes as f64 / fastest_rate;
         let duration = Duration::try_from_secs_f64(seconds).unwrap_or(times::FORGET_AFTER);
         Self::Running {
             // The speedup is relative to all open runs together, because several layers often start

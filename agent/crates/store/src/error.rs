@@ -67,7 +67,7 @@ pub enum StoreError {
         piece: PieceIndex,
     },
     /// The piece is missing, or was corrupt on disk and has just been dropped. Fetch it.
-    #[error("piece {} is not held", piece.0)]
+    #[error("piece {} is not stored", piece.0)]
     PieceNotStored {
         /// The piece.
         piece: PieceIndex,
@@ -100,10 +100,10 @@ pub enum StoreError {
     BlobIsTransient,
     /// The store has the blob with a different length or piece size, and cannot replace it. The
     /// caller or a peer is at fault. Nothing changed.
-    #[error("the blob is held with another length or piece size, as {} bytes", held.length())]
+    #[error("the blob is stored with another length or piece size, as {} bytes", stored.length())]
     GeometryConflict {
         /// The geometry with which the store has the blob.
-        held: Geometry,
+        stored: Geometry,
     },
     /// The agent is shutting down. The operation may or may not have taken effect.
     #[error("the store is stopping")]

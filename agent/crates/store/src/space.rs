@@ -195,7 +195,7 @@ impl Store {
             !is_length_certain && !has_same_length && !blob.stored_pieces().is_empty();
         if status == BlobStatus::Complete || in_use(blob) || contradicts_pieces {
             return Err(StoreError::GeometryConflict {
-                held: existing_geometry,
+                stored: existing_geometry,
             });
         }
         if let Some(blob) = index.remove(task) {

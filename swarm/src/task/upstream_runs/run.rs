@@ -158,8 +158,8 @@ impl Run {
         self.response == ResponseState::Preparing
     }
 
-    /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
-    /// blob is wanted. `unwanted` is `None` if the pull wants the whole blob.
+    /// Whether any piece after the credited ones is wanted. A whole-blob run continues while any
+    /// piece of the blob is wanted. `unwanted` is `None` if the pull wants the whole blob.
     pub(super) fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
         let Some(unwanted) = unwanted else {
             return true;

@@ -156,6 +156,8 @@ impl FactExchange {
 
     fn protect_from_eviction(&self, scope: &Scope, subjects: &[Subject]) {
         let mut fetches = lock(&self.recent_fetches);
+        // Repeated fetches of the same facts must not displace the others.
+        fetches.retain(|(_, listed_scope, listed)| listed_scope != scope || listed != subjects);
         if fetches.len() == PROTECTED_FETCHES_MAX {
             fetches.pop_front();
         }

@@ -29,8 +29,8 @@ const NODE_SLOTS: usize = 3 * SIGNER_SLOTS;
 
 /// The longest time that a range occupies its slot, so that a client that stops reading blocks
 /// nobody for long. The range itself goes on without the slot. A node accepts 256 ranges at a time
-/// (`s3::RANGES_MAX`). If one signer has all of them, the last one waits 150 s at most, and the
-/// heartbeats keep the client from timing out for that long.
+/// (`s3::CONCURRENT_RANGES_MAX`). If one signer has all of them, the last one waits 150 s at most,
+/// and the heartbeats keep the client from timing out for that long.
 const SLOT_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct RangeQueues {

@@ -160,7 +160,7 @@ async fn new_layout_replaces_an_unused_partial() {
     small.write(&blob, 1).await;
     let refused = store.create(&large.task, large.geometry);
     assert!(
-        matches!(refused, Err(StoreError::GeometryConflict { held }) if held == small.geometry),
+        matches!(refused, Err(StoreError::GeometryConflict { stored }) if stored == small.geometry),
         "{refused:?}"
     );
     drop((blob, refused));
