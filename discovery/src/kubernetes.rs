@@ -9,8 +9,8 @@
 //! - `node` reads the labels of the agent's own node, and removes its startup taint.
 //! - `rollout` waits for a DaemonSet whose pods do a job once on each node, and then deletes the
 //!   DaemonSet.
-//! - `namespace` reads objects in the namespace of the agent's own pod, and `pod` interprets a
-//!   pod's status.
+//! - `namespace` reads objects in the namespace of the agent's own pod, and creates warning events
+//!   there. `pod` interprets a pod's status.
 //!
 //! The client of the `kube` crate provides configuration, credentials and TLS. This module reads
 //! the responses itself, because the lists and watches of `kube` 5.0 buffer them without a size
@@ -40,7 +40,7 @@ use tokio::sync::{mpsc, watch};
 use self::api::{RequestError, connect, read_json_body, send};
 use crate::index::SourceId;
 use crate::update::SourceUpdate;
-pub use namespace::{ApiError, config_map_value, pods, secret_value, warn};
+pub use namespace::{ApiError, config_map_value, create_warning_event, pods, secret_value};
 pub use node::{ZONE, labels, untaint, zone};
 pub use pod::{Crash, Pod, PodState};
 pub use rollout::{finish, finish_and_count};

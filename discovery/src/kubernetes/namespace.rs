@@ -86,7 +86,11 @@ pub async fn config_map_value(name: &str, key: &str) -> Result<Option<String>, A
 ///
 /// # Errors
 /// Fails if the request does. It is not retried.
-pub async fn warn(daemon_set: &str, reason: &str, message: &str) -> Result<(), ApiError> {
+pub async fn create_warning_event(
+    daemon_set: &str,
+    reason: &str,
+    message: &str,
+) -> Result<(), ApiError> {
     let no_kubeconfig = None;
     let client = connect(no_kubeconfig).await.map_err(ApiError)?;
     let event = json!({

@@ -44,7 +44,7 @@ pub const PLAINTEXT_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES;
 /// and would be challenged again.
 const PROVEN_SALTS_MAX: usize = 4096;
 /// Limit on pending challenges, enough for 1000 members that start at once and join through one
-/// bootstrap address. The oldest is evicted.
+/// bootstrap address. The least recently seen salt is evicted.
 const PENDING_SALTS_MAX: usize = 1024;
 /// Limit on the datagrams that are queued per unproven salt: as many as a newcomer sends in one
 /// round trip. Further ones are dropped, since the gossip protocol, SWIM, retransmits. The queues
@@ -279,8 +279,8 @@ impl Opener {
         }
     }
 
-    /// Handles a received datagram. `sealer` seals challenges and answers, and `rng` generates
-    /// their nonces.
+    /// Handles a received datagram. `sealer` seals challenges and answers, and `rng` generates the
+    /// nonces of challenges.
     pub fn handle(
         &mut self,
         now: Instant,

@@ -66,6 +66,8 @@ pub(super) struct UpstreamRuns {
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
     pub(super) may_replace_slow_sources: bool,
+    /// Whether the requests of the pull's current clients allow tail runs. A signed request does
+    /// not.
     may_fetch_tails: bool,
     /// Whether a tail run has failed in a way that the next one would too.
     refuses_tails: bool,
@@ -88,8 +90,9 @@ pub(super) struct UpstreamRuns {
     ignores_ranges: bool,
     /// Whether a lease for the whole blob is being requested, or is about to be.
     pub(super) wants_whole_lease: bool,
-    /// Whether the registry has begun its latest response quickly: within half of
-    /// `FIRST_BYTE_TIMEOUT`, or without the run counting as preparing.
+    /// Whether the registry has begun a response quickly, which shows that it has the blob. While
+    /// this is set, no further run counts as preparing. It is cleared only if a run that was
+    /// already preparing takes at least half of `FIRST_BYTE_TIMEOUT` to begin.
     has_responded_quickly: bool,
     /// When the home last reported that the registry is working on another member's request.
     preparing_elsewhere_at: Option<Instant>,
@@ -312,7 +315,8 @@ impl UpstreamRuns {
             }
             state.has_unreported_pieces = true;
             state.last_piece_at = now;
-            if state.next_piece >= state.pieces.end() {
+            // A scattered run fetches only a few of the pieces that it spans, so it shows no pace.
+            if state.next_piece >= state.pieces.end() && state.scattered_pieces_left.is_none() {
                 // `REPEAT_DELAY_MIN` serves only as a lower bound, which keeps the pace finite.
                 let elapsed = now
                     .saturating_duration_since(state.started_at)
@@ -380,8 +384,9 @@ impl UpstreamRuns {
             // Many runs may be told to pause at once, which counts as one failure. This run began
             // before that one failure was counted.
             Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
-                // A long pause would use up the time in which a client can still be given the
-                // upstream's own status.
+                // The agent delays a client's response headers for at most `HEADERS_DELAY_MAX`. If
+                // the pause would last until then, the upstream counts as failing now, so that the
+                // client can still get its 429 or 503.
                 self.policy.mark_failing_if_long_pause(pause, now);
                 self.policy.defer_requests_until(now + pause);
             }

@@ -5,10 +5,11 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. With it, a client tells the agent that it will not fall
-/// back to the original registry if the pull-through cache in front of that registry fails. It is a
-/// directive because caches and earlier releases ignore an unknown one. A new header would not do,
-/// because an agent of an earlier release would treat that unknown header as a possible credential.
+/// darter's own directive for requests. It says that the client itself will not ask the original
+/// registry if the pull-through cache in front of that registry fails. The agent then serves a
+/// stale response instead of failing the request. This is a directive because caches and earlier
+/// releases ignore an unknown one. A new header would not do, because an agent of an earlier
+/// release would treat that unknown header as a possible credential.
 pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache, such as the agent, to do.
@@ -26,7 +27,7 @@ pub struct CacheControl {
     /// The response may be shared although its request had credentials.
     pub is_public: bool,
     /// The request has [`NO_FALLBACK_DIRECTIVE`].
-    pub forbids_registry_fallback: bool,
+    pub client_has_no_fallback: bool,
 }
 
 impl CacheControl {
@@ -47,7 +48,7 @@ impl CacheControl {
                 ("no-store", _) => control.no_store = true,
                 ("private", _) => control.is_private = true,
                 ("public" | "s-maxage" | "must-revalidate", _) => control.is_public = true,
-                (NO_FALLBACK_DIRECTIVE, _) => control.forbids_registry_fallback = true,
+                (NO_FALLBACK_DIRECTIVE, _) => control.client_has_no_fallback = true,
                 _ => {}
             }
         }

@@ -24,8 +24,10 @@ pub struct OtherCopy {
     /// The task that has the bytes.
     pub task: TaskId,
     /// Whether the task's repository is in the same registry as the `repository` that was passed to
-    /// [`BlobCopies::outside_repository`]. That registry can have sent any bytes for the task, so
-    /// they are only known to be the blob's once their digest has matched.
+    /// [`BlobCopies::outside_repository`]. Only such a copy allows the cheaper proof of possession,
+    /// in which `repository` serves a few random ranges that must match the copy. The copy's digest
+    /// must have matched first, or the registry could fill both repositories with the same wrong
+    /// bytes.
     pub is_from_same_registry: bool,
     /// Whether the task is complete on this node. Otherwise a peer may have it.
     pub is_complete_locally: bool,

@@ -186,7 +186,7 @@ impl Adapter for RegistryRequest<'_> {
         // registry fails, unless its `Cache-Control` has the directive `darter-no-fallback`.
         let client_falls_back = client_request.is_mirrored()
             && client_request.is_at_pull_through_cache()
-            && !client_request.cache_control.forbids_registry_fallback;
+            && !client_request.cache_control.client_has_no_fallback;
         let fallback_probe = |path, role| {
             if !client_falls_back {
                 return None;

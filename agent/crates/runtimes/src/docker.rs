@@ -37,13 +37,12 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let config = &setup.config;
     let root = &setup.root;
     let no_proxy = &setup.args.no_proxy;
+    refuse_bypassed(&setup.registries, no_proxy)?;
     let plain_http = plain_http_registries(root, config, no_proxy)?;
     let over_tls: Vec<_> = setup
         .registries
         .iter()
-        .filter(|host| {
-            !lists_host(&plain_http, host) || is_intercepted_or_bypassed(config, no_proxy, host)
-        })
+        .filter(|host| !lists_host(&plain_http, host) || is_intercepted(config, host))
         .cloned()
         .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
@@ -54,16 +53,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     let daemon_json = read_daemon_json(root)?;
     let registries = intercepted_registries(config, over_tls, &daemon_json)?;
-    if let Some(bypassed_registry) = no_proxy
-        .iter()
-        .find(|bypassed| registries.iter().any(|host| same_registry(host, bypassed)))
-    {
-        bail!(
-            "{both} bypasses the agent (--no-proxy), so none of its images would be shared. \
-             Remove it from --no-proxy or from the registries",
-            both = bypassed_registry
-        );
-    }
+    // Docker Hub may have been added.
+    refuse_bypassed(&registries, no_proxy)?;
     let unit = SystemdUnit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
     proxy::refuse_other_proxy(
@@ -82,7 +73,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             trust_agent_ca(root, &directory_name, config, &certificate, &mut plan)?;
         }
     }
-    // The agent imports the certificates that docker has for registries, so the plan collects them.
+    // The agent imports the certificates that docker has for registries, so the plan collects them:
+    // the files in `CERTS_DIR`, and those that a `hosts.toml` there names.
     plan.tls.add_from_certs_dirs(root, &[CERTS_DIR.into()]);
     plan.tls
         .add_from_hosts_folders(root, &[CERTS_DIR.into()], &registries);
@@ -125,6 +117,21 @@ pub(super) fn plain_http_registries(
         !is_loopback(entry) && !entry.parse().is_ok_and(is_excluded)
     });
     Ok(plain_http)
+}
+
+/// Fails if `--no-proxy` lists one of `registries`.
+fn refuse_bypassed(registries: &[HostPort], no_proxy: &[HostPort]) -> anyhow::Result<()> {
+    if let Some(bypassed_registry) = no_proxy
+        .iter()
+        .find(|bypassed| registries.iter().any(|host| same_registry(host, bypassed)))
+    {
+        bail!(
+            "{both} bypasses the agent (--no-proxy), so none of its images would be shared. \
+             Remove it from --no-proxy or from the registries",
+            both = bypassed_registry
+        );
+    }
+    Ok(())
 }
 
 fn is_intercepted_or_bypassed(config: &Config, no_proxy: &[HostPort], host: &HostPort) -> bool {

@@ -33,7 +33,7 @@ pub(super) struct UpstreamHost {
     /// Whether the host is the operator's mirror rather than the registry.
     pub(super) is_operator_mirror: bool,
     /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
-    pub(super) forbids_registry_fallback: bool,
+    pub(super) client_has_no_fallback: bool,
     /// Messages for the operator about that host's settings which the agent does not support.
     pub(super) notes: Vec<String>,
 }
@@ -101,7 +101,7 @@ pub(super) fn find(
         return Ok(upstream);
     }
     upstream.is_operator_mirror = true;
-    upstream.forbids_registry_fallback = !other_hosts
+    upstream.client_has_no_fallback = !other_hosts
         .iter()
         .any(|(url, entry)| resolves_at_registry(url, entry, host));
     let configured_via = config

@@ -65,7 +65,7 @@ impl Store {
             // corruption.
             let result = blob.scrub_piece(piece).await;
             if result.is_ok_and(|is_intact| !is_intact) {
-                // The later pieces are left to a scrub after the blob has been repaired.
+                // The later pieces wait for the blob's next scrub, one `interval` from now.
                 return false;
             }
             piece.0 += 1;

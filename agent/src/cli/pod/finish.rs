@@ -44,7 +44,7 @@ pub(super) async fn run(name: &str) {
     };
     let report = report(pods);
     _ = print(&report);
-    if let Err(error) = kubernetes::warn(name, EVENT_REASON, &report).await {
+    if let Err(error) = kubernetes::create_warning_event(name, EVENT_REASON, &report).await {
         print_error(&format!("cannot create an event: {error}"));
     }
 }

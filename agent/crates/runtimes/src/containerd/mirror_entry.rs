@@ -77,7 +77,7 @@ fn plan_hosts_file_with_agent(
     if let Some(entry) = &mut entry {
         // If the file never lets containerd resolve a tag at the registry itself, a header in the
         // entry tells the agent that containerd has no such fallback.
-        fallback::set_no_fallback_directive(entry, upstream.forbids_registry_fallback);
+        fallback::set_no_fallback_directive(entry, upstream.client_has_no_fallback);
     }
     let credential = lookup.credentials.sealed_authorization(host, &setup.config);
     let credential = credential.unwrap_or_else(|problem| {

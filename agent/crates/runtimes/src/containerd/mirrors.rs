@@ -50,9 +50,7 @@ pub(super) fn hosts_lookup_if_table_suffices(
     // Whether containerd's configuration has credentials for a registry that is to use the agent.
     let needs_credentials = credentials.hosts().any(|host| {
         let name = registry_name(host);
-        lacking_agent.contains(&name)
-            || setup.includes_unnamed_registries
-            || first_endpoint(&name) == Some(&url)
+        lacking_agent.contains(&name) || setup.includes_unnamed_registries || is_agent_first(&name)
     });
     // Only a `hosts.toml` can pass credentials to the agent. And if a registry already has an entry
     // without the agent first, that entry would have to be edited. Appending entries solves neither
