@@ -333,7 +333,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let proof = PieceProof::new(PieceDigest::of(b"x"), signer, &[3; 64]);
     let turn = TurnReply::Turn {
         ticket: 200,
-        preferred: Added(Some(PieceIndex(3))),
+        suggested: Added(Some(PieceIndex(3))),
     };
 
     let mut seeds: Vec<Vec<u8>> = calls

@@ -61,10 +61,10 @@ pub enum OpeningFrame {
     /// the notice (`WrongBytesServed`), refuses the request (`IsResumeRefused`), or has discarded a
     /// copy (`WrongPieces`).
     WrongBytesNotice(DamageNotice),
-    /// Requests consecutive pieces on a turn that
-    /// [allows it](crate::upload::TurnTicket::allows_batch). The response begins like that to
+    /// Requests consecutive pieces on a turn that [allows
+    /// it](crate::upload::TurnTicket::allows_batch). The response begins like that to
     /// `OpeningFrame::Piece`. For each further piece, a `PieceReply::Piece` and the bytes follow.
-    /// After any piece, the sender may end the response or refuse the rest.
+    /// After any piece, the receiver of this request may end the response or refuse the rest.
     Batch {
         /// The task.
         task: TaskId,
@@ -87,9 +87,9 @@ pub enum OpeningFrame {
     },
     /// Requests the receiver's health and traffic. The response is a [`NodeReport`].
     RequestNodeReport,
-    /// Reads the note (a short text) that the receiver, as the home of this id, stores under the
-    /// id. If the second field has a text, that text first replaces the note. The response is a
-    /// [`Note`].
+    /// Reads a *note*, a short text that one member stores for others. The first field is the
+    /// note's name. It is a `TaskId` so that the note has a home, which is the receiver. If the
+    /// second field has a text, that text first replaces the note. The response is a [`Note`].
     Note(TaskId, Option<Vec<u8>>),
     /// Asks for the receiver's progress with these entries of the `hold` list. The response is a
     /// [`HoldReport`].
@@ -109,8 +109,8 @@ pub type Note = (Vec<u8>, std::time::Duration);
 /// An entry of the requester's `hold` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldQuery {
-    /// A hash of the entry's name and content. An id of all zeros matches no entry, so such a query
-    /// only asks whether `node_selector` selects the receiver.
+    /// A hash of the entry's name, source and options. An id of all zeros matches no entry, so such
+    /// a query only asks whether `node_selector` selects the receiver.
     pub entry_id: [u8; 32],
     /// The entry's selector, which says which nodes must have the entry.
     pub node_selector: String,
@@ -405,9 +405,9 @@ pub enum TurnReply {
         /// range that it lies in also says which features the sender supports
         /// ([`TurnTicket`](crate::upload::TurnTicket)).
         ticket: u64,
-        /// The piece that the sender prefers over equally rare ones. The sender cycles through the
-        /// pieces that it has yet to pass on, so that peers take different ones.
-        preferred: Added<PieceIndex>,
+        /// The piece that the sender suggests, because it has yet to pass it on. The sender cycles
+        /// through such pieces, so that peers take different ones.
+        suggested: Added<PieceIndex>,
     },
     /// The queue is full.
     Busy,
@@ -489,7 +489,7 @@ mod tests {
         let encode_turn = |piece| {
             postcard::to_stdvec(&TurnReply::Turn {
                 ticket: 200,
-                preferred: Added(piece),
+                suggested: Added(piece),
             })
         };
         assert_eq!(

@@ -147,8 +147,10 @@ impl BlobReporter {
                     .exceeds_split_threshold(geometry.length());
             // A running pull has already registered with its home, and sends its own reports.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
-                let may_gossip = true;
-                self.pulls.register_stored(home, task, may_gossip).await;
+                let may_announce_blob = true;
+                self.pulls
+                    .register_stored(home, task, may_announce_blob)
+                    .await;
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
         }
@@ -196,8 +198,10 @@ impl BlobReporter {
             && self.store.find(&task).is_some()
             && !self.pulls.running.tasks().contains(&task)
         {
-            let may_gossip = true;
-            self.pulls.register_stored(home, task, may_gossip).await;
+            let may_announce_blob = true;
+            self.pulls
+                .register_stored(home, task, may_announce_blob)
+                .await;
         }
     }
 }

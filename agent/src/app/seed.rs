@@ -54,9 +54,10 @@ pub(super) async fn run(
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             },
-            // `kept` is an error, or says whether the pull has completed the blob.
-            Some(Ok((task, kept))) = jobs.join_next() => {
-                tracing::debug!(%task, ?kept, "a blob is kept for others")
+            Some(ended) = jobs.join_next() => {
+                if let Ok((task, is_complete)) = ended {
+                    tracing::debug!(%task, ?is_complete, "a seed's background pull has ended");
+                }
             }
         }
     }

@@ -511,7 +511,7 @@ impl Liar {
                 stream
                     .send(&TurnReply::Turn {
                         ticket: if sends_batches { u64::MAX } else { 0 },
-                        preferred: Added::default(),
+                        suggested: Added::default(),
                     })
                     .await?;
                 stream.receive::<TurnReply>().await?;

@@ -2,10 +2,10 @@
 //! that is being streamed to a client.
 //!
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
-//! upstream: under an *urgent* lease, or without a lease if no home responds. The home grants an
-//! urgent lease regardless of its limits on runs, unless a member can supply the piece. That is the
-//! *fallback*. No fallback is needed while another member is fetching the piece and makes progress.
-//! The home signals that case with `PullPieceResponse::Wait`.
+//! upstream, which is the *fallback*. The piece is fetched under an *urgent* lease, or without a
+//! lease if no home responds. The home grants an urgent lease regardless of its limits on runs,
+//! unless a member can supply the piece. No fallback is needed while another member is fetching the
+//! piece and makes progress. The home signals that case with `PullPieceResponse::Wait`.
 //!
 //! `Downloader::link` is the pull's state towards its home, and makes the calls. A pull is
 //! *homeless* if it has no home to call.

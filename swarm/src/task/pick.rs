@@ -11,6 +11,9 @@
 //! 5. The rarest piece, so that neighbours have something to exchange. Ties are broken at random,
 //!    or in reading order if all neighbours have the piece.
 //!
+//! There are two exceptions. A piece for which a reader has waited long comes before the stripe. A
+//! scattered pull takes the piece that a reader waits for, or else the lowest one.
+//!
 //! Every neighbour with a wanted piece is asked for a turn. A *download slot* is a place among the
 //! node's concurrent downloads. After a turn finds no free slot, only two neighbours are asked for
 //! each slot that frees up. The piece is chosen only when the turn arrives, so no piece waits for a
@@ -50,9 +53,9 @@ impl Downloader {
     ///
     /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the task
     /// requests no further turns until [`Self::handle_free_download_slot`], except in place of
-    /// requests that fail. `suggested` is the peer's suggestion of a piece that only it has. The
-    /// caller must first execute all pending actions, since one of them may cancel an earlier
-    /// request for the piece that is returned.
+    /// requests that fail. `suggested` is the piece that the peer suggests, which other members may
+    /// have too. The caller must first execute all pending actions, since one of them may cancel an
+    /// earlier request for the piece that is returned.
     #[must_use]
     pub fn handle_turn(
         &mut self,
@@ -299,9 +302,8 @@ impl Downloader {
 
     /// Returns the peers that offer a wanted piece and can be asked for a turn.
     fn eligible_peers(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
-        // A prefetch leaves the download slots to blobs that clients are reading. Across all peers,
-        // it may have only `BATCHES_PER_PEER_MAX` requests, which other pulls may have at each
-        // peer.
+        // A prefetch leaves the download slots to blobs that clients are reading. It may have
+        // `BATCHES_PER_PEER_MAX` requests in total. Other pulls may have that many at each peer.
         if self.readers.is_prefetch && self.requested_batch_count() >= BATCHES_PER_PEER_MAX {
             return Vec::new();
         }
@@ -412,8 +414,7 @@ impl Downloader {
         };
         let suggested = suggested.filter(is_wanted_and_only_at_peer);
         // The suggestion beats a reader's piece, except for the blob's first piece. No client can
-        // start without the first piece, and a sender that has just received the first piece has no
-        // other one to send yet.
+        // start without that piece.
         let awaited = self
             .first_awaited_piece(peer, &wanted, self.tuning.reader_priority_delay, now)
             .filter(|piece| suggested.is_none() || piece.0 == 0);

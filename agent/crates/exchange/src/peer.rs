@@ -126,7 +126,7 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
             Some(TurnReply::Turn {
                 ticket,
                 // `Added` wraps a field that earlier releases lack.
-                preferred: Added(suggested),
+                suggested: Added(suggested),
             }) => {
                 return Ok(OfferedTurn {
                     ticket: TurnTicket(ticket),

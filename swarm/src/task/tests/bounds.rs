@@ -44,14 +44,14 @@ fn taken(task: &mut Downloader, peer: NodeId, now: Instant) -> Vec<u32> {
 fn taken_of_named(
     task: &mut Downloader,
     peer: NodeId,
-    preferred: Option<PieceIndex>,
+    suggested: Option<PieceIndex>,
     now: Instant,
 ) -> Vec<u32> {
     let mut taken = Vec::new();
     while let Some(action) = task.poll_action() {
         if action == (Action::RequestTurn { peer }) {
             taken.extend(
-                task.handle_turn(peer, preferred, true, now)
+                task.handle_turn(peer, suggested, true, now)
                     .map(|piece| piece.0),
             );
         }

@@ -1,7 +1,7 @@
 //! Streams a piece to waiting clients while it is still arriving from the upstream. A client
 //! receives the bytes as they arrive, however large the piece or slow the link. A fast run (one
-//! range request) stores several pieces at once, as a *batch*. Only the batch's first piece is
-//! streamed, and the client waits for the others until they are stored.
+//! range request) stores several pieces at once, as a *batch*. A client streams one piece of a
+//! batch, and moves on to the next piece only once the batch is stored.
 //!
 //! The upstream's bytes have no digest per piece, so only the whole blob can be verified. Waiting
 //! for a whole piece would verify nothing, so the bytes are forwarded as received.
@@ -220,14 +220,20 @@ mod tests {
             is_woken
         };
         // The first wake-up is not delayed.
-        assert!(wakes_after_chunks(1), "of the first at once");
+        assert!(
+            wakes_after_chunks(1),
+            "the first chunk wakes the readers at once"
+        );
         // The next one needs four chunks, which make up `NOTIFY_BYTES`.
         assert!(!wakes_after_chunks(3));
         assert!(wakes_after_chunks(1));
         assert!(!wakes_after_chunks(1));
         // After `NOTIFY_INTERVAL`, fewer bytes are enough.
         tokio::time::advance(NOTIFY_INTERVAL).await;
-        assert!(wakes_after_chunks(1), "of fewer after a while");
+        assert!(
+            wakes_after_chunks(1),
+            "one chunk wakes the readers after the interval"
+        );
     }
 
     /// The runs may interleave and end in any order. Readers always see the bytes of one response.

@@ -10,15 +10,20 @@ impl Pulls {
     /// requests that.
     pub async fn announce_to_home(&self, task: TaskId) {
         if let Some(home) = self.context.tracker.home(&task) {
-            let may_gossip = true;
-            self.register_stored(home, task, may_gossip).await;
+            let may_announce_blob = true;
+            self.register_stored(home, task, may_announce_blob).await;
         }
     }
 
     /// Tells `home` which pieces of a blob the store now has. Also announces the blob in gossip if
-    /// `may_gossip` is set and the home requests that. Returns whether the home has accepted the
-    /// registration.
-    pub async fn register_stored(&self, home: NodeId, task: TaskId, may_gossip: bool) -> bool {
+    /// `may_announce_blob` is set and the home requests that. Returns whether the home has accepted
+    /// the registration.
+    pub async fn register_stored(
+        &self,
+        home: NodeId,
+        task: TaskId,
+        may_announce_blob: bool,
+    ) -> bool {
         let Some((geometry, stored_pieces)) = self.context.store.peek(&task) else {
             return false;
         };
@@ -30,7 +35,7 @@ impl Pulls {
                 let home_requests_gossip =
                     response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref()
-                    && may_gossip
+                    && may_announce_blob
                     && home_requests_gossip
                 {
                     gossip.announce(task, geometry, quarters);

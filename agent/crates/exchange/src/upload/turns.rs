@@ -124,7 +124,7 @@ impl TurnServer<'_> {
                 _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
                 suggested = &mut turn_due => {
                     // `Added` wraps a field that earlier releases lack.
-                    let reply = |preferred| TurnReply::Turn { ticket, preferred: Added(preferred) };
+                    let reply = |suggested| TurnReply::Turn { ticket, suggested: Added(suggested) };
                     return Ok(Some(suggested.map_or(TurnReply::Busy, reply)));
                 }
                 () = sleep(times::PULSE) => {}

@@ -55,7 +55,7 @@ pub(super) struct IndexPage {
     client_base: Option<Url>,
     /// The agent's scheme and host as the client sees them.
     agent_origin: String,
-    /// Whether the last tag lies inside an HTML comment, where a `<base>` has no effect.
+    /// Whether an HTML comment is still open after the last tag, where a `<base>` has no effect.
     is_in_comment: bool,
     /// Whether the page may contain text that an uploader has written, such as a project's
     /// description. Links in such a page add no server to [`LinkedHosts`], apart from the index's

@@ -108,8 +108,9 @@ fn add_bypass_causes(
                 plan.likely_test_failure_causes
                     .push(LikelyCause::for_registries(&[host], problem));
             } else if setup.includes_unnamed_registries {
-                plan.notes
-                    .push(format!("left out: {host}, because {problem}"));
+                plan.notes.push(format!(
+                    "left out: {host} will not pull through the agent, because {problem}"
+                ));
             }
         }
     }

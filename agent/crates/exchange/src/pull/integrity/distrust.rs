@@ -1,6 +1,6 @@
 //! Handles blobs that have not matched their digest. The next pull of such a blob uses only the
 //! upstream. Comparing the copy from that pull with the wrong one shows the *culprits*: the members
-//! that had signed the hashes of wrong pieces, or vouched for wrong data about them.
+//! that had signed the hash of a wrong piece, vouched for a forged proof, or sent wrong midstates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,8 +67,8 @@ async fn report_culprits(
         return;
     };
     // A home accepts complaints only from members that are registered for the task.
-    let may_gossip = false;
-    pulls.register_stored(home, task, may_gossip).await;
+    let may_announce_blob = false;
+    pulls.register_stored(home, task, may_announce_blob).await;
     for (peer, piece @ PieceIndex(index)) in wrong_piece_by_culprit {
         tracing::warn!(%task, piece = index, %peer, "a member has signed for wrong bytes");
         let complaint = ClientErrorRequest {

@@ -310,11 +310,13 @@ impl SegmentedFile {
     async fn register_segments(&self) {
         let pulls = &self.pulls;
         let recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments).clone();
-        let may_gossip = false;
+        let may_announce_blob = false;
         for (segment, registered_with) in recent {
             if let Some(home) = pulls.context.tracker.home(&segment)
                 && registered_with != Some(home)
-                && pulls.register_stored(home, segment, may_gossip).await
+                && pulls
+                    .register_stored(home, segment, may_announce_blob)
+                    .await
             {
                 let mut recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments);
                 for (_, registered_with) in recent.iter_mut().filter(|(task, _)| *task == segment) {
