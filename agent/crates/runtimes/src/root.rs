@@ -188,7 +188,10 @@ impl FsRoot {
     pub(super) fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let real_path = self.locate(path);
         let path_for_error = || path.display().to_string();
-        let existing = fs::symlink_metadata(&real_path).ok();
+        // A symlink is replaced. Its mode is always 0777, which the file must not inherit.
+        let existing = fs::symlink_metadata(&real_path)
+            .ok()
+            .filter(fs::Metadata::is_file);
         let mode = existing
             .as_ref()
             .map_or(mode, |existing| existing.permissions().mode() & 0o7777);
@@ -224,5 +227,21 @@ impl FsRoot {
         fs::create_dir_all(self.locate(directory))
             .with_context(|| directory.display().to_string())?;
         Ok(missing)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_replaces_a_symlink_is_not_writable_by_everybody() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = FsRoot::new(directory.path());
+        let path = Path::new("/config.toml");
+        root.write_symlink(path, "elsewhere.toml").unwrap();
+        root.write(path, "version = 2", 0o644).unwrap();
+        assert_eq!(root.mode(path), Some(0o644));
     }
 }
