@@ -2,9 +2,9 @@
 //!
 //! Object stores and CDNs limit the rate of each connection, while a network link has the same
 //! total rate for any number of connections. A download begins with few runs, and then adds more.
-//! The rates of the runs show which limit applies, usually within two responses. A node uses these
-//! rates to set the number of its own runs (`concurrency`). A home uses them to set the number of
-//! runs of its task.
+//! The rates of the runs show which limit applies, usually as soon as the added runs deliver their
+//! first pieces. A node uses these rates to set the number of its own runs (`concurrency`). A home
+//! uses them to set the number of runs of its task.
 
 use std::time::Duration;
 
@@ -46,7 +46,8 @@ impl Speedup {
         }
     }
 
-    /// Records the rates of all runs that are open at one moment. Their unit does not matter.
+    /// Records the rates of all runs that are open at one moment. Any unit will do, if all rates of
+    /// one `Speedup` have the same.
     pub(crate) fn record(&mut self, rates: impl IntoIterator<Item = f64>) {
         let mut total = 0.0;
         for rate in rates {

@@ -172,7 +172,7 @@ impl Uploads {
             UploadRequest {
                 task,
                 peer,
-                peer_piece_count: peer_piece_count,
+                peer_piece_count,
                 piece: None,
                 piece_bytes: 0,
                 state: UploadState::Waiting,

@@ -3,7 +3,9 @@
 //!
 //! A request for content can name only a digest and pieces, a tag's hash, or an image. It never
 //! carries a URL, path or address (the security rules S2 and S11 in docs/dev/requirements.md). A
-//! request to probe an upstream, which follows [`OpeningFrame::Images`], does carry a URL.
+//! request to probe an upstream, which follows [`OpeningFrame::Images`], does carry a URL. The
+//! *requester* opens a stream, and the *responder* serves it. *Sender* and *receiver* refer to the
+//! one message that is being described.
 //!
 //! Messages are encoded with postcard, and new variants are only ever appended. An `Added` field is
 //! an optional last field that earlier releases lack. It takes no bytes if it is `None`.
@@ -28,8 +30,9 @@ pub enum OpeningFrame {
     Call(Call),
     /// A session for a task. Both sides send [`SessionFrame`]s until one ends it.
     Session(Offer),
-    /// Requests one piece, on a turn that the receiver has given. The response is a [`PieceReply`],
-    /// possibly after some `Queued` frames. The bytes follow if the reply is `PieceReply::Piece`.
+    /// Requests one piece, on a turn that the responder has given. The response is a
+    /// [`PieceReply`], possibly after some `Queued` frames. The bytes follow if the reply is
+    /// `PieceReply::Piece`.
     Piece {
         /// The task.
         task: TaskId,
@@ -53,18 +56,18 @@ pub enum OpeningFrame {
     /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
     /// frames.
     Command(Command),
-    /// Requests the receiver's human-readable name and zone. The response is a [`MemberName`].
+    /// Requests the responder's human-readable name and zone. The response is a [`MemberName`].
     RequestMemberName,
     /// The next frame is a request about images by name, which the agent's `images` crate defines.
     Images,
-    /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
+    /// A message about wrong bytes. The response is one `bool`: whether the responder has recorded
     /// the notice (`WrongBytesServed`), refuses the request (`IsResumeRefused`), or has discarded a
     /// copy (`WrongPieces`).
     WrongBytesNotice(DamageNotice),
     /// Requests consecutive pieces on a turn that [allows
     /// it](crate::upload::TurnTicket::allows_batch). The response begins like that to
     /// `OpeningFrame::Piece`. For each further piece, a `PieceReply::Piece` and the bytes follow.
-    /// After any piece, the receiver of this request may end the response or refuse the rest.
+    /// After any piece, the responder may end the response or refuse the rest.
     Batch {
         /// The task.
         task: TaskId,
@@ -72,34 +75,34 @@ pub enum OpeningFrame {
         pieces: PieceRange,
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
-        /// If set, asks for [`VerificationShortcuts`], and says whether they should include
-        /// midstates. The turn must [allow
+        /// `None` asks for no [`VerificationShortcuts`]. `Some(false)` asks for vouchers only, and
+        /// `Some(true)` for midstates too. The turn must [allow
         /// it](crate::upload::TurnTicket::allows_verification_shortcuts).
         midstates: Added<bool>,
     },
-    /// Asks whether the receiver has pieces of a task. The response is [`SearchFrame`]s, ending in
+    /// Asks whether the responder has pieces of a task. The response is [`SearchFrame`]s, ending in
     /// `Done`.
     Search {
         /// The task.
         task: TaskId,
-        /// Further members for the receiver to ask.
+        /// Further members for the responder to ask.
         members: Vec<NodeId>,
     },
-    /// Requests the receiver's health and traffic. The response is a [`NodeReport`].
+    /// Requests the responder's health and traffic. The response is a [`NodeReport`].
     RequestNodeReport,
     /// Reads a *note*, a short text that one member stores for others. The first field is the
-    /// note's name. It is a `TaskId` so that the note has a home, which is the receiver. If the
+    /// note's name. It is a `TaskId` so that the note has a home, which is the responder. If the
     /// second field has a text, that text first replaces the note. The response is a [`Note`].
     Note(TaskId, Option<Vec<u8>>),
-    /// Asks for the receiver's progress with these entries of the `hold` list. The response is a
+    /// Asks for the responder's progress with these entries of the `hold` list. The response is a
     /// [`HoldReport`].
     Hold(Vec<HoldQuery>),
-    /// Asks what the receiver has recorded about the image, file or model with this name, for
+    /// Asks what the responder has recorded about the image, file or model with this name, for
     /// `darter why`. The response is a `String` of JSON, so that a later release can add fields.
     Why(String),
-    /// Asks how many bytes the receiver has had from peers in other zones. The response is a `u64`.
-    /// The count is not a field of [`NodeReport`], because earlier releases would reject such a
-    /// report.
+    /// Asks how many bytes the responder has had from peers in other zones. The response is a
+    /// `u64`. The count is not a field of [`NodeReport`], because earlier releases would reject
+    /// such a report.
     CrossZoneBytes,
 }
 
@@ -110,7 +113,7 @@ pub type Note = (Vec<u8>, std::time::Duration);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldQuery {
     /// A hash of the entry's name, source and options. An id of all zeros matches no entry, so such
-    /// a query only asks whether `node_selector` selects the receiver.
+    /// a query only asks whether `node_selector` selects the responder.
     pub entry_id: [u8; 32],
     /// The entry's selector, which says which nodes must have the entry.
     pub node_selector: String,

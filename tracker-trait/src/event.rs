@@ -3,7 +3,7 @@
 //! Events carry the state that must outlive a task's home. Each is signed by its author and is
 //! idempotent. An author's events are ordered by (epoch, sequence), and the last one on a subject
 //! wins. A task's progress, including its start and removal, is one subject, and its geometry is
-//! another. The availability of individual pieces is never gossiped.
+//! another. A `Recover` is a third. The availability of individual pieces is never gossiped.
 
 use serde::{Deserialize, Serialize};
 

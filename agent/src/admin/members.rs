@@ -51,7 +51,7 @@ pub(crate) struct MemberDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) zone_name: Option<String>,
     /// The member's epoch: the time of its start in milliseconds since 1970, or a greater number if
-    /// its clock has been set back since an earlier start.
+    /// it has rejoined after being declared dead, or its clock has been set back.
     epoch: u64,
 }
 

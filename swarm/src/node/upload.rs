@@ -143,9 +143,9 @@ impl Node {
         }
     }
 
-    /// Uses a peer's turn for `pieces`, or for only the first of them: the batch ends before a
-    /// piece that this node lacks or that another peer can pass on. A [`NodeOutput::Serve`] follows
-    /// when a slot is free.
+    /// Uses a peer's turn for a prefix of `pieces`. The batch ends at the limit on its size, or
+    /// before a piece that this node lacks or that another peer can pass on. A
+    /// [`NodeOutput::Serve`] follows when a slot is free.
     ///
     /// # Errors
     /// The peer does not hold this turn, or this node lacks the first piece.

@@ -17,8 +17,8 @@ use crate::times;
 
 impl Downloader {
     /// Returns the number of stripes, which is one per neighbour that has the whole blob. Returns 0
-    /// if most neighbours have the whole blob, since the holders' uplinks are then not the
-    /// bottleneck.
+    /// if more than half of the neighbours, rounded up, have the whole blob, since the holders'
+    /// uplinks are then not the bottleneck.
     fn stripe_count(&self) -> u32 {
         let neighbours = self.neighbours.values();
         let holder_count = neighbours

@@ -27,8 +27,9 @@ const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 /// `darter node configure` writes into its configuration: loopback, or the listener's only address.
 pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
-    // `darter node configure` gives only CRI-O and podman a port that mirrors one further registry,
-    // which `inbound.mirror_port_registry` then names.
+    // Each port of `registry_mirror.listeners` mirrors a single registry, which
+    // `inbound.mirror_port_registry` names. `darter node configure` points only CRI-O and podman at
+    // such ports.
     let is_configured_port = match runtime {
         Runtime::Containerd | Runtime::Docker => inbound.mirror_port_registry.is_none(),
         Runtime::Crio | Runtime::Podman => true,
@@ -81,8 +82,8 @@ pub(crate) fn reply_for_test_image(
         return None;
     }
     // docker and CRI-O begin the test with `/v2/`. That request names no image, and the registry
-    // responds with a challenge. The challenge is forgotten here, since it would otherwise count as
-    // the refusal of a private image.
+    // responds with a challenge. The challenge is forgotten in two places. In `mirror_challenges`
+    // it would count as a failed sign-in, and in `challenges` as the refusal of a private image.
     let host = client_request.contacted_server.authority();
     metrics.misses.mirror_challenges.forget_challenge(&host);
     metrics

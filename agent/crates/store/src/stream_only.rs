@@ -103,8 +103,8 @@ impl Blob {
     }
 
     /// Returns whether the disk is slowing down a reader of this blob, and the blob may become
-    /// stream-only to avoid that. One condition is that the blob's write buffer still accepts
-    /// pieces, because they would otherwise go to the disk anyway.
+    /// stream-only to avoid that. One condition is that the blob still collects its pieces in
+    /// memory. Once its buffer has been closed for flushing, they go to the disk anyway.
     #[must_use]
     pub fn is_slowed_by_disk(&self) -> bool {
         let context = &self.context;

@@ -138,7 +138,7 @@ impl DemoRegistry {
             AbortOnDropHandle::new(tokio::spawn(accept(listener, Arc::clone(&state))));
         Ok(Self {
             address,
-            state: state,
+            state,
             accept_loop,
         })
     }
