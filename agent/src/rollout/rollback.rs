@@ -9,17 +9,17 @@ use tokio::time::sleep;
 use super::agent_pods_of_node;
 use crate::admin::AdminState;
 
-/// The time between two checks. Only the few nodes with a failed successor ask Kubernetes's API
-/// server.
+/// The time between two checks. It can be short without burdening Kubernetes's API server, because
+/// only the few nodes with a failed successor send a request.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Forgets a failed successor whenever its pod is gone. Never returns.
 pub(crate) async fn run(own_pod_name: String, admin: Arc<AdminState>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        // A *container successor* ran in another container, which here means another pod. That pod
-        // is gone if this agent's pod is the only one on its node. `admin.name` is the name of this
-        // node.
+        // A *container successor* is a successor that was started in another container, which here
+        // means another pod. That pod is gone if this agent's pod is the only agent pod on the
+        // node. `admin.name` is the name of this node.
         if admin.degradations.has_failed_container_successor()
             && let Ok(pods) = agent_pods_of_node(&admin.name).await
             && let [only_pod] = pods.as_slice()

@@ -1,5 +1,8 @@
 //! Passes each message to its handler. This is for code that runs a `Node` without streams between
 //! members, such as the simulator.
+//!
+//! The *offers* in this file open a session: each side sends one, which lists all the pieces of the
+//! task that it has.
 
 use std::time::Instant;
 
@@ -21,9 +24,9 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        // Returns whether `turn` was given to `from` for `task`, and has `first_chosen_piece` as
-        // the first piece that `from` has chosen. `None` matches a turn on which `from` has not
-        // chosen yet.
+        // Returns whether this node has given `turn` to `from` for `task`, and the batch that
+        // `from` has requested with it starts at `first_chosen_piece`. `None` matches a turn with
+        // which `from` has requested no pieces yet.
         let is_matching_turn = |turn: &UploadTurn, first_chosen_piece| {
             (
                 turn.to,
@@ -55,8 +58,10 @@ impl Node {
             NodeMessage::OfferAnswer(request_number, answer) => match *answer {
                 SessionAnswer::Open(their_offer) => {
                     let is_open = self.handle_session_accepted(request_number, their_offer, now);
-                    // The peer has opened its side, and must learn if this node has not.
+                    // The peer already treats the session as open. If this node does not, it must
+                    // tell the peer.
                     if !is_open {
+                        // `serving` says whether this node still serves the pieces it has offered.
                         self.send(from, task, NodeMessage::SessionEnded { serving: false });
                     }
                 }

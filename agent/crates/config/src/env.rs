@@ -19,8 +19,8 @@ const PREFIX: &str = "DARTER_";
 const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"];
 
 /// The variables by which the Helm chart gives configuration keys a default, each with the path of
-/// its key. Their names lack [`PREFIX`], because the chart also runs older releases, which would
-/// refuse an unknown variable with that prefix.
+/// its key. Their names lack [`PREFIX`], because the chart can also deploy older releases of
+/// darter, which would refuse an unknown variable with that prefix.
 const CHART_VARIABLES: [(&str, &str); 3] = [
     ("CLUSTER_RESOLV_CONF", "node.cluster_resolv_conf"),
     ("POD_DARTER_IMAGE", "node.image"),
@@ -99,9 +99,10 @@ pub fn is_known_variable(name: &str) -> bool {
             .any(|key| defaults::env_variable_name(key.path) == name)
 }
 
-/// Returns whether this variable is a *service link*: one that Kubernetes injects into pods with
-/// the address of a Service, here of one named darter or darter-something. Such variables must not
-/// prevent a start, and no variable for a configuration key looks like them.
+/// Returns whether this variable is a *service link*: a variable in which Kubernetes tells pods the
+/// address of a Service. For a Service named darter or darter-something it has darter's prefix, as
+/// in `DARTER_PORT=tcp://10.0.0.1:80`. Such variables must not prevent a start, and no variable for
+/// a configuration key looks like them.
 fn is_service_link(variable: &str, value: &str) -> bool {
     const SERVICE_LINK_PATTERN: &str =
         "_(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?)$";

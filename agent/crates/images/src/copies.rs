@@ -24,10 +24,10 @@ pub struct OtherCopy {
     /// The task that has the bytes.
     pub task: TaskId,
     /// Whether the task's repository is in the same registry as the `repository` that was passed to
-    /// [`BlobCopies::outside_repository`]. Only such a copy allows the cheaper proof of possession,
-    /// in which `repository` serves a few random ranges that must match the copy. The copy's digest
-    /// must have matched first, or the registry could fill both repositories with the same wrong
-    /// bytes.
+    /// [`BlobCopies::outside_repository`]. Only with such a copy can `repository` prove possession
+    /// without serving the whole blob: it serves a few random ranges, which must match the copy.
+    /// The copy must first have been verified against the blob's digest, or the registry could fill
+    /// both repositories with the same wrong bytes.
     pub is_from_same_registry: bool,
     /// Whether the task is complete on this node. Otherwise a peer may have it.
     pub is_complete_locally: bool,
@@ -54,10 +54,10 @@ impl BlobCopies<'_> {
     }
 
     /// Returns the copies of a blob or manifest that come from anywhere but `repository`. They are
-    /// the tasks of the other repositories that have the content according to this node's facts,
-    /// and the task that the digest alone names if this node has it. The copies from the registry
-    /// of `repository` come first. Within each group, those that are complete on this node come
-    /// first.
+    /// the tasks of the other repositories that have the content according to this node's facts.
+    /// The task that is named by the digest alone is a copy too, if this node has that task. The
+    /// copies from the registry of `repository` come before those from elsewhere. Within each of
+    /// these two groups, the copies that are complete on this node come first.
     pub async fn outside_repository(
         &self,
         repository: &Scope,
@@ -150,7 +150,8 @@ impl BlobCopies<'_> {
         };
         let top_manifest = ImageContent::from(top_manifest);
         let mut manifests = vec![top_manifest];
-        // Each repository of an untrusted registry has a task of its own for a SHA-256 digest.
+        // If the top manifest is an index, the manifests that it lists are added. `repository_task`
+        // returns `None` only for a SHA-512 digest.
         if let Some(task) = possession::repository_task(repository, top_manifest.digest) {
             let entries = self
                 .content_store
@@ -196,8 +197,8 @@ impl BlobCopies<'_> {
         Some(bytes)
     }
 
-    /// Opens a range of the first of `tasks` that this node has, or else of the first that its
-    /// peers deliver. The tasks are copies of one blob of `length` bytes.
+    /// Opens a range of the first of `tasks` that this node has and has verified, or else of the
+    /// first that its peers deliver. The tasks are copies of one blob of `length` bytes.
     pub async fn open_any(
         &self,
         mut tasks: Vec<TaskId>,

@@ -1,8 +1,8 @@
 //! Keeps web pages away from the agent's own web origin, which is its scheme, host and port.
 //!
-//! The agent serves all mirrored registries and all endpoints under that origin. A page from one of
-//! these upstreams could otherwise read from all the others, and its requests would have this
-//! node's IP address and the agent's credentials.
+//! The agent serves all mirrored registries and all endpoints under that origin. Without this
+//! module, a web page that one of these upstreams serves could read from all the others. The agent
+//! would forward the page's requests from this node's IP address, and with the agent's credentials.
 
 use darter_upstream::retain_headers;
 use http::header::{CONTENT_SECURITY_POLICY, HeaderMap, HeaderName, HeaderValue};

@@ -1,11 +1,12 @@
 //! The adapter for registries (the OCI distribution specification).
 //!
-//! `lookup` finds a manifest while the registry is up. After a refusal, `withdraw` and `password`
-//! revoke the facts that it contradicts. In an outage a client gets the first of these that exists:
-//! an image of a `shared` repository, a stale response from `outage`, or a challenge from
-//! `sign_in`. `token` is the adapter for the agent's own realm, which is the token service that
-//! such challenges name. After a pull, `identity_grants`, `possession` and `background_checks` get
-//! the further grants and proofs that a new node would need in an outage.
+//! `lookup` finds a manifest while the registry is up. After the registry has refused a request,
+//! `withdraw` and `password` revoke the facts that the refusal contradicts. In an outage a client
+//! gets the first of these that exists: an image of a `shared` repository, a stale response from
+//! `outage`, or a challenge from `sign_in`. `token` is the adapter for the agent's own realm, which
+//! is the token service that such challenges name. After a pull, `identity_grants`, `possession`
+//! and `background_checks` get the further grants and proofs that a new node would need in an
+//! outage.
 //!
 //! In these modules, a registry's *root* is its path `/v2/`.
 //!
@@ -95,9 +96,9 @@ impl Adapter for RegistryRequest<'_> {
                 _ if self.path.is_manifest() && client_request.is_read() && self.has_no_query() => {
                     serve_and_record_manifest(self).await?
                 }
-                // A stale response may have resolved a tag to this digest, although the tag has
-                // moved. A client that means to delete the tag's image would then delete a
-                // different one.
+                // A stale response has recently resolved a tag to this digest, but at the registry
+                // the tag may point to another one. A client that means to delete the tag's image
+                // would then delete a different image.
                 (Resource::ManifestByDigest(digest), &Method::DELETE)
                     if self.was_served_stale(*digest) =>
                 {
@@ -182,8 +183,9 @@ impl Adapter for RegistryRequest<'_> {
         };
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
-        // A mirror's client asks the registry itself when the pull-through cache in front of the
-        // registry fails, unless its `Cache-Control` has the directive `darter-no-fallback`.
+        // If the agent is a mirror and its pull-through cache fails, the client *falls back*: it
+        // asks the registry itself. A client that cannot do so has the directive
+        // `darter-no-fallback` in its request's `Cache-Control`.
         let client_falls_back = client_request.is_mirrored()
             && client_request.is_at_pull_through_cache()
             && !client_request.cache_control.client_has_no_fallback;
@@ -206,6 +208,7 @@ impl Adapter for RegistryRequest<'_> {
             // `Delegated` means that the agent gets the token on the client's behalf.
             needs_token_service: matches!(principal.proof, IdentityProof::Delegated { .. }),
             client_fallback_registry: fallback_probe("/v2/", ProbeRole::ClientFallback),
+            // This probes the requested tag at the registry to which the client falls back.
             fallback_tag: self.tag().and_then(|_| {
                 fallback_probe(
                     client_request.requested_url.path(),
@@ -234,9 +237,9 @@ impl Adapter for RegistryRequest<'_> {
                 has_node_identity: self.client_request.node_identity.is_some(),
             };
             // A client can provoke a rate limit on itself, which must not widen its access. So
-            // unless the verdict is `Down`, the grants of the node identity do not count, and
-            // `policy` is `seen` (serve clients with a grant) even if `when_registry_down` is
-            // `allow` (serve any client).
+            // unless the verdict is `Down`, the grants of the node identity do not count. For the
+            // same reason, the caller may pass `seen` (serve clients with a grant) as `policy`
+            // although `when_registry_down` is `allow` (serve any client).
             let terms = StaleTerms {
                 policy,
                 has_node_identity: configured_terms.has_node_identity && verdict == Verdict::Down,
@@ -246,8 +249,9 @@ impl Adapter for RegistryRequest<'_> {
             }
             // A registry that has lost only its storage still responds to probes, so its verdict is
             // not `Down`. That is an outage all the same, so the wider `configured_terms` apply.
-            // They do not apply to a tag at a pull-through cache, because at the registry behind
-            // that cache the tag may point to a newer image.
+            // They do not apply to a tag for which the client can fall back from a pull-through
+            // cache to the registry (`fallback_tag`), because the tag may point to a newer image
+            // there.
             if terms != configured_terms
                 && self.route_info()?.fallback_tag.is_none()
                 && let Some(stale) = outage::stale_response(self, configured_terms).await
@@ -278,9 +282,9 @@ impl Adapter for RegistryRequest<'_> {
     /// Returns the request with a new password of the node identity, if the old one was refused.
     ///
     /// Otherwise, if the registry has responded with a 403 or 404 to the password from the
-    /// runtime's configuration (`Owner::Node`), returns the request without that password. The
-    /// registry usually responds to it with a challenge, and only a challenge makes the runtime
-    /// send a pod's own pull secret.
+    /// runtime's configuration (`Owner::Node`), returns the request without that password. A
+    /// request without credentials usually gets a challenge from the registry, and only a challenge
+    /// makes the runtime send a pod's own pull secret.
     fn alternative_request(&self, failure: &Failure) -> Option<ClientRequest> {
         if let Some(with_new_password) = self.client_request.notes.request_with_new_password.get() {
             return Some(ClientRequest {
@@ -292,7 +296,8 @@ impl Adapter for RegistryRequest<'_> {
         let Failure::ErrorResponse { status, .. } = failure else {
             return None;
         };
-        // A registry may respond like this for a repository that other credentials can read.
+        // A registry may respond with these statuses although other credentials can read the
+        // repository.
         let may_hide_repository = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
         // A request with a password of the node identity (`Owner::CredentialProvider`) is always
         // the agent's own, and is not repeated without a password. No runtime would answer the
@@ -379,7 +384,7 @@ async fn serve_and_record_manifest(request: &RegistryRequest<'_>) -> Outcome {
     let served = lookup::serve_manifest(request).await?;
     // A pull-through cache from which the agent has withheld the client's credentials
     // (`is_anonymized`) may respond with a sign-in page. The error below makes `pipeline::answer`
-    // ask the registry instead.
+    // ask the registry in place of that cache.
     let response = &served.reply.response;
     let status = response.status();
     let headers = response.headers();

@@ -55,13 +55,15 @@ pub(super) struct RuntimePlan {
     pub(super) problems: Vec<Problem>,
     /// The explanations for a registry that fails the test, most likely first.
     pub(super) likely_test_failure_causes: Vec<LikelyCause>,
-    /// The registries for which the runtime asks another host before the agent. They would pass
-    /// the test, since that host lacks the test image, but real images never reach the agent.
+    /// The problems of the registries for which the runtime asks another host before the agent. The
+    /// test's request does arrive at the agent, because that host lacks the test image. Requests
+    /// for real images do not, so these registries count as having failed the test.
     pub(super) hosts_before_agent: Vec<LikelyCause>,
     /// The explanation for a registry that fails the test and has no entry in
     /// `likely_test_failure_causes`, if it differs from `connection::usual_cause`.
     pub(super) default_test_failure_cause: Option<Problem>,
-    /// Whether the registries that the configuration does not name are left out. `notes` says why.
+    /// Whether the unnamed registries are left out of the plan, and so do not use the agent.
+    /// `notes` says why.
     pub(super) skips_unnamed_registries: bool,
     /// The steps that make the files take effect, if they differ from `restart::instructions`.
     pub(super) next_steps: Option<String>,
@@ -103,18 +105,17 @@ impl RuntimePlan {
         result
     }
 
-    /// Records that `file` makes the runtime ask the server `first` before the agent, for
-    /// `registry`. If `registry` is `None`, that applies to the registries that the configuration
-    /// does not name.
+    /// Records that `file` makes the runtime ask `other_host` before the agent, for `registry`.
+    /// `None` stands for the unnamed registries.
     pub(super) fn add_host_before_agent(
         &mut self,
         registry: Option<&HostPort>,
         file: &Path,
-        first: &str,
+        other_host: &str,
     ) {
         let file = file.display();
         let problem = Problem::new(
-            format!("{file} lists {first} before the agent"),
+            format!("{file} lists {other_host} before the agent"),
             "move the agent's entry to the first place".to_owned(),
         );
         // The test uses one made-up host in place of all unnamed registries.
@@ -140,7 +141,8 @@ impl RuntimePlan {
     }
 }
 
-/// The inputs of a plan: the agent as its clients see it, and the registries to configure.
+/// The inputs of a plan: the agent's configuration, the state of the host, and the registries to
+/// configure.
 pub(super) struct RuntimeSetup<'a> {
     pub(super) args: &'a NodeConfigureArgs,
     /// The host's file system, which may be mounted below a directory of this process, as in a
@@ -196,7 +198,7 @@ impl RuntimeSetup<'_> {
         let covers_whole_runtime = self.args.registries.is_empty()
             || self.args.selects_all_registries()
             || self.args.runtime == RuntimeKind::Crio;
-        saved.drop_registries(|runtime, registry, _| {
+        saved.drop_registries(|runtime, registry, _evidence| {
             let is_selected = registry
                 .parse()
                 .is_ok_and(|host| self.is_selected_registry(&host));
@@ -219,10 +221,11 @@ impl RuntimeSetup<'_> {
         }
     }
 
-    /// Returns whether the agent becomes the runtime's HTTP proxy, and not only its mirror. CRI-O
-    /// needs the proxy to share private images, but then cannot pull while the agent is down. So if
-    /// an earlier run has chosen between the proxy and mirrors, only `--as-proxy` or
-    /// `--mirrors-only` changes that choice.
+    /// Returns whether the agent becomes the runtime's HTTP proxy, and not only its mirror. With
+    /// CRI-O, the nodes can share private images only through the proxy, but CRI-O then cannot pull
+    /// while the agent is down. A first run chooses the proxy if it can. A later run keeps the
+    /// earlier choice between the proxy and mirrors, unless `--as-proxy` or `--mirrors-only` is
+    /// given.
     pub(super) fn uses_agent_as_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,

@@ -111,6 +111,7 @@ pub(super) fn recover(
         last_used,
     } in recovered
     {
+        // `PieceOrigin::Disk` counts only the pieces of incomplete blobs.
         if area == CacheArea::Partial {
             for _ in stored_pieces.iter() {
                 context.metrics.record_piece_stored(PieceOrigin::Disk);
@@ -154,7 +155,8 @@ fn recover_blob(
         found.in_blobs_directory
     };
     // A removal is tried only if a file is left over. On a read-only disk, even the removal of a
-    // missing file fails, and would cost a published blob that is still readable.
+    // missing file fails. After that error, `recover` would skip a published blob that is still
+    // readable.
     if arrangement != FileArrangement::HalfMoved && leftover != FilePresence::default() {
         directory.remove(other_area, &digest)?;
     }
@@ -209,8 +211,8 @@ fn recover_partial(
     let mut dropped = 0_u32;
     for (piece, _) in files.proofs()? {
         let ignore_chunk = |_: &[u8]| {};
-        if Instant::now() >= deadline || verify::check_on_disk(&files, piece, ignore_chunk).is_ok()
-        {
+        let defers_verification = Instant::now() >= deadline;
+        if defers_verification || verify::check_on_disk(&files, piece, ignore_chunk).is_ok() {
             stored_pieces.insert(piece);
         } else {
             dropped += 1;

@@ -1,11 +1,11 @@
 //! The only place that chooses the transport for a stream.
 //!
 //! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet. Jumbo frames help QUIC, but
-//! even then TCP takes no more CPU time than QUIC
-//! (`cargo bench -p darter-agent --bench transport`). Pieces therefore use TCP whenever the peer's
-//! TCP port is reachable. QUIC carries small and long-lived streams: one connection serves any
-//! number of calls and sessions, and its datagrams show whether a peer is alive. Where UDP is
-//! dropped, those datagrams travel through a TCP tunnel.
+//! even then TCP takes no more CPU time than QUIC (`cargo bench -p darter-agent --bench
+//! transport`). Pieces therefore use TCP whenever the peer's TCP port is reachable. QUIC carries
+//! small and long-lived streams: one connection serves any number of calls and sessions, and its
+//! datagrams show whether a peer is alive. On a network that drops UDP, the whole QUIC connection
+//! is carried over TCP. That is called a *tunnel* here.
 
 use darter_swarm::times;
 use tokio::time::Duration;
@@ -31,17 +31,17 @@ pub(super) enum TrafficClass {
     Bulk,
 }
 
-/// How long a stream waits for a TCP connection before it uses QUIC. The dial goes on, and its
-/// connection serves a later stream. The wait must be below the time after which a downloader
+/// How long a stream waits for a TCP connection before it uses QUIC. The TCP dial then goes on, and
+/// its connection serves a later stream. The wait must be below the time after which a downloader
 /// treats a peer as silent (`times::SILENCE`). A handshake in a data centre usually takes 2 to 3
-/// ms, but takes 100 ms when fifty members start at once on busy machines. Waiting for that is
+/// ms, but takes 100 ms when fifty members start at once on busy machines. Waiting those 100 ms is
 /// worthwhile, because a piece over QUIC costs three times the CPU time.
 pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns how long a QUIC dial tries only UDP before it also tries a TCP tunnel.
 ///
-/// The normal wait leaves time for a handshake through the tunnel before the peer counts as silent.
-/// After a dial that needed a tunnel, UDP gets only a short head start, which is enough for UDP to
+/// The normal head start leaves time for a handshake through the tunnel before the peer counts as
+/// silent. After a dial that needed a tunnel, the head start is short, but still enough for UDP to
 /// be chosen again once it works.
 pub(super) fn udp_head_start(last_dial_was_tunnelled: bool) -> Duration {
     if last_dial_was_tunnelled {

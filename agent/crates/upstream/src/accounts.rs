@@ -9,9 +9,10 @@
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
-//! In this file, *session* means a sign-in session. Each kind of entry has its own bound across all
-//! accounts, because clients can create any number of sessions, and must not be able to evict a
-//! lockout that way.
+//! In this file, *session* means a sign-in session. A *stored password* is one that the operator
+//! has put in a `credentials_file` or in the runtime's configuration. Each kind of entry has its
+//! own bound across all accounts, because clients can create any number of sessions, and must not
+//! be able to evict a lockout that way.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -316,7 +317,7 @@ mod tests {
         }
         assert!(accounts.is_locked_out(&registry(), &password(0)));
         assert!(!accounts.is_locked_out(&registry(), &password(1)));
-        // The one further account has the lockout.
+        // The `1` is the account of user 0, which has lost its session and kept its lockout.
         assert_eq!(lock(&accounts.0).len(), 1 + SESSIONS_MAX + REFRESHES_MAX);
     }
 

@@ -6,9 +6,12 @@
 //! use the node's credentials.
 //!
 //! To add a kind of credentials for the node, add a variant to [`Owner`]. The compiler then points
-//! to the three things that you must define for the variant: the prefix that marks its password
-//! when that is hashed, or is passed to the successor in a hot restart (`stored_form`), its rules
-//! in `sign_in::steps`, and whether it is the node's ([`Owner::is_node`]).
+//! to the three things that you must define for the variant:
+//!
+//! - Its prefix in `stored_form`. The prefix is put before a password that is hashed, or that is
+//!   passed to the successor in a hot restart, and says whose password it is.
+//! - Its rules in `sign_in::steps`.
+//! - Whether its credentials are the node's ([`Owner::is_node`]).
 
 use std::fmt;
 
@@ -22,8 +25,8 @@ use crate::certificate::CertificateId;
 pub struct Auth {
     /// Whose credentials the request uses.
     pub credentials: Credentials,
-    /// Whether the operator's `credentials_file` replaces `credentials`, for the URLs that the file
-    /// covers.
+    /// Whether the password in the operator's `credentials_file` replaces the field `credentials`,
+    /// if that file is configured for the request's URL.
     pub may_use_credentials_file: bool,
     /// The node's client certificate, if the request may present it.
     pub certificate: Option<CertificateId>,
@@ -53,8 +56,8 @@ pub struct Delegation {
     /// Who has entrusted the credentials to the agent.
     pub owner: Owner,
     /// The value of a Basic `Authorization` header, which has both the user name and the password,
-    /// or `None` for an anonymous token. If its user name is empty, its password is an OAuth 2
-    /// refresh token.
+    /// or `None` for an anonymous token. If the user name in that value is empty, the password in
+    /// it is an OAuth 2 refresh token.
     pub password: Option<Secret>,
 }
 
@@ -64,8 +67,8 @@ pub enum Owner {
     /// A client. Of the client's credentials, the token service gets only the password.
     Client,
     /// A client that has sent all its credentials to the agent's realm, which is the URL at which
-    /// the agent hands out tokens. The registry's token service gets the password and the other
-    /// credentials, such as a gateway's API key.
+    /// the agent hands out tokens. The registry's token service gets the password, and also the
+    /// credentials in the client's other headers, such as a gateway's API key.
     ClientWithHeaders,
     /// The node, whose operator has configured the password for the runtime.
     Node,

@@ -6,8 +6,9 @@
 //! resolves names itself, so for a connection through a proxy only the text of the name can be
 //! checked.
 //!
-//! `proxies` selects such a proxy, and `tunnel` sends it the `CONNECT`. `link` has the type of an
-//! open connection, and `trust` verifies a server's certificate for `tls`.
+//! The module `proxies` selects such a proxy, and `tunnel` sends a `CONNECT` request to the proxy.
+//! `link` has the type for an open connection. The module `tls` uses `trust` to verify a server's
+//! certificate.
 //!
 //! Connections to other members do not use this module. Their addresses come from authenticated
 //! gossip, never from a request.
@@ -40,8 +41,8 @@ pub use resolver::ServiceError;
 use tunnel::TunnelError;
 
 /// Timeout for each step of a connection: resolving the name, connecting to one address, opening a
-/// proxy's tunnel, and the TLS handshake. docker and containerd allow as much for a dial. For
-/// containerd 2.1.4, see
+/// proxy's tunnel, and the TLS handshake. docker and containerd have the same timeout for a dial.
+/// For containerd 2.1.4, see
 /// <https://github.com/containerd/containerd/blob/v2.1.4/core/remotes/docker/registry.go#L254>
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -461,6 +462,7 @@ mod tests {
                 .await
                 .is_ok()
         );
+        // A host that is configured with a port is allowed only at that port.
         assert!(
             dialer(&[], &["127.0.0.1:1"])
                 .dial("127.0.0.1", port)
@@ -474,7 +476,7 @@ mod tests {
     // refused.
     #[test]
     fn each_resolved_address_is_checked() {
-        let dialer = dialer(&[], &["named.example.org"]);
+        let dialer = dialer(&[], &["configured.example.org"]);
         let allowed = |host: &str, addresses: &[&str]| {
             let addresses = addresses
                 .iter()
@@ -496,7 +498,7 @@ mod tests {
             for host in [
                 "metadata.google.internal",
                 "evil.example.org",
-                "named.example.org",
+                "configured.example.org",
             ] {
                 assert!(
                     allowed(host, &[address]).unwrap_err().is_refused_by_agent(),
@@ -518,7 +520,7 @@ mod tests {
                 "{address}"
             );
             assert_eq!(
-                allowed("named.example.org", &[address]).unwrap().len(),
+                allowed("configured.example.org", &[address]).unwrap().len(),
                 1,
                 "{address}"
             );

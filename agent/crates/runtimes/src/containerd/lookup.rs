@@ -18,8 +18,8 @@ pub(super) struct HostsLookup {
     /// The directories of containerd's setting `config_path`, in order of precedence. If the list
     /// is empty, darter writes no `hosts.toml`.
     pub(super) folders: Vec<PathBuf>,
-    /// The whole `config_path` as a single path, for the versions of containerd that do not split
-    /// it at its colons; see `system::LIST_AS_PATH_SINCE`.
+    /// The whole `config_path`, colons included, if containerd may mistake that list of directories
+    /// for a single path. It does so since version 2.1 (`system::LIST_AS_PATH_SINCE`).
     pub(super) unsplit_config_path: Option<PathBuf>,
     /// The registry credentials in containerd's configuration. containerd sends them to no mirror,
     /// so `hosts.toml` passes them to the agent in a sealed header.
@@ -65,7 +65,7 @@ impl HostsLookup {
 }
 
 /// Splits `paths`, the value of `config_path` in `file`, into its directories. Relative ones are
-/// left out, and one with `..` is an error.
+/// left out, and an absolute one with `..` is an error.
 pub(super) fn split_config_path(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
     let folders: Vec<_> = paths
         .split(':')
@@ -78,8 +78,8 @@ pub(super) fn split_config_path(file: &Path, paths: &str) -> anyhow::Result<Vec<
     {
         Some(path_with_dot_dot) => {
             let file = file.display();
-            let upwards = path_with_dot_dot.display();
-            bail!("config_path in {file} contains '..': {upwards}. Use the direct path")
+            let path = path_with_dot_dot.display();
+            bail!("config_path in {file} contains '..': {path}. Use the direct path")
         }
         None => Ok(folders),
     }

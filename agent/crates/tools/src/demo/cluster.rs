@@ -99,8 +99,8 @@ impl LocalCluster {
         let directory = tempfile::Builder::new().prefix("darter-demo-").tempdir();
         let directory = directory
             .with_context(|| format!("cannot write {}", std::env::temp_dir().display()))?;
-        // The agents avoid the registry's port, because an agent refuses to connect to a local
-        // address with one of its own port numbers.
+        // No agent gets the registry's port number, because on some hosts the agents and the
+        // registry all share 127.0.0.1.
         let addresses =
             subnet.agent_addresses(options.agent_count, options.registry.address.port());
         let addresses = addresses.context("cannot find addresses for the agents")?;
@@ -223,7 +223,7 @@ fn generate_secret() -> anyhow::Result<String> {
     Ok(base64::engine::general_purpose::STANDARD.encode(bytes) + "\n")
 }
 
-/// Fails if the file exists. `mode` has its Unix permissions.
+/// Writes a new file with the Unix permissions `mode`. Fails if the file exists.
 fn create_file(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
     let file = std::fs::OpenOptions::new()
         .write(true)

@@ -20,8 +20,8 @@ use super::progress::TransferMeter;
 use super::request::{AttemptError, FetchRoute};
 use super::source::DirectClient;
 
-/// The most consecutive retries without progress. Their backoffs add up to half a minute, which is
-/// how long an upstream may be busy or restarting once the file has begun to arrive.
+/// The most consecutive retries without progress. Their backoffs add up to half a minute, so a
+/// download that has begun survives an upstream that is busy or restarting for that long.
 const RETRIES_MAX: u32 = 5;
 
 /// The backoff after the first failure. It doubles each time.
@@ -39,8 +39,8 @@ const RATE_WINDOW: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BypassReason {
     /// The user has chosen to bypass the agent, or has set options that require a direct
-    /// connection. This variant is also used if the model's hub is on loopback, where an agent on
-    /// another machine cannot reach it.
+    /// connection, such as `--insecure`. This variant is also used for a model whose hub is on this
+    /// machine's loopback, if the agent is on another machine and so cannot reach that hub.
     Asked,
     /// The user passed `--agent none`.
     NoAgent,
@@ -232,8 +232,8 @@ impl Transfer<'_> {
         let route = FetchRoute::Upstream(self.upstream);
         let mut failures = 0;
         let mut furthest_position = sink.position();
-        // The file has *begun* once a successful response for it has arrived. With these two
-        // reasons, one has already arrived through the agent.
+        // The file has *begun* once a successful response for it has arrived. If `bypass` is
+        // `Broken` or `Wrong`, such a response has already arrived through the agent.
         let mut has_file_begun = matches!(bypass, BypassReason::Broken | BypassReason::Wrong);
         loop {
             let cause = match self.request_remainder(route, sink).await {
@@ -252,8 +252,8 @@ impl Transfer<'_> {
                 furthest_position = sink.position();
             }
             failures += 1;
-            // Before the file has begun, this loop adds no retries to those that `DirectClient` has
-            // made.
+            // `DirectClient` makes retries of its own. This loop adds further ones only once the
+            // file has begun.
             let is_fatal = match &cause {
                 AttemptError::Output(_) => true,
                 AttemptError::Changed => false,
@@ -329,7 +329,7 @@ impl Transfer<'_> {
         let stall_timeout = route.stall_timeout(self.options);
         let file_length = content_range(response.headers()).map(|(_, file_length)| file_length);
         let is_resumed = response.status() == StatusCode::PARTIAL_CONTENT;
-        let resumed_file_length = file_length.filter(|_| is_resumed);
+        let expected_end_position = file_length.filter(|_| is_resumed);
         let mut window_bytes = 0;
         let mut window_time = Duration::ZERO;
         loop {
@@ -337,7 +337,7 @@ impl Transfer<'_> {
             let frame = timeout(stall_timeout, response.body_mut().frame()).await;
             let frame = match frame {
                 Err(_) => return Err(AttemptError::stalled(&server_name(), stall_timeout)),
-                Ok(None) if resumed_file_length.is_none_or(|length| sink.position() == length) => {
+                Ok(None) if expected_end_position.is_none_or(|end| sink.position() == end) => {
                     return Ok(());
                 }
                 // A resumed response without `Content-Length` can end early without an error.
@@ -398,8 +398,9 @@ fn continues_partial_file(
 }
 
 /// Returns whether the request has a signature that covers its `Range` header, as Azure Storage's
-/// `SharedKey` does. The agent requests other ranges first, for which the signature is not valid. A
-/// refusal that the agent relays therefore says nothing about a direct request.
+/// `SharedKey` does. The agent's first requests to the upstream have another `Range` than this
+/// command's request, which makes the signature invalid. A refusal that the agent relays therefore
+/// says nothing about a direct request.
 fn has_signed_range(headers: &HeaderMap) -> bool {
     let scheme = headers
         .get(AUTHORIZATION)
