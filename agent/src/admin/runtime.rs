@@ -4,9 +4,10 @@
 //! any.
 //!
 //! The agent does not test the runtime's configuration itself. `darter node configure` and the Helm
-//! chart's init container do, and save the problems that they could not fix. They write them to the
-//! *problems file*, in the cache directory. The agent drops a problem once it has seen the requests
-//! that disprove it.
+//! chart's init container do, and save the problems that they could not fix in the *problems file*,
+//! in the cache directory. One such problem is that a runtime is not *connected* for a registry: it
+//! does not pull from that registry through the agent. A later request of that runtime for that
+//! registry can disprove the problem, and the agent then drops it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -51,7 +52,7 @@ impl AdminState {
         let Some(mut saved) = lock(&self.runtime_problems.0).clone() else {
             return RuntimeConfigStatus::Unknown;
         };
-        // This drops the problems that the runtime's requests to this agent have disproved.
+        // Requests may have disproved further problems since the file was last read.
         saved.drop_connected(
             &self.metrics.runtime_requests.latest(),
             &self.trusted_registries,

@@ -7,9 +7,9 @@
 //! .darter/volumes/NAME.NAMESPACE       a link to NAME, which the Helm chart's volume mounts
 //! .darter/files/KEY                    each file once; all other names are hard links to it
 //! .darter/files/KEY.blake3             its hash, once it is complete and durable
-//! .darter/entries/NAME/record          what the entry has fetched
+//! .darter/entries/NAME/record          what has been fetched for the entry
 //! .darter/entries/NAME/staged/SLOT     the files of a revision that is being fetched
-//! .darter/entries/NAME/progress        those of its files that are complete
+//! .darter/entries/NAME/progress        lists the staged files that are complete
 //! .darter/entries/NAME/documents/KEY   the model hub's API responses for the current revision
 //! .darter/entries/NAME/reserve         reserves disk space for the files not yet staged
 //! .darter/entries/NAME/next            a temporary name for atomic renames
@@ -83,8 +83,8 @@ pub(super) enum DiskError {
     Io(#[from] io::Error),
 }
 
-/// Asks the cache to evict blobs, so that the given number of bytes becomes free for the given
-/// directory, if that is on the cache's disk.
+/// Asks the cache to free the given number of bytes by evicting blobs. It has no effect unless the
+/// given directory is on the cache's disk.
 type EvictFor = Box<dyn Fn(&Path, u64) + Send + Sync>;
 
 /// The held folders under one root.
@@ -93,9 +93,9 @@ pub(super) struct FolderDisk {
     min_free: DiskSpace,
     evict_for: EvictFor,
     mount_table: MountTableSource,
-    /// Held while a revision is published or deleted. It is taken before `hard_links_lock`.
+    /// Locked while a revision is published or deleted. It is taken before `hard_links_lock`.
     revisions_lock: Mutex<()>,
-    /// Held while hard links are made or counted, and while space is reserved.
+    /// Locked while hard links are made or counted, and while space is reserved.
     hard_links_lock: Mutex<()>,
 }
 
@@ -121,7 +121,7 @@ impl FolderDisk {
         self.stored_files_directory().join(key)
     }
 
-    /// Returns the directory that has each file once.
+    /// Returns the directory in which the files of all folders are stored under their keys.
     fn stored_files_directory(&self) -> PathBuf {
         self.root.join(AGENT_DIRECTORY).join("files")
     }
@@ -156,7 +156,7 @@ impl FolderDisk {
             .collect())
     }
 
-    /// Reads what an entry has fetched.
+    /// Reads the record of what has been fetched for an entry.
     pub(super) fn read_record(&self, name: &str) -> Option<HoldRecord> {
         RECORD_FILE.read(&self.entry_directory(name), |_, body| {
             serde_json::from_slice(body).ok()
@@ -200,7 +200,7 @@ impl FolderDisk {
         path.is_file() && path.with_extension(HASH_EXTENSION).exists()
     }
 
-    /// Saves what an entry has fetched.
+    /// Saves the record of what has been fetched for an entry.
     pub(super) fn save_record(&self, name: &str, record: &HoldRecord) -> io::Result<()> {
         make_directory(&self.entry_directory(name), PUBLIC_DIRECTORY_MODE)?;
         RECORD_FILE.write(&self.entry_directory(name), &serde_json::to_vec(record)?)
@@ -500,8 +500,9 @@ impl FolderDisk {
         }
     }
 
-    /// Returns whether the entry's folder has all of `files`, at their lengths. A file does not
-    /// count once it has been found damaged, even if another entry has fetched it again.
+    /// Returns whether the entry's folder has all of `files`, at their lengths. Each must also be
+    /// a hard link to the stored file of its key. If a damaged file has been fetched again for
+    /// another entry, this folder still links to the damaged one, and so is not complete.
     pub(super) fn has_complete_folder(&self, name: &str, files: &[HeldFile]) -> bool {
         let is_published = |held_file: &HeldFile| {
             let published = self.root.join(name).join(&held_file.path).metadata();
@@ -554,7 +555,7 @@ impl FolderDisk {
         Ok(())
     }
 
-    /// Removes the links of the volumes that none of `entries` has.
+    /// Removes each link in `.darter/volumes` that is not for a namespace of one of `entries`.
     pub(super) fn retain_volumes(&self, entries: &[HoldEntry]) -> io::Result<()> {
         let listed = entries.iter().flat_map(|entry| {
             entry

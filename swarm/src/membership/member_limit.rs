@@ -21,7 +21,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 impl Membership {
     /// Whether newcomers must be ignored. This first evicts dead members to make room, unless
     /// `MEMBERS_MAX` changes of membership are still waiting to be gossiped. Eviction does not
-    /// shorten that backlog, and each newcomer would add to it.
+    /// shorten that backlog, and each newcomer adds to it, so the backlog could otherwise grow
+    /// without limit.
     pub(super) fn is_full_after_evicting(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;
@@ -46,7 +47,7 @@ impl Membership {
                 }
                 return true;
             };
-            // This fires the timer early with which `foca` would forget the dead member.
+            // `foca` forgets a dead member when its timer `RemoveDown` fires. This fires it early.
             let result = self
                 .foca
                 .handle_timer(Timer::RemoveDown(dead), &mut self.foca_output);

@@ -4,8 +4,10 @@
 //! In this module, a *holder* is such a neighbour. With each turn that it gives to a receiver, a
 //! holder suggests a piece. Holders do not know each other, and all suggest the pieces in the same
 //! order. The receivers therefore assign every n-th piece to each of n holders, in the order of the
-//! holders' ids. The pieces of one holder are its *stripe*. A holder continues its suggestions
-//! after the piece that a receiver has chosen ([`crate::upload::Uploads::take_turn`]).
+//! holders' ids. The pieces of one holder are its *stripe*: of two holders, one gets pieces 0, 2, 4
+//! and so on, and the other gets 1, 3, 5. A receiver chooses the first piece of the holder's stripe
+//! that it wants, from the suggested piece on. The holder continues its suggestions after the
+//! chosen piece ([`crate::upload::Uploads::take_turn`]).
 
 use std::time::Instant;
 
@@ -62,11 +64,14 @@ impl Downloader {
                 .iter()
                 .filter(|piece| self.pieces.offer_count(*piece) == stripe_count)
         };
-        // A piece of another stripe may never arrive, because its holder fails, or the member that
-        // should pass it on does. So a piece is taken from any holder once a reader has waited for
-        // half of `stalled.timeout`. After the whole timeout, this node would blame all holders.
-        // The blob's first piece is taken from any holder after only `SILENCE`, if a neighbour
-        // other than the holders offers it too.
+        // A piece of another stripe may never arrive. Its holder may fail, or the member that has
+        // received it may fail to pass it on. Once a reader has waited `stalled.timeout` for the
+        // piece, this node would blame all holders for not delivering it. So after half of that
+        // time, the piece is taken from any holder.
+        //
+        // Every client waits for the blob's first piece. So if a neighbour other than the holders
+        // offers that piece and it still has not arrived, it is taken from any holder after only
+        // `SILENCE`.
         let half_stall_timeout = self.stalled.timeout(&self.tuning) / 2;
         let is_first_and_offered_by_non_holder =
             |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripe_count;

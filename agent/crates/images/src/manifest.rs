@@ -113,14 +113,15 @@ impl ImageManifest {
             })
     }
 
-    /// Returns the blobs whose presence in the repository the registry has checked on push.
+    /// Returns the blobs whose presence in the repository the registry has checked on push. These
+    /// are all blobs of an image, and none of an artifact, apart from its empty config.
     #[must_use]
     pub fn blobs_checked_on_push(&self) -> &[Descriptor] {
         match self.blobs.first() {
             _ if !self.is_artifact => &self.blobs,
-            // An artifact's empty config, `{}`, is returned although it is unchecked. Its content
-            // is no secret. `oras pull` never requests it, so no response of the registry would
-            // confirm that the repository has it.
+            // The empty config, `{}`, counts as checked, which is safe because its content is no
+            // secret. It needs this exception because `oras pull` never requests it, so no response
+            // of the registry would ever confirm that the repository has it.
             Some(config) if (config.digest, config.size) == (sha256("{}"), 2) => &self.blobs[..1],
             _ => &[],
         }
@@ -295,9 +296,9 @@ mod tests {
         ] {
             assert_eq!(ImageManifest::parse(content_type, schema1.as_bytes()), None);
         }
-        // Go matches JSON keys regardless of case. So a registry that is written in Go sees a
-        // foreign blob in the first manifest, and does not see the blob under `layers` in the
-        // second.
+        // Go matches JSON keys regardless of case. So a registry that is written in Go would not
+        // check blob `a` in either of these manifests. In the first, `URLs` makes the blob foreign.
+        // In the second, `Layers` replaces `layers`.
         let keys_in_other_case = [
             format!(
                 r#"{{"layers":[{{"digest":"{}","size":1,"URLs":["https://x/"]}}]}}"#,

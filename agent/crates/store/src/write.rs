@@ -24,7 +24,8 @@ use crate::verify::{HashedBytes, VerifiedPiece};
 use crate::write_buffer::BufferFillLimit;
 use crate::{publish, verify, writeback};
 
-/// How often a write that waits for peers to supply missing pieces checks whether it may go on.
+/// How often a delayed write of pieces from the upstream checks whether the delay has ended. See
+/// `Blob::write_pieces` for why such writes are delayed.
 const GAP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Blob {
@@ -38,9 +39,10 @@ impl Blob {
         pieces: impl IntoIterator<Item = (PieceIndex, PieceProof, HashedBytes)> + Send + 'static,
         origin: PieceOrigin,
     ) -> Result<bool, StoreError> {
-        // If the disk is too slow, the blob may be *truncated*: its readers end early, and read the
-        // rest from other tasks (see `stream_only`). Just before that, pieces from the upstream
-        // wait, so that peers can supply the missing pieces between the stored ones.
+        // If the disk is too slow, the blob may be truncated (see `stream_only`). Its readers then
+        // leave it at the first *gap*, which is a missing piece between stored ones, and all pieces
+        // beyond that gap are fetched again. So just before a truncation, pieces from the upstream
+        // wait, which gives peers time to fill the gaps.
         while matches!(origin, PieceOrigin::Registry)
             && self.with_state(|state| state.delays_upstream_writes)
         {
@@ -66,8 +68,8 @@ impl Blob {
                 Ok(())
             });
             drop(operation);
-            // Reply before the new pieces are added to the digest of the whole blob. The caller may
-            // be gone.
+            // The reply comes first, so that the caller does not wait for `hash_prefix`, which adds
+            // the new pieces to the digest of the whole blob. The caller may be gone.
             let _ = result_sender.send(result.map(|()| files.is_some()));
             if let Some(files) = files {
                 crate::digest::hash_prefix(&blob, &files);
@@ -83,7 +85,7 @@ impl Blob {
     /// stored. Blocking.
     ///
     /// The stored piece is counted in the metrics here, and not by the caller of `write_pieces`.
-    /// The last piece ends the pull, and so cancels that caller.
+    /// Storing the last piece ends the pull, which cancels that caller before it could count.
     fn store_piece(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -102,13 +104,13 @@ impl Blob {
         let length = bytes.length();
         let midstates = bytes.midstates.take();
         let guarantee = bytes.guarantee;
-        // `covers_digest` means that a member has vouched for the piece's digest by signing its
-        // midstates. The bytes were then checked only against those.
+        // A *guarantee* is what a voucher says about one piece. With `covers_digest`, the guarantor
+        // has signed the piece's midstates, and the bytes were checked only against those.
         let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.covers_digest);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         // `dropped_pieces` has the pieces that were stored once and then removed, each with its
-        // former digest if that is known. If one comes back with bytes that may differ, counting it
-        // in `changed_piece_count` gives the blob a new `BlobVersion`.
+        // former digest if that is known. If such a piece comes back with bytes that may differ,
+        // the blob needs a new `BlobVersion`. Raising `changed_piece_count` gives it one.
         if let Some(former_digest) = dropped_pieces.get(&piece)
             && (is_unconfirmed || *former_digest != Some(proof.digest))
         {
@@ -157,7 +159,7 @@ impl Blob {
     /// - This blob is stream-only or about to be. It may then also exceed the buffer's memory
     ///   budget by an extra amount, the *overdraft*.
     /// - The disk is *behind*, which means that writes wait for it most of the time. This case does
-    ///   not apply to a blob that `must_stay_cached`, because that has to be written anyway.
+    ///   not apply if this blob `must_stay_cached`, because it then has to go to the disk anyway.
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
@@ -219,7 +221,7 @@ impl Blob {
         }
         if HashedBytes::hash(bytes.clone()).await?.digest() == proof.digest {
             // If any piece was dropped from the blob during the hashing, other bytes may have
-            // replaced the ones that were checked.
+            // replaced the ones that were checked. The piece then stays unconfirmed.
             self.with_state(|state| {
                 if state.lost_piece_count() == lost_count_before {
                     state.guarantees.mark_digest_confirmed(piece);

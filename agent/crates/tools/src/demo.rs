@@ -73,7 +73,7 @@ const TASK_PANICKED: &str = "a task of the demo panicked";
 pub struct DemoOptions {
     /// The number of agents, 1 to [`cluster::AGENTS_MAX`].
     pub agents: usize,
-    /// The approximate image size. Layers are scaled proportionally.
+    /// The approximate image size. Each layer has the same share of it at any size.
     pub size_bytes: u64,
     /// Print only one JSON object and any errors.
     pub json: bool,
@@ -105,7 +105,8 @@ pub struct DemoError(#[from] anyhow::Error);
 /// agents are stopped in every case.
 pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoError>> {
     Box::pin(async move {
-        let display_mode = DisplayMode::choose(options.json);
+        let is_quiet = options.json;
+        let display_mode = DisplayMode::choose(is_quiet);
         let mut interrupted = std::pin::pin!(stop_signal().context("cannot wait for signals")?);
         let mut cluster = None;
         let report = tokio::select! {
@@ -132,7 +133,7 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
             // With `--stay`, the agents keep running after any report, even one with failed checks.
             if options.leaves_agents_running && outcome.is_ok() {
                 print_page_address(&cluster, display_mode);
-                print_status(display_mode, "The agents keep running until Ctrl-C.");
+                print_progress_message(display_mode, "The agents keep running until Ctrl-C.");
                 interrupted.await;
             }
             cluster
@@ -172,7 +173,7 @@ fn print_page_address(cluster: &LocalCluster, display_mode: DisplayMode) {
              darter status --cluster --admin {admin}\n    \
              darter why demo/app --admin {admin}"
         );
-        print_status(display_mode, &text);
+        print_progress_message(display_mode, &text);
     }
 }
 
@@ -185,7 +186,7 @@ async fn start_and_measure(
 ) -> anyhow::Result<DemoReport> {
     check_free_space(&options)?;
     let program = std::env::current_exe().context("cannot find this program's executable")?;
-    print_status(display_mode, "generating an image with five layers");
+    print_progress_message(display_mode, "generating an image with five layers");
     let image = tokio::task::spawn_blocking(move || DemoImage::demo(options.size_bytes))
         .await
         .context(TASK_PANICKED)?;
@@ -204,7 +205,7 @@ async fn start_and_measure(
         address: registry.address(),
         authority_pem: Some(authority.certificate_pem().to_owned()),
     };
-    print_status(
+    print_progress_message(
         display_mode,
         &format!(
             "registry at https://{}, starting {} agents",
@@ -226,7 +227,7 @@ async fn start_and_measure(
         let text = format!(
             "Open it now. The pulls begin in {seconds} s, from a registry that is slow on purpose.\n"
         );
-        print_status(display_mode, &text);
+        print_progress_message(display_mode, &text);
         tokio::time::sleep(OPEN_PAGE_DELAY).await;
     }
     let report = measure_pulls(cluster, &registry, &image, display_mode).await;
@@ -243,7 +244,7 @@ async fn measure_pulls(
 ) -> anyhow::Result<DemoReport> {
     let agents = cluster.agents();
     let address = registry.address();
-    print_status(
+    print_progress_message(
         display_mode,
         &format!(
             "pulling {}:{} through every agent at once",
@@ -253,7 +254,7 @@ async fn measure_pulls(
     );
     let cold = pull_through_all(agents, address, image, display_mode).await?;
     let (traffic, registry_after_cold) = settled_counters(agents, registry).await?;
-    print_status(display_mode, "pulling again");
+    print_progress_message(display_mode, "pulling again");
     let warm = pull_through_all(agents, address, image, display_mode).await?;
     let (_, registry_after_warm) = settled_counters(agents, registry).await?;
     let reports = agents.iter().zip(traffic).zip(cold.into_iter().zip(warm));
@@ -312,7 +313,8 @@ async fn pull_through_all(
         .context(TASK_PANICKED)
 }
 
-/// Returns the counters of the agents and the registry, once they agree or the deadline passes.
+/// Returns the counters of the agents and the registry, once the agents have received as many bytes
+/// as the registry has sent, or after `SETTLE_TIMEOUT`.
 async fn settled_counters(
     agents: &[AgentProcess],
     registry: &DemoRegistry,
@@ -390,8 +392,7 @@ pub(crate) fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Prints a progress message.
-fn print_status(display_mode: DisplayMode, text: &str) {
+fn print_progress_message(display_mode: DisplayMode, text: &str) {
     if display_mode != DisplayMode::Silent {
         // A closed stderr must not stop the demo.
         let _ = writeln!(std::io::stderr(), "{text}");

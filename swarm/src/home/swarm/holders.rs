@@ -1,4 +1,5 @@
-//! Chooses the holders that the home names to a member that lacks pieces.
+//! Chooses the holders that the home names to a member that lacks pieces. In this module, a holder
+//! of a piece is any member that has that piece, even if it lacks the rest of the blob.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -14,8 +15,9 @@ use crate::home::introductions::DEGREE_MAX;
 pub(super) const NAMED_HOLDERS_MAX: usize = 32;
 
 impl Swarm {
-    /// Counts the holders of `piece`, except for the `distrusted` members, from which the asking
-    /// member cannot get pieces.
+    /// Counts the holders of `piece`, except for the `distrusted` members. Those are the member
+    /// that asks for the piece, and the members that it should avoid because of complaints (see
+    /// `members_hidden_from`).
     pub(in crate::home) fn usable_holder_count(
         &self,
         piece: PieceIndex,
@@ -44,11 +46,11 @@ impl Swarm {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Vec<PieceSource> {
-        // While a newly fetched piece spreads, members are not sent to its fetcher unless a reader
-        // is waiting for it. Otherwise a thousand members would queue at a handful of fetchers. The
-        // rule saves nothing in a swarm so small that every member may be the fetcher's neighbour.
-        // `DEGREE_MAX` is the number of neighbours at which a member is no longer introduced to
-        // others.
+        // A newly fetched piece is left to spread from neighbour to neighbour. The home names no
+        // holder for it unless the piece is urgent. Otherwise a thousand members would queue at a
+        // handful of fetchers. The rule applies only while a run is being fetched, and only in a
+        // large swarm. A member can be introduced to `DEGREE_MAX` neighbours, so in a smaller swarm
+        // every member may be the fetcher's neighbour anyway.
         let is_large_swarm = self.members.len() > DEGREE_MAX;
         let is_spreading = |piece: PieceIndex| {
             let fetched_at = self.fetched_at(piece);
@@ -92,14 +94,14 @@ impl Swarm {
             if sources.len() >= NAMED_HOLDERS_MAX {
                 break;
             }
-            // The search takes the first holder after a random member ID. This spreads the load,
-            // and ends early for a piece that many members have.
             let has_piece_in_zone = |member: &MemberState| {
                 let is_same_zone =
                     zone_request.is_none_or(|zone_request| zone_request.zone == member.zone);
                 let member_pieces = member.have.as_ref();
                 is_same_zone && member_pieces.is_some_and(|pieces| pieces.contains(piece))
             };
+            // The first holder after a random member ID is chosen. This spreads the load, and only
+            // a few members are visited for a piece that many have.
             let start = NodeId::from_bytes(rng.random());
             let members = self
                 .members

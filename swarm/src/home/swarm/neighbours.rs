@@ -11,9 +11,9 @@ use crate::times;
 
 impl Swarm {
     /// Introduces `caller` to more members and returns them. Once per `times::TIMEOUT`, returns all
-    /// its neighbours instead, in case it has forgotten one. A member is left out if `caller` or
-    /// enough other members have complained about it (see the module `blame`), so that `caller`
-    /// requests no pieces from it.
+    /// neighbours of `caller` instead, in case `caller` has forgotten one. A member is left out if
+    /// `caller` or enough other members have complained that it fails to deliver pieces (see the
+    /// module `blame`).
     pub(super) fn introduce(
         &mut self,
         caller: NodeId,
@@ -21,9 +21,10 @@ impl Swarm {
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let hidden = self.members_hidden_from(caller, now);
-        // A member that has only just registered with a large swarm gets fewer neighbours. Members
-        // that start at the same time will register soon, and are then introduced to this member.
-        // `SILENCE` merely has a suitable duration here, and no member needs to be silent.
+        // A member's *degree* is the number of its neighbours. A member that has only just
+        // registered with a large swarm gets a lower degree. That leaves room for the members that
+        // have started at the same time, and are about to register. `SILENCE` is used here only for
+        // its length.
         let registered_at = self
             .members
             .get(&caller)
@@ -45,9 +46,9 @@ impl Swarm {
         }
         // While members disagree about the membership, several of them act as the task's home at
         // once (see the module `bridge`). `caller` also gets some members that have registered with
-        // the other homes, so that pieces pass between the groups. A registration from before this
-        // process last stalled does not count, because the member may have moved to another home
-        // during the stall.
+        // the other homes and not here, so that pieces pass between the homes' groups of members.
+        // If this process has stalled (it was frozen or starved of CPU), a member may have moved to
+        // another home meanwhile. So only a registration since the last stall counts.
         let has_registered_here = |node: &NodeId| {
             self.members
                 .get(node)

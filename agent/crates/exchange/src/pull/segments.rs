@@ -40,15 +40,17 @@ use super::request::BlobStream;
 use super::{clients, ended};
 
 /// Pairs of an end offset and a length. A segment has the length of the first pair whose end offset
-/// lies beyond its start. Both numbers are in units of [`Sizes::first_segment_bytes`]. Early
-/// segments are short, so that clients get their first bytes soon. Later ones are longer, so that a
-/// large file has only a few thousand. All releases of darter must split alike, so new values need
-/// a new [`SEGMENT_ID_CONTEXT`].
+/// lies beyond the segment's start. Both numbers are in units of [`Sizes::first_segment_bytes`].
+/// For example, a segment that starts between 4 and 32 units into the file is 4 units long.
+///
+/// Early segments are short, so that clients get their first bytes soon. Later ones are longer, so
+/// that a large file has only a few thousand. A segment's ID must mean the same bytes in all
+/// releases of darter, so new values need a new [`SEGMENT_ID_CONTEXT`].
 const SEGMENT_LENGTHS: [(u64, u64); 3] = [(4, 1), (32, 4), (4096, 8)];
-/// The length of all later segments, in the same unit.
+/// The length of the segments that start at or beyond the last end offset, in the same unit.
 const SEGMENT_LENGTH_MAX: u64 = 16;
 
-/// The hash's domain separator for segment IDs. It also stands for this way of splitting a file.
+/// The domain separator of the hash that gives a segment its ID. Changing it changes all IDs.
 const SEGMENT_ID_CONTEXT: &str = "darter: a segment of a file of unknown length";
 
 /// The number of segments that are fetched concurrently for one client.
@@ -58,7 +60,8 @@ const CONCURRENT_SEGMENTS_MAX: usize = 3;
 /// for the claim.
 const PEER_ATTEMPTS_MAX: u32 = 3;
 
-/// The number of reads of the upstream that may fail after a client has received the first bytes.
+/// The number of times that a failed read of the upstream is repeated for one client. No read is
+/// repeated until the client has received the first segment.
 const UPSTREAM_FAILURES_MAX: u32 = 4;
 
 /// The number of chunks that are read from the store ahead of a client.
@@ -122,13 +125,13 @@ impl SegmentedFile {
         let was_reading = lock(&delivery.upstream_read).take().is_some();
         let has_read_upstream =
             was_reading || delivery.failed_upstream_reads.load(Ordering::Relaxed) > 0;
-        // The stored segments are discarded only if nobody continues the read of the upstream. The
-        // successor of a stopping agent continues it, and so does a delivery of the same file to
-        // another client.
-        let is_unfinished = result
+        // The stored segments are discarded only if nobody continues the read of the upstream. If
+        // this agent is stopping, its successor continues the read. If another client is receiving
+        // the same file, the read goes on, and `find` returns it.
+        let is_failed_or_abandoned = result
             .as_ref()
             .is_err_and(|error| *error != PullError::Stopping);
-        if is_unfinished
+        if is_failed_or_abandoned
             && has_read_upstream
             && pulls
                 .reads
@@ -146,8 +149,8 @@ impl SegmentedFile {
         // The summary takes a short and a full name. A file has only one name, which serves as
         // both.
         let summary = account.summarize([name.clone(), name], length, started_at.elapsed());
-        let snapshot = None;
-        ended::report(pulls, &self.task, summary, &outcome, snapshot);
+        let piece_map = None;
+        ended::report(pulls, &self.task, summary, &outcome, piece_map);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -235,8 +238,9 @@ impl SegmentDelivery {
                 if length > full_length {
                     return Err(PullError::unsuited("members split the file differently"));
                 }
-                // The fetch is spawned so that it continues while the client is not reading. Other
-                // Tokio tasks may be waiting for resources that it holds.
+                // This stream is not polled while the client is not reading. The fetch is spawned
+                // so that it continues then, because other Tokio tasks may be waiting for resources
+                // that the fetch holds.
                 let pulls = this.file.pulls.clone();
                 let fetch = async move { this.fetch_segment(offset, length).await };
                 let job = AbortOnDropHandle::new(pulls.running.spawn_uncancelled(fetch));
@@ -316,8 +320,8 @@ impl SegmentDelivery {
                     .fetch_from_peers_for_file(segment, length, Some(self.file.download.clone()))
                     .await
                 {
-                    // If the client has received nothing yet, the proxy can forward its request to
-                    // the upstream.
+                    // The client has received nothing yet. So after this error, the proxy can still
+                    // forward the client's request to the upstream.
                     Err(error) if offset == 0 => return Err(error),
                     Err(_) => sleep(RETRY_DELAY).await,
                     // The next round finds out whether the segment is complete.
@@ -325,8 +329,8 @@ impl SegmentDelivery {
                 }
                 continue;
             }
-            // This allows one more attempt at the peers. If another member has the claim, it may
-            // have stored the segment by then.
+            // The next round asks the peers once more, because another member may have the claim,
+            // and may store the segment in the meantime.
             attempts = PEER_ATTEMPTS_MAX - 1;
             let is_stored = self.wait_for_upstream_read(offset).await?;
             if !is_stored && let Some(claim) = self.try_claim(waiting_since).await {
@@ -365,8 +369,8 @@ impl SegmentDelivery {
         let earlier_failures = self
             .failed_upstream_reads
             .fetch_add(u32::from(is_new_failure), Ordering::Relaxed);
-        // If the client has received nothing yet, the proxy can forward its request to the
-        // upstream.
+        // If the client has received nothing yet, the error is returned at once, because the proxy
+        // can still forward the client's request to the upstream.
         if self.next_offset.load(Ordering::Relaxed) == 0
             || earlier_failures >= UPSTREAM_FAILURES_MAX
         {
@@ -376,9 +380,10 @@ impl SegmentDelivery {
         Ok(false)
     }
 
-    /// Returns the claim to read the upstream if the home grants it, or if this node has waited for
-    /// `claim_timeout`, counted from `waiting_since`. Otherwise sleeps, and then returns `None`.
-    /// The sleep grows with the number of members, because they may all be polling the home.
+    /// Returns the claim to read the upstream if the home grants it. Once `claim_timeout` has
+    /// passed since `waiting_since`, returns an ungranted claim, with which this node reads without
+    /// the home's permission. Otherwise sleeps, and then returns `None`. The sleep grows with the
+    /// number of members, because they may all be polling the home.
     async fn try_claim(&self, waiting_since: Instant) -> Option<UpstreamClaim> {
         if waiting_since.elapsed() >= self.claim_timeout {
             let account = &self.file.download.account;

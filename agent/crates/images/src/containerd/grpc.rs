@@ -29,8 +29,8 @@ const PREFIX_BYTES: usize = 5;
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// A connection, and the containerd namespace and lease that its calls apply to. Such a lease
-/// protects what the calls create from containerd's garbage collection.
+/// A connection, and the containerd namespace and lease that its calls apply to. A containerd lease
+/// keeps containerd's garbage collection from deleting what the calls create.
 #[derive(Clone)]
 pub(super) struct Channel {
     sender: SendRequest<RequestBody>,

@@ -3,9 +3,9 @@
 //!
 //! The upstream must have sent some bytes for the client's URL and credentials within the last
 //! [`GRANT_TTL`], to any member. A fetch of pieces counts, so nodes that download the file together
-//! need no further request, and a URL that works only once can be shared. Members tell each other
-//! of such bytes with a *note*: a short value that a home stores for the cluster, here under the
-//! file's URL and credentials (`Pulls::read_or_write_note`).
+//! need no further request, and a URL that works only once can be shared. A member that has got
+//! such bytes tells the others when it did, with a *note*. That is a short value that a home stores
+//! for the cluster (`Pulls::read_or_write_note`). Its key is a hash of the URL and the credentials.
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ const NOTE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Asks the upstream to describe the file, with a HEAD where that is enough.
 ///
-/// With `by_get`, the check is a GET. A client needs that if the task's ID leaves out its
-/// credentials. It then shares the task with clients that have other credentials, whose fetches say
-/// nothing about this client's access. A request that is likely to be refused is checked with a GET
-/// too, because the refusal of a HEAD has no body for the client.
+/// With `by_get`, the check is a GET of the first byte. That is needed if the task's ID does not
+/// depend on the client's credentials. The client then shares the task with clients that have other
+/// credentials, whose fetches say nothing about this client's access. A request that is likely to
+/// be refused is checked with a GET too, because the refusal of a HEAD has no body for the client.
 pub(super) async fn describe(
     services: &Services,
     request: &UpstreamRequest,
@@ -41,8 +41,9 @@ pub(super) async fn describe(
     let hints = &services.authorizer.file_checks.head_or_get_hints;
     let host = request.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(request.credential_hash().as_bytes(), host);
-    // A password that the server has not yet accepted is checked with a GET. Other new credentials
-    // are not checked that way, because a signed URL, a token or a signature may work only once.
+    // A password that the server has not yet accepted may be refused, so it is checked with a GET.
+    // A signed URL, a token or a signature is not, because it may work only once, and the GET would
+    // use it up. A URL with any query counts as signed.
     let has_password =
         list_elements(&request.headers, &AUTHORIZATION).any(|value| value.starts_with("basic "));
     let is_new_password =
@@ -55,19 +56,19 @@ pub(super) async fn describe(
         AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
             hints.insert(account, true);
             // A response with `Cache-Control: public` makes clients with different credentials
-            // share one task.
+            // share one task, so each of them needs a GET of its own.
             let needs_get = by_get || name::is_shared_as_public(request, headers);
-            // This check did not ask for a GET, but its response has shown that one is needed.
+            // The first check began with a HEAD, but its response has shown that a GET is needed.
             if needs_get && !by_get && !may_be_refused {
                 return check_file(&services.upstream, request, needs_get).await;
             }
             // A new password was checked with a GET for one byte, whose response lacks the
             // checksums of the whole file. The response to a HEAD has them.
-            let repeats_by_get = false;
+            let is_second_check_by_get = false;
             if is_new_password
                 && !needs_get
                 && let head_result @ AccessResult::Granted { .. } =
-                    check_file(&services.upstream, request, repeats_by_get).await
+                    check_file(&services.upstream, request, is_second_check_by_get).await
             {
                 return head_result;
             }
@@ -118,7 +119,7 @@ pub(super) async fn confirm_read_access(
     };
     last_granted_at.insert(request.url_and_credentials_hash(), granted_at);
     // The note is written only if the upstream has sent bytes since `started_at`. An earlier time
-    // tells the other members nothing new.
+    // stems from an earlier request or from the note itself, and so is no news to other members.
     if granted_at >= started_at {
         let encoded_age = postcard::to_stdvec(&granted_at.elapsed()).ok();
         let blobs = services.blobs.clone();
@@ -130,9 +131,9 @@ pub(super) async fn confirm_read_access(
     true
 }
 
-/// Returns when a member recently got bytes for `request`. The note says how long before its
-/// writing the bytes arrived, and the home says how old the note is. The sum of both is the time
-/// since the bytes arrived.
+/// Returns when a member got bytes for `request`, if that was within `GRANT_TTL`. The note's text
+/// is the time from the arrival of the bytes to the writing of the note. The home reports the time
+/// since that writing. Their sum is the time since the bytes arrived.
 async fn read_note(services: &Services, request: &UpstreamRequest) -> Option<Instant> {
     let blobs = services.blobs.clone();
     let asked_at = Instant::now();
@@ -159,6 +160,7 @@ async fn read_first_byte(services: &Services, file: &Content) -> Option<Instant>
     extra_headers.extend(etag.map(|etag| (IF_NONE_MATCH, etag.clone())));
     let upstream = &services.upstream;
     let requested_at = Instant::now();
+    // `followed` is the final response, after any redirects.
     let followed = upstream.request_blob(&Method::GET, &file.upstream_request, Some(extra_headers));
     let followed = followed.await.ok()?;
     let has_expected_length = grant.length.is_none() || grant.length == followed.blob_length();

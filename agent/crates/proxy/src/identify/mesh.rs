@@ -1,9 +1,11 @@
 //! Removes the headers that a service mesh adds to a request.
 //!
-//! These headers describe the pod, or its hop to the agent. An upstream must not learn them. The
-//! agent also treats any header that it does not know as a credential, so no two pods would share a
-//! file. Trace IDs identify nobody, so they are forwarded, and `darter_upstream` does not count
-//! them as credentials.
+//! These headers describe the pod, or its hop to the agent. An upstream must not learn them. They
+//! would also prevent sharing: the agent treats any header that it does not know as a credential,
+//! so each pod would seem to have its own credentials, and get its own task for the same file.
+//!
+//! Trace IDs identify nobody, so they are forwarded, and `darter_upstream` does not count them as
+//! credentials.
 
 use darter_upstream::retain_headers;
 use http::HeaderName;
@@ -44,9 +46,9 @@ const HOP_HEADERS: [&str; 3] = [
 /// Removes a mesh's headers, except those that the client has signed.
 ///
 /// The headers of a gateway (a reverse proxy in front of the agent) are removed too if the request
-/// has a mesh's header. On the port for pods (`endpoints.listen`) they are always removed, because
-/// a mesh might have added them without any header of its own. Otherwise they stay, because an
-/// upstream may rely on the operator's gateway.
+/// has a mesh's header. On the port for pods (`endpoints.listen`, `Inbound::endpoints_only`) they
+/// are always removed, because a mesh might have added them without any header of its own.
+/// Otherwise they come from the operator's gateway, and stay because an upstream may rely on them.
 pub(super) fn strip(request: &mut Parts, inbound: &Inbound) {
     let may_have_passed_mesh = inbound.endpoints_only || request.headers.keys().any(is_mesh_header);
     let is_added_by_mesh = |name: &HeaderName| {

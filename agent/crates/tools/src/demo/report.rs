@@ -18,8 +18,9 @@ use super::table::Table;
 /// This is the design target for nodes with empty caches.
 const REGISTRY_OVER_IMAGE_MAX: f64 = 1.02;
 
-/// The most bytes that an aborted response can leave sent but unread. The registry's buffers hold
-/// less than 200 KiB, and the agent reads faster than the registry sends.
+/// The most bytes of an aborted response that the registry may count as sent although the agent has
+/// not read them. Such bytes are in buffers. The registry's buffers hold less than 200 KiB. The
+/// agent's hold little, because it reads faster than the registry sends.
 const ABORT_LOSS_BYTES_MAX: u64 = 1 << 20;
 
 /// The results of one agent.
@@ -150,17 +151,18 @@ impl DemoReport {
                 }
             }
         }
-        let counted = self.registry_bytes;
-        let reported = self.agents_registry_bytes();
+        let sent_bytes = self.registry_bytes;
+        let read_bytes = self.agents_registry_bytes();
         if !self.counts_agree() {
             problems.push(format!(
-                "the registry sent {counted} bytes of blobs, the agents say they read {reported}"
+                "the registry sent {sent_bytes} bytes of blobs, the agents say they read \
+                 {read_bytes}"
             ));
         }
-        let over = self.registry_over_image();
-        if over > REGISTRY_OVER_IMAGE_MAX {
+        let copies = self.registry_over_image();
+        if copies > REGISTRY_OVER_IMAGE_MAX {
             problems.push(format!(
-                "the registry sent {over:.3} x the image, more than {REGISTRY_OVER_IMAGE_MAX} x"
+                "the registry sent {copies:.3} x the image, more than {REGISTRY_OVER_IMAGE_MAX} x"
             ));
         }
         if self.warm_registry_bytes > 0 {
@@ -257,8 +259,8 @@ impl fmt::Display for DemoReport {
             "image             {:>12}",
             format_mebibytes(self.image_bytes)
         )?;
-        let counted = self.registry_bytes;
-        let reported = self.agents_registry_bytes();
+        let sent_bytes = self.registry_bytes;
+        let read_bytes = self.agents_registry_bytes();
         let agree = if !self.counts_agree() {
             "THEY DIFFER".to_owned()
         } else if self.aborted_responses == 0 {
@@ -272,13 +274,13 @@ impl fmt::Display for DemoReport {
         };
         writeln!(
             f,
-            "registry sent     {:>12}   {counted} bytes by its own count,",
-            format_mebibytes(counted)
+            "registry sent     {:>12}   {sent_bytes} bytes by its own count,",
+            format_mebibytes(sent_bytes)
         )?;
         writeln!(
             f,
-            "agents read       {:>12}   {reported} bytes by theirs: {agree}",
-            format_mebibytes(reported)
+            "agents read       {:>12}   {read_bytes} bytes by theirs: {agree}",
+            format_mebibytes(read_bytes)
         )?;
         writeln!(
             f,
@@ -326,15 +328,14 @@ mod tests {
     /// Returns a report that just passes all checks. Its agents have read 306 bytes from the
     /// registry in total.
     fn report() -> DemoReport {
-        // `at` is the number in the agent's name.
-        let agent = |at: u64| AgentReport {
-            name: format!("agent-{at}"),
-            registry_bytes: 100 + at,
+        let agent = |number: u64| AgentReport {
+            name: format!("agent-{number}"),
+            registry_bytes: 100 + number,
             peer_bytes: (1..=3)
-                .filter(|peer| *peer != at)
+                .filter(|peer| *peer != number)
                 .map(|peer| (format!("agent-{peer}"), 50 * peer))
                 .collect(),
-            cold: succeeded(1234 + at),
+            cold: succeeded(1234 + number),
             warm: succeeded(40),
         };
         let agents = vec![agent(1), agent(2), agent(3)];

@@ -30,8 +30,7 @@ use crate::tls::{ALPN, TlsConfigs};
 /// The server name that TLS requires. It is neither sent nor checked, because a peer is identified
 /// by its key.
 const SERVER_NAME: &str = "darter";
-/// The least number of times that a connection is checked for a silent peer within the
-/// `first_byte_timeout` of `supervise`.
+/// `supervise` checks for a silent peer at least this many times within its `first_byte_timeout`.
 const CHECKS_PER_TIMEOUT: u32 = 3;
 /// How long the peer may take to end a stream. After that, the connection is closed instead of
 /// reused.
@@ -171,18 +170,20 @@ pub(super) async fn serve(
         let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
             return NetError::TransportClosed;
         };
-        // The peer has begun this stream, so the ordinary limit on silence also serves as the
-        // first-byte timeout.
-        conn = match supervise(checked_out, timing, timing.silence_timeout, closing.clone()).await {
+        // The peer has already sent the start of this stream, so its first byte needs no timeout of
+        // its own.
+        let first_byte_timeout = timing.silence_timeout;
+        conn = match supervise(checked_out, timing, first_byte_timeout, closing.clone()).await {
             Ok(conn) => conn,
             Err(error) => return error,
         };
     }
 }
 
-/// Waits until the user of a connection's stream has dropped that stream, and the peer has ended it
-/// too, and returns the connection for reuse. Meanwhile it sends keep-alives. It aborts the stream
-/// if the peer falls silent, or sends nothing at all within `first_byte_timeout`.
+/// Waits until this agent has dropped both halves of the connection's stream, and the peer has
+/// ended the stream too. Then returns the connection for reuse. While the stream is in use, sends
+/// keep-alives, and aborts the stream if the peer falls silent, or sends nothing at all within
+/// `first_byte_timeout`.
 pub(super) async fn supervise(
     mut checked_out: CheckedOutConn,
     timing: Timing,

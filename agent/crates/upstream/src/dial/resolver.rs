@@ -103,10 +103,11 @@ impl Resolver {
             // a Service. The node's resolver is asked first.
             Some(ServiceName::Possible(name)) => match resolve_on_node(host, port).await {
                 Ok(found) => Ok(found),
-                // While the node's DNS is down, the cluster's DNS is not asked. Otherwise the owner
-                // of a namespace `corp` could create a Service `registry`, and get the credentials
-                // for the machine `registry.corp`. A name without a dot is exempt, because it is
-                // looked up in the agent's own namespace.
+                // The cluster's DNS is asked only if the node's resolver says that the name does
+                // not exist. Otherwise the owner of a namespace `corp` could create a Service
+                // `registry`, and get the credentials for the machine `registry.corp` while the
+                // node's DNS is down. For a name without a dot, the cluster's DNS is asked after
+                // any failure, because only a Service in the agent's own namespace can match.
                 Err(error) if host.contains('.') && !is_unknown_name(&error) => Err(error),
                 Err(_) => resolve_in_cluster(cluster, &name, port)
                     .await

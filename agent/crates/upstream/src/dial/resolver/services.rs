@@ -29,7 +29,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(700);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long addresses are used without a further lookup, after a lookup that got no answer. While
-/// the DNS is down, one connection per known Service and interval waits for [`LOOKUP_TIMEOUT`].
+/// the DNS is down, only one connection to each known Service is thus delayed per interval, by up
+/// to [`LOOKUP_TIMEOUT`].
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The number of Services that are remembered. Beyond it the least recently used is forgotten, and
@@ -110,8 +111,8 @@ impl ClusterDns {
         // A cached NXDOMAIN would hide a new Service.
         options.cache_size = 0;
         options.timeout = QUERY_TIMEOUT;
-        // A Service of type ExternalName leads to other DNS servers, some of which drop queries for
-        // IPv6. So IPv4 is asked for first.
+        // A Service of type ExternalName is an alias of a name that other DNS servers resolve. Some
+        // of those drop queries for IPv6, so IPv4 is asked for first.
         options.ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
         options.use_hosts_file = ResolveHosts::Never;
         Ok(Self {
@@ -128,13 +129,12 @@ impl ClusterDns {
         let Self {
             namespace, domain, ..
         } = self;
-        // This is the host relative to the cluster's domain.
-        let relative = host.strip_suffix(&format!(".{domain}")).unwrap_or(host);
-        if relative
+        let without_domain = host.strip_suffix(&format!(".{domain}")).unwrap_or(host);
+        if without_domain
             .strip_suffix(".svc")
             .is_some_and(|name| name.contains('.'))
         {
-            return Some(ServiceName::Certain(format!("{relative}.{domain}")));
+            return Some(ServiceName::Certain(format!("{without_domain}.{domain}")));
         }
         let name = match host.split_once('.') {
             None => format!("{host}.{namespace}.svc.{domain}"),
@@ -153,8 +153,8 @@ impl ClusterDns {
             if Instant::now() < known.next_lookup_at {
                 return Ok(known.addresses.clone());
             }
-            // Postponing the next lookup lets other connections use the known addresses, so they do
-            // not wait for this lookup.
+            // The next lookup is postponed before this one begins, so that other connections use
+            // the known addresses meanwhile. If this lookup gets no answer, the postponement stays.
             known.next_lookup_at = Instant::now() + RETRY_INTERVAL;
         }
         let answer = self.look_up(name).await;
