@@ -34,13 +34,13 @@ pub(crate) fn estimate_run_bytes(
     bytes: u64,
     elapsed: Duration,
 ) -> u64 {
-    // This time is capped at a second (`times::BACKOFF`), because an upstream that takes much
-    // longer to respond is busy rather than distant.
+    // The delivery time is capped at a second (`times::BACKOFF`). Distance explains only a short
+    // time to first byte, and an upstream that takes longer is probably busy.
     let wanted_delivery_time = (time_to_first_byte * DELIVERY_TO_WAIT_RATIO).min(times::BACKOFF);
     let run_bytes =
         (bytes as f64 * wanted_delivery_time.div_duration_f64(elapsed.max(ELAPSED_MIN))) as u64;
-    // A very short measurement gives only a lower bound on the rate, so it must not lower the
-    // estimate.
+    // A measurement shorter than `ELAPSED_MIN` is counted as longer than it was, which understates
+    // the rate. So it must not lower the estimate.
     let estimate_min = if elapsed < ELAPSED_MIN {
         previous_estimate
     } else {

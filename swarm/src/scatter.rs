@@ -36,7 +36,8 @@ pub(crate) fn runs_if_scattered(lacking: &[PieceRange]) -> Option<&[PieceRange]>
 
 /// Returns the pieces of a lease for `span`: the first piece of `span`, and those of its pieces
 /// that lie in `runs`. The first piece is always included, because it may be an urgent piece that
-/// `runs` does not list. If `runs` does list it, it is returned twice.
+/// `runs` does not list. If `runs` does list it, it is returned twice. `runs` may come from another
+/// member and overlap, so no more pieces are taken from them than `span` has.
 pub(crate) fn leased_pieces(
     span: PieceRange,
     runs: &[PieceRange],

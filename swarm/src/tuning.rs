@@ -17,13 +17,14 @@ use crate::times;
 pub(crate) const SAMPLES_PER_ESTIMATE: usize = 16;
 
 /// The number of pieces that an honest sender is assumed to serve to other peers, at most, before
-/// the piece that a reader waits for. On slow links, serving that many takes longer than
-/// [`Tuning::withhold_timeout_min`], and a piece then counts as withheld only after that longer
-/// time.
+/// the piece that a reader waits for. On slow links, serving those pieces takes longer than
+/// [`Tuning::withhold_timeout_min`]. So the timeouts that catch a sender which withholds a piece
+/// grow with this number and with the time that one piece takes.
 pub(crate) const PIECES_SERVED_AHEAD_MAX: u32 = 8;
 
-/// How many times as fast an alternative must be before it replaces a slow response of the
-/// upstream, or replaces the peers.
+/// How many times as fast an alternative must be to be worth using. A run may get a hedge if an
+/// earlier run was this much faster. The upstream wins an upstream trial if it is this much faster
+/// than the peers.
 pub(crate) const FAR_FASTER_FACTOR: u32 = 3;
 
 /// The parameters that experiments vary. The simulator's `--set` option uses the serialised names
@@ -32,11 +33,11 @@ pub(crate) const FAR_FASTER_FACTOR: u32 = 3;
 #[serde(deny_unknown_fields)]
 pub struct Tuning {
     // === the home: leases ===
-    /// Concurrent runs of a task, over all members, unless its upstream is known to limit each
-    /// connection. More would share a slow link so thinly that each piece arrives late.
+    /// Concurrent runs of a task, over all members, unless its upstream is known to limit the rate
+    /// of each connection. More would share a slow link so thinly that each piece arrives late.
     pub fetchers: usize,
-    /// Concurrent runs of a task whose upstream limits each connection. At the 85 MB/s of a
-    /// connection to S3, this many fill 10 Gb/s.
+    /// Concurrent runs of a task whose upstream limits the rate of each connection. At the 85 MB/s
+    /// of a connection to S3, this many fill 10 Gb/s.
     pub fetchers_max: usize,
     /// The longest time that a single member fetches alone while no member has a piece of the task.
     /// Every client waits for the first piece, so its run should not share the upstream's link with
@@ -44,8 +45,8 @@ pub struct Tuning {
     #[serde(rename = "first_alone")]
     pub lone_fetcher_period: Duration,
     /// A piece counts as withheld if its holder has not served it to a waiting reader for this
-    /// long. The holder is then blamed. On slow links the time is longer
-    /// (`PIECES_SERVED_AHEAD_MAX`).
+    /// long. A complaint about the holder is then recorded at the home. On slow links the time is
+    /// longer (`PIECES_SERVED_AHEAD_MAX`).
     #[serde(rename = "withheld")]
     pub withhold_timeout_min: Duration,
 
@@ -53,8 +54,9 @@ pub struct Tuning {
     /// All members rank the possible homes of a task in the same order, and each uses the first
     /// that it knows. So members with different views of the cluster may use different homes. A
     /// home that coordinates a task announces itself to this many of the best-ranked other members,
-    /// so that two such homes find each other. With twelve, a member that knows only half the
-    /// cluster, and not this home, uses one of the notified members in 4095 of 4096 cases.
+    /// so that two such homes find each other. For example, take a member that knows only half the
+    /// cluster, and not this home. With twelve notified members, the chance that it knows none of
+    /// them, and so uses a home that was not notified, is 1 in 4096.
     #[serde(rename = "homes_told")]
     pub notified_home_candidates: usize,
     /// For this long after a piece is fetched, the home names its holder only to members with a
@@ -89,8 +91,9 @@ pub struct Tuning {
     pub run_batch_time: Duration,
 
     // === the downloader and its neighbours ===
-    /// Once a reader has waited this long, its piece takes priority over all others. Without the
-    /// delay, all nodes would request the same piece from its fetcher.
+    /// Once a reader has waited this long, the node requests the reader's piece before the rarest
+    /// pieces. In a rollout, the readers of all nodes wait for the same piece. Without the delay,
+    /// all nodes would therefore request that piece from its fetcher.
     #[serde(rename = "reader_patience")]
     pub reader_priority_delay: Duration,
     /// New pieces are collected for this long, and then announced to the neighbours together. With
@@ -104,7 +107,7 @@ pub struct Tuning {
     /// piece takes longer.
     pub uploads: usize,
     /// The lowest number to which a node reduces its concurrent uploads when its uplink is slower
-    /// than the downlink.
+    /// than its downlink.
     pub uploads_min: usize,
     /// Concurrent uploads of a blob's first piece. Every client waits for it, and its first
     /// receivers can pass it on sooner if they share the sender's uplink with fewer others.
@@ -115,7 +118,8 @@ pub struct Tuning {
     /// for later would leave one of the sender's concurrent uploads unused.
     pub downloads: usize,
     /// Limit on the pieces in flight in addition to `uploads` or `downloads`, which a node adds
-    /// when latency is high relative to transfer time. A 10 Gb/s link carries this many in 2.5 ms.
+    /// when latency is high relative to transfer time. A 10 Gb/s link carries this many pieces of
+    /// 256 KiB in 2.5 ms.
     #[serde(rename = "more_in_flight")]
     pub extra_in_flight_max: usize,
     /// A batch has as many pieces as its sender delivers in this time. The receiver passes them on

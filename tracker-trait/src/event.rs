@@ -1,9 +1,10 @@
 //! The events about tasks that gossip delivers to every member.
 //!
 //! Events carry the state that must outlive a task's home. Each is signed by its author and is
-//! idempotent. An author's events are ordered by (epoch, sequence), and the last one on a subject
-//! wins. A task's progress, including its start and removal, is one subject, and its geometry is
-//! another. A `Recover` is a third. The availability of individual pieces is never gossiped.
+//! idempotent. An author's events are ordered by (epoch, sequence), and a later event replaces that
+//! author's earlier one on the same subject. A task's progress, including its start and removal, is
+//! one subject, and its geometry is another. A `Recover` is a third. The availability of individual
+//! pieces is never gossiped.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ pub struct GossipEvent {
     /// The member that published the event.
     pub author: NodeId,
     /// The epoch with which the author's process has started. A running agent that rejoins the
-    /// cluster takes a new epoch as a member, but its events still have this one.
+    /// cluster takes a new epoch as a member, but its events keep the epoch of its start.
     pub epoch: u64,
     /// Counts the author's events within the epoch.
     pub sequence: u64,
@@ -48,7 +49,8 @@ pub enum EventBody {
         /// The task.
         task: TaskId,
     },
-    /// The geometry of a task. A member that has not stored the task adopts it.
+    /// The geometry of a task. A member that has not stored the task uses the geometry that most
+    /// authors have announced.
     Length {
         /// The task.
         task: TaskId,

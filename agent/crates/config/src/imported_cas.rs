@@ -45,8 +45,8 @@ pub struct ListedCa {
 /// The imported CAs.
 #[derive(Clone, Debug, Default)]
 pub struct ImportedCas {
-    /// The files whose change needs a reload: the lists, and the CA files with
-    /// [`ListedCa::is_followed`].
+    /// The files whose change needs a reload: the lists, and the CA files for which
+    /// [`ListedCa::is_followed`] is set.
     pub(super) watched_files: Vec<PathBuf>,
     /// The CAs of all lists.
     pub(super) cas: Vec<ImportedCa>,

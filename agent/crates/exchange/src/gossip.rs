@@ -12,9 +12,10 @@
 //! - [`tracker`] lets other tokio tasks call homes.
 //! - `view` gives the node's loop read access to the members and the cache.
 //!
-//! To *announce* a task is to gossip that this node has or pulls it. A task's home decides which
-//! nodes may do so. Discovery supplies the *bootstrap addresses*, which this node contacts to join
-//! the cluster. Pulls detect dead members with their own timeouts, and do not wait for gossip.
+//! To *announce* a task is to gossip that this node has or pulls it. A task's home lets only a few
+//! nodes do so, so that gossip does not grow with the cluster. Discovery supplies the *bootstrap
+//! addresses*, which this node contacts to join the cluster. Pulls detect dead members with their
+//! own timeouts, and do not wait for gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -53,8 +54,8 @@ pub struct GossipSettings {
     pub listen: SocketAddr,
     /// The address at which other members reach this node.
     pub advertise: IpAddr,
-    /// Whether the agent detected `advertise` itself. If so, gossip may replace it with this node's
-    /// address on the network of the bootstrap addresses.
+    /// Whether the agent detected `advertise` itself. If so, gossip may replace it with the local
+    /// address from which this node reaches the bootstrap addresses.
     pub advertise_is_detected: bool,
     /// Whether gossip uses TCP where UDP is dropped.
     pub falls_back_to_tcp: bool,
@@ -62,7 +63,7 @@ pub struct GossipSettings {
     pub peer_port: u16,
     /// Whether this node is a seed or an ordinary member.
     pub role: Role,
-    /// This node's zone number, or 0 for no zone.
+    /// The [`zone_number`] of this node's zone, or 0 for no zone.
     pub zone: u16,
 }
 
@@ -167,9 +168,9 @@ impl Gossip {
         self.membership_events.subscribe()
     }
 
-    /// Announces how many `quarters` of a task this node has, from 0 to 4. The announcement is
-    /// dropped if it exceeds the rate that [`darter_swarm::announce`] allows, or if the gossip
-    /// task's queue is full.
+    /// Announces how much of a task this node has, in `quarters` of its pieces: from 0 (started) to
+    /// 4 (complete). The announcement is dropped if it exceeds the rate that
+    /// [`darter_swarm::announce`] allows, or if the gossip task's queue is full.
     pub fn announce(&self, task: TaskId, geometry: Geometry, quarters: u8) {
         let command = GossipCommand::Announce(task, geometry, quarters);
         if self.commands.try_send(command).is_err() {

@@ -79,7 +79,8 @@ impl NodeHandle {
     }
 
     /// Like [`Self::start`], but the five calls of [`Tracker`] go to `home_tracker` instead of to
-    /// other members. Pieces, and the calls about image tags, still travel between members.
+    /// other members. Pieces still travel between members. So do the calls that resolve an image's
+    /// tag at its home, which are not among the five.
     #[must_use]
     pub fn start_with_tracker(
         id: NodeId,
@@ -140,7 +141,8 @@ impl NodeHandle {
         };
         let tracker = handle.tracker.clone();
         let join_handle = tokio::spawn(async move {
-            // The node can rebuild all its state, so a panic only fails the pulls in progress.
+            // `node_loop.run` ends only by a panic. A new node needs none of the old one's state,
+            // so the panic only fails the pulls in progress.
             loop {
                 let calls =
                     PendingCalls::new(home_tracker.clone(), wire.clone(), &mut calls_to_self);
@@ -272,8 +274,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         }
     }
 
-    /// Returns the IO side of a task's pull, together with the access to the node that its methods
-    /// need.
+    /// Returns the IO side of a task's pull, and a [`NodeStep`], through which the methods of
+    /// [`PullIo`] reach the node.
     fn pull_io_and_step(&mut self, task: &TaskId) -> Option<(&mut PullIo, NodeStep<'_>)> {
         let step = NodeStep {
             node: &mut self.node,
@@ -354,8 +356,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     NodeMessage::Reply(number, reply) => {
                         send_to_waiter(&mut self.calls.waiting_for_search, number, *reply)
                     }
-                    // The `ticket` identifies a turn and its upload. `suggested` is a piece that no
-                    // other member is known to have.
+                    // The `ticket` identifies a turn and its upload. `suggested` is the piece that
+                    // this node proposes to its peer, because no other member is known to have it.
                     NodeMessage::Turn(ticket, suggested) => {
                         send_to_waiter(&mut self.uploads.queued_turns, ticket, suggested)
                     }
@@ -397,6 +399,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         pull.execute_upstream_action(action, step);
                     }
                 }
+                // The upload of this turn may begin, so its stream is told which pieces to send.
                 NodeOutput::Serve { ticket, pieces, .. } => {
                     send_to_waiter(&mut self.uploads.turns_awaiting_slot, ticket, pieces)
                 }
@@ -436,18 +439,18 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
         if *self.reachability.borrow() == *current {
             return;
         }
-        // `until()` is the end of the latest isolation. It stays set after that time, and becomes
-        // `None` when a member responds.
+        // `period_end()` is the end of the latest isolation. It stays set after that time, and
+        // becomes `None` when a member responds.
         let published_until = self.reachability.borrow().isolation.period_end();
         match (published_until, current.isolation.period_end()) {
             (Some(_), None) => tracing::info!("no longer isolated: a member answers"),
             (old_until, new_until) if old_until != new_until => {
-                let (others, port) = self.view.gossip().map_or((0, 0), |gossip| {
+                let (other_member_count, port) = self.view.gossip().map_or((0, 0), |gossip| {
                     let roster = gossip.current_roster();
                     (roster.other_members.len(), roster.me.peer_address.port())
                 });
                 tracing::warn!(
-                    others,
+                    others = other_member_count,
                     "isolated: no member answers this node, so only the registry is used for a \
                      while; check that firewalls let port {port} through, tcp and udp"
                 );
@@ -467,8 +470,8 @@ fn send_to_waiter<K: Ord, T>(waiting: &mut BTreeMap<K, oneshot::Sender<T>>, key:
 }
 
 /// Returns the next membership event, or `None` without gossip. Events lost to a queue overflow are
-/// harmless: the leases of a dead member expire, and the members that fail to reach it report it to
-/// the home.
+/// harmless: the leases of a dead member expire, and the members that fail to reach that member
+/// complain about it to the home.
 async fn next_membership_event(
     events: &mut Option<broadcast::Receiver<MembershipEvent>>,
 ) -> Option<MembershipEvent> {

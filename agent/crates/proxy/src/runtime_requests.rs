@@ -23,13 +23,15 @@ const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 
 /// Returns the runtime that has sent a request, if it may be this host's own runtime. Runtimes in
 /// pods and on other hosts send the same `User-Agent`, but their requests say nothing about this
-/// node's pulls. The host's runtime connects from this host to the *runtime address*, which
-/// `darter node configure` writes into its configuration: loopback, or the listener's only address.
+/// node's pulls. The host's runtime connects from this host to the *runtime address*, which `darter
+/// node configure` writes into its configuration: loopback, or the agent's listen address if that
+/// is one specific IP address.
 pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     // Each port of `registry_mirror.listeners` mirrors a single registry, which
     // `inbound.mirror_port_registry` names. `darter node configure` points only CRI-O and podman at
-    // such ports.
+    // such ports. It points no runtime at the port `endpoints.listen`, where
+    // `inbound.endpoints_only` is set.
     let is_configured_port = match runtime {
         Runtime::Containerd | Runtime::Docker => inbound.mirror_port_registry.is_none(),
         Runtime::Crio | Runtime::Podman => true,
@@ -39,7 +41,9 @@ pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<
 }
 
 /// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
-/// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
+/// `head` must be a request of CRI-O. CRI-O does not send a pod's pull secret to a mirror, so any
+/// credentials here are the node's. They let every pod pull private images, and a health check
+/// warns of that.
 pub(crate) fn record_crio_mirror_sign_in(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
     let Some(mirror_address) = inbound
         .agent_address
@@ -71,8 +75,8 @@ pub(crate) fn record(runtime: Runtime, client_request: &ClientRequest, metrics: 
     }
 }
 
-/// Returns the reply to a request for the test image, or `None` for any other request. The test
-/// thus reaches no registry through the agent, and `darter status` does not count it as a failed
+/// Returns the reply to a request for the test image, or `None` for any other request. Because the
+/// agent replies itself, it asks no registry for that image, and `darter status` counts no failed
 /// request.
 pub(crate) fn reply_for_test_image(
     client_request: &ClientRequest,
@@ -81,9 +85,10 @@ pub(crate) fn reply_for_test_image(
     if !client_request.is_read() || !is_connection_test_path(client_request.requested_url.path()) {
         return None;
     }
-    // docker and CRI-O begin the test with `/v2/`. That request names no image, and the registry
-    // responds with a challenge. The challenge is forgotten in two places. In `mirror_challenges`
-    // it would count as a failed sign-in, and in `challenges` as the refusal of a private image.
+    // docker and CRI-O begin the test with `/v2/`. That request names no image, so it has gone to
+    // the registry, which has responded with a challenge. The agent has recorded the challenge in
+    // two places, and must remove it from both. In `mirror_challenges` it would count as a failed
+    // sign-in, and in `challenges` as the refusal of a private image.
     let host = client_request.contacted_server.authority();
     metrics.misses.mirror_challenges.forget_challenge(&host);
     metrics
@@ -135,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_for_a_mirror_count_until_crio_signs_in_without_any() {
+    fn a_sign_in_with_credentials_stays_recorded_until_crio_signs_in_without_any() {
         let metrics = Metrics::default();
         let inbound = Inbound {
             agent_address: "127.0.0.1:65002".parse().ok(),
@@ -144,7 +149,8 @@ mod tests {
         let realm_path = format!("{REALM_PATH}a/b");
         let credentials = [("authorization", "Basic Y2k6cHc=")];
         // The rows share `metrics`, so a request that is no sign-in keeps the result of the row
-        // before.
+        // before. The first row is no sign-in at a mirror, because its absolute URL makes it a
+        // request to an HTTP proxy.
         for (method, uri, headers, has_credentials) in [
             (Method::GET, "http://r.example/v2/", &credentials[..], false),
             (Method::GET, &realm_path, &credentials, true),

@@ -5,9 +5,10 @@
 //! the agent. The registry in the setting `registry_mirror.remote` gets the agent's main port
 //! (`proxy.listen`), and each entry of `registry_mirror.listeners` has a port of its own.
 //!
-//! These clients do not send a registry's credentials to its mirror. So the agent can also become
-//! CRI-O's HTTPS proxy for `hijack.hosts`, the hosts whose TLS the agent intercepts. It then gets
-//! each pod's pull secret with CRI-O's requests.
+//! These clients do not send a registry's credentials to its mirror. A mirror therefore cannot
+//! share private images. For those, the agent can also become CRI-O's HTTPS proxy, and intercept
+//! the TLS of the hosts in `hijack.hosts`. The agent then gets each pod's pull secret with CRI-O's
+//! requests.
 //!
 //! `rules` finds the operator's entries that cover several registries. `signatures` tells the
 //! clients where the images' signatures are.
@@ -76,7 +77,7 @@ pub(super) struct CrioMirror {
 }
 
 /// Returns the agent's mirrors. `registry_mirror.remote` counts only if the operator has set it,
-/// because its default, Docker Hub, is meant for docker.
+/// because its default, Docker Hub, applies only to docker's requests.
 pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
     let remote = config
         .registry_mirror
@@ -148,8 +149,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     }
                 }
             }
-            // A *rule* is an entry of the operator's that covers several registries, such as one
-            // with the prefix `*.example.org`.
+            // A *rule* is a `[[registry]]` entry that the operator has written, and that covers
+            // several registries, such as one with the prefix `*.example.org`.
             match rules::find(&config_files, &name) {
                 _ if has_entry_with_agent => {}
                 None => {
@@ -184,8 +185,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             Ok(())
         });
     }
-    // The plan records the runtime's certificates for registries, so that the agent can import the
-    // CAs among them.
+    // The plan lists the certificates in the runtime's `certs.d` directories, so that the agent can
+    // import the CAs among them.
     plan.tls
         .add_from_certs_dirs(root, &[CERTS_DIR.into(), docker::CERTS_DIR.into()]);
     plan.files.extend(signatures::plan(root, &used_mirrors)?);
@@ -205,6 +206,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     if setup.uses_agent_as_proxy() {
         add_proxy(setup, &mut plan)?;
     } else if setup.can_be_crio_proxy() && !setup.args.mirrors_only {
+        // An earlier `darter node configure` has set up only mirrors, and that choice stands until
+        // the operator changes it.
         plan.notes.push(
             "CRI-O keeps using only mirrors, as after the earlier run. To share private images \
              too, run this again with --as-proxy"
@@ -231,9 +234,9 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
     )?;
     let certificate = read_certificate(&identity.cert_file)?;
     for name in proxy::folder_names_needing_ca(&setup.config, &setup.registries) {
-        // Of a host's directories in its own `certs.d` and in docker's, CRI-O reads only the first
-        // that exists. So the CA goes into an existing one, because a new directory could hide the
-        // certificates in docker's. See `dockerCertDir` in
+        // CRI-O looks for a host's directory in its own `certs.d` and then in docker's, and reads
+        // only the first that exists. A new directory in its own `certs.d` could thus hide the
+        // certificates in docker's, so an existing directory is preferred. See `dockerCertDir` in
         // <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
         let folders = [CERTS_DIR, docker::CERTS_DIR].map(|certs| Path::new(certs).join(&name));
         let existing = folders.iter().find(|folder| root.locate(folder).exists());

@@ -16,7 +16,7 @@ const PATTERN_BYTES_MAX: usize = 1024;
 const PATTERNS_MAX: usize = 256;
 
 /// A pattern with the wildcards `*`, `?`, `[abc]` and `[!abc]`. One that ends in a slash matches
-/// everything in that folder.
+/// everything in that folder. A backslash counts as a slash, and escapes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FilePattern(glob::Pattern);
 

@@ -1,4 +1,5 @@
-//! Registers a stored blob with its home when no pull of the blob is doing so.
+//! Registers a stored blob with its home when no pull of the blob is running. A running pull
+//! registers the blob itself.
 
 use darter_swarm::holdings::quarters;
 use darter_tracker::{NodeId, RegisterRequest, TaskId, Tracker as _};
@@ -32,6 +33,8 @@ impl Pulls {
         let request = RegisterRequest::new(task, Some(geometry), Some(stored_pieces));
         match self.context.tracker.register(home, request).await {
             Ok(response) => {
+                // The response has the geometry that all members must use. A copy with another
+                // geometry is not announced.
                 let home_requests_gossip =
                     response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref()

@@ -5,8 +5,8 @@
 //!
 //! A password is hashed with Argon2id, salted with its registry's address. That hash and the
 //! repository are then hashed under the cluster's secret. Somebody who lacks that secret cannot
-//! test guesses of the password against the result. For somebody who has it, each guess costs one
-//! Argon2id hash, the *slow hash*.
+//! test guesses of the password against the result. For somebody who has the secret, each guess
+//! costs one Argon2id hash, the *slow hash*.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -65,7 +65,8 @@ pub(super) struct PasswordHasher {
     /// The memory cost of Argon2id.
     memory_kib: u32,
     slow_hashes: LruTable<(Server, CredentialHash), [u8; 32], SLOW_HASHES_MAX>,
-    /// Held during a slow hash, so that a flood of passwords takes one core and 19 MiB at most.
+    /// Held during a slow hash, so that a flood of passwords takes at most one core, and the memory
+    /// of one hash (19 MiB).
     hash_permit: Arc<tokio::sync::Mutex<()>>,
     /// Deferred work takes this lock before it waits for `hash_permit`. All such work together thus
     /// takes one place in the queue for `hash_permit`, so a waiting client is never behind more
@@ -163,6 +164,7 @@ impl PasswordHasher {
             work.push((repository.clone(), Box::new(callback)));
         }
         let _permit = self.deferred_work_permit.lock().await;
+        // Whoever computes the slow hash also calls the callback, so the result is not needed here.
         self.compute_grantee_names(&repository, identity).await;
     }
 
@@ -254,8 +256,8 @@ mod tests {
             name: "app".into(),
             when_registry_down: WhenRegistryDown::Seen,
         };
-        let client = darter_testing::origin("https://r/", &[("authorization", "Basic YTpi")]);
-        let hash = client.credential_hash();
+        let request = darter_testing::origin("https://r/", &[("authorization", "Basic YTpi")]);
+        let hash = request.credential_hash();
         let bytes = |hex| *blake3::Hash::from_hex(hex).unwrap().as_bytes();
         let token_expiry = 0;
         for (identity, expected) in [
@@ -313,6 +315,7 @@ mod tests {
             names = hasher.compute_grantee_names(&repository, user(19)) => assert_eq!(names.len(), 1),
         }
         // The hash for user 0 had begun before the client with the password of user 19 arrived.
+        // That client's hash came next, ahead of the deferred hashes for users 1 to 18.
         assert_eq!(*lock(&users_called_back), [0, 19]);
     }
 }

@@ -1,6 +1,6 @@
 //! Who a registry's client is: the credentials that it has sent, the identity under which its
-//! grants are recorded for outages, and which identities a 401 refuses. A *principal* is such a
-//! client, as one request shows it.
+//! grants are recorded for outages, and which identities a 401 refuses. A *principal* is what one
+//! request reveals about its client.
 
 use std::time::Duration;
 
@@ -182,6 +182,7 @@ impl Principal {
         } else if !request.has_credentials() {
             (OutageIdentity::NoCredentials, IdentityProof::Nothing)
         } else {
+            // The client has credentials outside `Authorization`, such as a cookie.
             (
                 OutageIdentity::Credentials(credential),
                 IdentityProof::Nothing,
@@ -209,8 +210,8 @@ impl Principal {
     }
 
     /// Returns the time at which the identity is known to have had access, given a successful
-    /// request at `sent_at`. A token outlives a revocation, so it proves access only for the time
-    /// of its issue.
+    /// request at `sent_at`. A token stays valid after its owner has lost access, so it proves
+    /// access only for the time of its issue.
     pub(super) fn access_proved_at(&self, sent_at: Instant) -> Instant {
         match self.proof {
             IdentityProof::TokenFetchedThroughAgent { requested_at, .. }
@@ -265,9 +266,10 @@ impl Principal {
 
     /// Returns the identities that a 401 with these headers refuses.
     ///
-    /// A Bearer challenge refuses a request without `Authorization`, but not the anonymous token
-    /// that its client may still get. A token that the registry has accepted before has probably
-    /// just expired, and the client's next token will show whether access has ended.
+    /// If the request has no `Authorization`, a Bearer challenge refuses only the request's own
+    /// identity, because the client may still get an anonymous token that works. If the registry
+    /// has accepted the request's token before, that token has probably just expired. The client's
+    /// next token will then show whether access has ended.
     pub(crate) fn identities_refused_by(&self, response: &HeaderMap) -> Vec<OutageIdentity> {
         let challenge_has_error = |error| token::challenge_has_error(response, error);
         let wants_token = token::challenge_parameters(response).is_some();
@@ -408,6 +410,7 @@ mod tests {
         let expired = [("authorization", expired.as_str())];
         let bearer_challenge = "Bearer realm=\"https://a/\"";
         let basic_challenge = "Basic realm=\"r\"";
+        // A count of 1 is the client's own identity, and 2 is both of `OutageIdentity::ANONYMOUS`.
         for (client, challenge, expected_count) in [
             (&[][..], bearer_challenge, 1),
             (&[], basic_challenge, 2),

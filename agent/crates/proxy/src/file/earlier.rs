@@ -2,10 +2,12 @@
 //! commit 2c327da, has cached the file. With it, an upgraded agent still finds such files.
 //!
 //! The earlier name is a hash of the URL including its signature, and of more request headers than
-//! the current name from `name::for_version`. It is therefore at least as specific, and gives no
-//! client access to anything more. But the earlier name does not show which digest a client
-//! expects, or which query parameters the client has asked the agent to ignore (`FileHints`). A
-//! client can choose both freely, so a request with either has no earlier name.
+//! the current name from `name::for_version`. It is therefore at least as specific, and lets no
+//! client read a file that the current name would keep from it. But the hash leaves out two of the
+//! `FileHints`: the digest that a client expects, and the client's own *filter*, which lists query
+//! parameters that the agent is to ignore. A client can choose both freely, and must not share a
+//! task with clients that have chosen otherwise. So a request with either hint has no earlier name.
+//! A filter from the operator's rules is trusted.
 
 use darter_common::cache_control::CacheControl;
 use darter_tracker::TaskId;
@@ -15,7 +17,8 @@ use http::HeaderMap;
 use super::name::{NameHasher, strip_parameters};
 use crate::client_request::FileHints;
 
-/// Headers that the earlier release hashes as credentials, although their values are constant.
+/// Headers that the earlier release hashes as credentials. This release does not count them as
+/// credentials, because they do not identify a client.
 const FORMER_CREDENTIAL_HEADERS: [&str; 6] = [
     "cache-store",
     "docker-distribution-api-version",
@@ -33,7 +36,8 @@ pub(super) fn task_in_earlier_release(
     response_headers: &HeaderMap,
     length: u64,
 ) -> Option<TaskId> {
-    if hints.digest.is_some() || !(hints.is_operator_filter || hints.filter.is_empty()) {
+    let has_client_filter = !hints.is_operator_filter && !hints.filter.is_empty();
+    if hints.digest.is_some() || has_client_filter {
         return None;
     }
     let strips_signature = false;

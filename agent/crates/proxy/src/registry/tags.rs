@@ -5,8 +5,9 @@
 //! authorized, then the swarm serves the verified bytes. A tag is resolved by:
 //!
 //! 1. its home, if the home has a result that is younger than `tag_ttl`;
-//! 2. the registry, with the client's headers. The request is a HEAD, unless the client sends a GET
-//!    and the registry is not metered (see `quota`). The result is reported to the home.
+//! 2. the registry, with the client's headers. The agent sends a GET if the client has sent one and
+//!    the registry is not metered (see `quota`). Otherwise it sends a HEAD. The result is reported
+//!    to the home.
 //!
 //! The client's request goes to the registry, as it would without `tag_ttl`, if neither step
 //! resolves the tag, if the client is not authorized, or if it sends `Cache-Control: no-cache`. A
@@ -35,6 +36,8 @@ pub type TagTtls = PerRegistry<Duration>;
 pub(crate) type DatedTag = (ResolvedTag, Instant);
 
 /// The result of a lookup that several clients wait for, with the time at which the lookup began.
+/// The time in its `DatedTag` may be earlier, because the tag's home may have supplied a stored
+/// result.
 type SharedLookup = Result<(DatedTag, Instant), Arc<UpstreamError>>;
 
 /// Stands in for the tags' homes in an agent without a cluster. It stores nothing.
@@ -59,8 +62,9 @@ pub(crate) struct TagResolver {
     pub(crate) in_flight: SingleFlight<(TagId, AcceptHash), SharedLookup>,
 }
 
-/// A question to a tag's home. Other modules use it too, with a made-up tag, to share a grant or a
-/// job among the members.
+/// A question to a tag's home. Other modules put another text in the tag's place. The home then
+/// tells the members that one of them has recently got a grant, or has begun a job that only one
+/// member needs to do.
 #[derive(Clone, Copy)]
 pub(crate) struct TagQuery {
     pub(crate) tag: TagId,
@@ -84,8 +88,8 @@ impl TagQuery {
         }
     }
 
-    /// Tells the tag's home the result. After a failure (`None`), the home stops making other
-    /// members wait for this agent's result.
+    /// Tells the tag's home the result. The home makes other members wait for that result (see
+    /// `TagResolver::query_home`), so a failure is reported too, as `None`.
     pub(crate) async fn report(&self, homes: &dyn TagHomes, resolved: Option<DatedTag>) {
         let update = match resolved {
             Some((resolved_tag, requested_at)) => TagUpdate::Resolved {

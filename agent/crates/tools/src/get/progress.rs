@@ -35,9 +35,9 @@ pub(super) struct TransferMeter {
     file_length_bytes: AtomicU64,
     /// The number of calls of [`Self::reset`]. After each, the display sets up its bar again.
     resets: AtomicU32,
-    /// Whether another invocation could resume the download.
+    /// Whether a later `darter get` could resume the download.
     resumable: AtomicBool,
-    /// The agent's last report, and the time at which it arrived. The module `poll` fetches these
+    /// The agent's latest report, and the time at which it arrived. The module `poll` fetches these
     /// reports.
     last_report: Mutex<Option<(AgentPullReport, Instant)>>,
     /// Set if the file is one of several, whose progress is shown together.
@@ -85,7 +85,7 @@ impl TransferMeter {
         self.resets.fetch_add(1, Relaxed);
     }
 
-    /// Turns to the next of several files whose progress is shown together.
+    /// Moves on to the next of several files whose progress is shown together.
     pub(super) fn begin_next_file(&self, overall: MultiFileProgress) {
         self.done_bytes.store(0, Relaxed);
         *lock(&self.last_report) = None;
@@ -118,7 +118,7 @@ impl TransferMeter {
         Some(self.file_length_bytes.load(Relaxed)).filter(|total_bytes| *total_bytes > 0)
     }
 
-    /// Returns the number of bytes that another invocation would not have to download again.
+    /// Returns the number of bytes that a later `darter get` would not have to download again.
     pub(super) fn resumable_bytes(&self) -> u64 {
         if self.resumable.load(Relaxed) {
             self.done_bytes.load(Relaxed)
@@ -135,8 +135,9 @@ impl TransferMeter {
         *lock(&self.last_report) = Some((report, Instant::now()));
     }
 
-    /// Returns whether the agent had received its last byte of the file before the download began,
-    /// at `started`.
+    /// Returns whether the agent has received no byte of the file since `started`, the time at
+    /// which this command's download began. It is `false` if the agent has not reported when it
+    /// last received a byte.
     pub(super) fn was_cached_at(&self, started: Instant) -> bool {
         let Some((report, reported_at)) = *lock(&self.last_report) else {
             return false;

@@ -143,8 +143,8 @@ fn classify_v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
 }
 
 /// Returns the IPv4 address embedded in an IPv6 address: mapped, compatible, translated (RFC 2765),
-/// NAT64 (RFC 6052, and RFC 8215 with a /96 prefix), 6to4 (RFC 3056), Teredo (RFC 4380, obfuscated)
-/// or ISATAP (RFC 5214).
+/// NAT64 (RFC 6052, and RFC 8215 with a /96 prefix), 6to4 (RFC 3056), Teredo (RFC 4380) or ISATAP
+/// (RFC 5214).
 fn embedded_v4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f, g, h] = ip.segments();
     let from_halves = |high: u16, low: u16| {
@@ -153,10 +153,15 @@ fn embedded_v4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
         Ipv4Addr::new(w, x, y, z)
     };
     match (a, b, c, d, e, f) {
+        // Compatible, mapped, or NAT64 with the prefix of RFC 6052.
         (0, 0, 0, 0, 0, 0 | 0xffff) | (0x64, 0xff9b, 0, 0, 0, 0) => Some(from_halves(g, h)),
+        // Translated, or NAT64 with the prefix of RFC 8215.
         (0, 0, 0, 0, 0xffff, 0) | (0x64, 0xff9b, 1, ..) => Some(from_halves(g, h)),
+        // 6to4.
         (0x2002, ..) => Some(from_halves(b, c)),
+        // Teredo, which inverts the bits of the IPv4 address.
         (0x2001, 0, ..) => Some(from_halves(!g, !h)),
+        // ISATAP.
         (_, _, _, _, 0 | 0x200, 0x5efe) => Some(from_halves(g, h)),
         _ => None,
     }

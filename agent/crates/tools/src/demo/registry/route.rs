@@ -175,7 +175,8 @@ fn manifest(
     )
 }
 
-/// Returns the configured `blob_delay` if the request is a GET of a blob, and otherwise zero.
+/// Returns how much longer than usual the registry waits before it responds: the option
+/// `blob_delay` if the request is a GET of a blob, and otherwise zero.
 pub(super) fn blob_delay<B>(state: &RegistryState, request: &Request<B>) -> Duration {
     let is_blob_get = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
     if is_blob_get {
@@ -301,7 +302,8 @@ fn range_stream(state: &RegistryState, served: &Arc<ServedBlob>, range: Range<u6
 /// The meaning of a `Range` header, according to RFC 9110 section 14.
 #[derive(Debug, PartialEq, Eq)]
 enum RequestedRange {
-    /// The range is missing, malformed, multipart, or has an `If-Range` with another entity tag.
+    /// The header is missing, is malformed or has several ranges, or the request's `If-Range`
+    /// differs from the blob's entity tag.
     Whole,
     /// A non-empty range.
     Partial(Range<u64>),
