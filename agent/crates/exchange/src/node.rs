@@ -141,7 +141,7 @@ impl NodeHandle {
         };
         let tracker = handle.tracker.clone();
         let join_handle = tokio::spawn(async move {
-            // `node_loop.run` ends only by a panic. A new node needs none of the old one's state,
+            // `node_loop.run` ends only by a panic. A new `Node` needs none of the old one's state,
             // so the panic only fails the pulls in progress.
             loop {
                 let calls =

@@ -23,9 +23,9 @@ const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 
 /// Returns the runtime that has sent a request, if it may be this host's own runtime. Runtimes in
 /// pods and on other hosts send the same `User-Agent`, but their requests say nothing about this
-/// node's pulls. The host's runtime connects from this host to the *runtime address*, which `darter
-/// node configure` writes into its configuration: loopback, or the agent's listen address if that
-/// is one specific IP address.
+/// node's pulls. The host's runtime connects from this host to the *runtime address*, which
+/// `darter node configure` writes into its configuration: loopback, or the agent's listen address
+/// if that is one specific IP address.
 pub(crate) fn sender_if_host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     // Each port of `registry_mirror.listeners` mirrors a single registry, which
