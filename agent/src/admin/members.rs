@@ -35,8 +35,8 @@ pub(crate) struct MemberView {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberDetails {
-    /// The member's `node.name`. Omitted if the member has not sent its name, as members of earlier
-    /// releases do not.
+    /// The member's `node.name`. Omitted if the member has not sent its name. Members of earlier
+    /// releases never send it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
     /// The address at which the member serves pieces. It identifies the member in the admin port's
@@ -50,8 +50,9 @@ pub(crate) struct MemberDetails {
     /// The member's `node.zone`. Omitted if it has none, or has not sent it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) zone_name: Option<String>,
-    /// The member's epoch: the time of its start in milliseconds since 1970, or a greater number if
-    /// it has rejoined after being declared dead, or its clock has been set back.
+    /// The member's epoch: usually the time of its start, in milliseconds since 1970. It is greater
+    /// than that time if the member has rejoined after being declared dead, or if its clock has
+    /// been set back.
     epoch: u64,
 }
 
@@ -139,10 +140,10 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Returns the member whose IP address ends in the octet `last`.
-    fn member(last: u8) -> Member {
-        let address = |port| SocketAddr::from(([10, 0, 0, last], port));
-        let id = NodeId::from_bytes([last; 16]);
+    /// Returns the member at `10.0.0.<last_octet>`.
+    fn member(last_octet: u8) -> Member {
+        let address = |port| SocketAddr::from(([10, 0, 0, last_octet], port));
+        let id = NodeId::from_bytes([last_octet; 16]);
         Member {
             id,
             gossip_address: address(8002),
@@ -155,12 +156,16 @@ mod tests {
 
     #[test]
     fn addresses_without_a_member_are_listed_too() {
-        let other_members = [3, 2].map(|last| (member(last).id, member(last))).into();
+        let other_members = [3, 2]
+            .map(|last_octet| (member(last_octet).id, member(last_octet)))
+            .into();
         let roster = Roster {
             me: member(1),
             other_members,
         };
-        let bootstrap_addresses = [1, 2, 9].map(|last| member(last).gossip_address).into();
+        let bootstrap_addresses = [1, 2, 9]
+            .map(|last_octet| member(last_octet).gossip_address)
+            .into();
         let name = |node: &NodeId| {
             (*node == member(2).id).then(|| MemberName {
                 name: "two".to_owned(),
@@ -169,17 +174,19 @@ mod tests {
         };
         let views =
             serde_json::to_value(member_views(&roster, &bootstrap_addresses, name)).unwrap();
-        let entry_json = |last: u8, state: &str| {
+        let entry_json = |last_octet: u8, state: &str| {
             json!({
-                "state": state, "gossip": format!("10.0.0.{last}:8002"),
-                "peer": format!("10.0.0.{last}:15001"),
-                "node": format!("{last:02x}").repeat(4), "role": "seed", "zone": 0, "epoch": 5,
+                "state": state, "gossip": format!("10.0.0.{last_octet}:8002"),
+                "peer": format!("10.0.0.{last_octet}:15001"),
+                "node": format!("{last_octet:02x}").repeat(4),
+                "role": "seed", "zone": 0, "epoch": 5,
             })
         };
-        let mut two = entry_json(2, "alive");
-        (two["name"], two["zone_name"]) = ("two".into(), "room-1".into());
+        let mut named_entry = entry_json(2, "alive");
+        named_entry["name"] = "two".into();
+        named_entry["zone_name"] = "room-1".into();
         let expected = json!([
-            entry_json(1, "me"), two, entry_json(3, "alive"),
+            entry_json(1, "me"), named_entry, entry_json(3, "alive"),
             {"state": "silent", "gossip": "10.0.0.9:8002"}
         ]);
         assert_eq!(views, expected);

@@ -17,13 +17,14 @@ use darter_config::env_variables;
 /// A cache directory that cannot exist, so that the agent cannot touch the real cache.
 const IMPOSSIBLE_CACHE_DIR: &str = "/dev/null/no-cache";
 
-/// The file name for `Config::parse`, whose text this module has generated.
+/// `Config::parse` takes a file name, but the texts that this module generates come from no file.
 const NO_FILE_NAME: &str = "";
 
 /// Returns the configuration for pass-through mode. `activated_addresses` are those of the
 /// listeners that systemd has passed. The sections `proxy`, `registries` and `admin` of the
 /// configuration `file` are kept if they are valid, because they decide who can connect to whom.
 pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow::Result<Config> {
+    // The rule makes every request bypass the cache and the peers.
     let text = json!({
         "cache": {"dir": IMPOSSIBLE_CACHE_DIR},
         "rules": [{"regex": ".*", "direct": true}],
@@ -44,8 +45,8 @@ pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow:
         config.admin = section_config.admin;
     }
     if config.admin.token.is_none() && may_have_admin_token(file) {
-        // The operator's token is unavailable, so a random one keeps unauthenticated requests out
-        // of the admin port.
+        // The operator's token could not be read, so a random token keeps unauthenticated requests
+        // out of the admin port.
         let random_token = format!("{:032x}", rand::random::<u128>());
         config.admin.token = Some(Arc::new(Redacted::new(random_token)));
     }
@@ -67,8 +68,9 @@ pub(super) fn config(file: &Path, activated_addresses: &[SocketAddr]) -> anyhow:
     Ok(config)
 }
 
-/// Reads the section `key` of a file that has problems elsewhere. All other sections of the result
-/// have their defaults. Returns `None` if the file is not YAML, or that section is invalid.
+/// Reads the section `key` of a configuration file, and ignores any problems in the other sections.
+/// The environment variables for that section apply too. All other sections of the result have
+/// their defaults. Returns `None` if the file is not YAML, or that section is invalid.
 pub(super) fn config_from_section(file: &Path, key: &str) -> Option<Config> {
     let whole_file: Value = serde_saphyr::from_str(&darter_config::read_text(file).ok()?).ok()?;
     let text = json!({key: whole_file.get(key).unwrap_or(&json!({}))}).to_string();

@@ -14,8 +14,9 @@ use tokio::time::Instant;
 /// through the API would need the permission to list all nodes.
 pub(super) const LABELS_TTL: Duration = Duration::from_secs(20);
 
-/// How long an entry's files stay after the Kubernetes node has lost a label that the entry's
-/// selector needs. A program that labels nodes may remove its labels while it restarts.
+/// How long the files of an entry of `hold` stay after the Kubernetes node has lost a label that
+/// the entry's selector needs. The label may soon return, because a program that labels nodes may
+/// remove its labels while it restarts.
 const REMOVAL_DELAY_ON_KUBERNETES: Duration = Duration::from_secs(300);
 
 /// Decides whether the label selector of an entry of `hold` matches this node.
@@ -68,7 +69,8 @@ impl NodeLabels {
         Ok(selector.matches(&labels))
     }
 
-    /// Returns how long the files of an entry stay after it has ceased to select this node.
+    /// Returns how long the files of an entry stay after its selector has ceased to match this
+    /// node.
     pub(super) fn removal_delay(&self) -> Duration {
         if self.kubernetes_node.is_some() {
             REMOVAL_DELAY_ON_KUBERNETES

@@ -1,4 +1,5 @@
-//! Locking for state that stays consistent even if a thread panics while it holds the lock.
+//! Locks a mutex and ignores its poisoning. Use this only for state that a panic cannot leave
+//! inconsistent.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,9 +1,9 @@
 //! The paths of a registry's API.
 //!
 //! A path counts as a blob or a manifest only if it has the exact form of the OCI distribution
-//! specification. The agent and the registry could disagree about escapes, empty segments and dot
-//! segments. So the agent forwards a path that has any of these unchanged, and the registry
-//! interprets it (security rule S28).
+//! specification. The agent and the registry could disagree about percent-encoding, empty segments
+//! and dot segments. If a path has any of these, the agent therefore forwards it unchanged, and the
+//! registry interprets it (security rule S28).
 
 use darter_tracker::{Digest, TaskId};
 use http::Uri;
@@ -30,7 +30,7 @@ pub struct RegistryPath {
     pub prefix: String,
     /// The repository's name. It is empty if `resource` is `Root`, `Listing` or `Other`.
     pub name: String,
-    /// The item that the path names.
+    /// What the path names.
     pub resource: Resource,
 }
 
@@ -59,7 +59,7 @@ impl RegistryPath {
     /// Parses a path, or returns `None` if it is not in a registry's API.
     ///
     /// Other servers also have `/v2/` inside their paths. So a path with a prefix counts as a
-    /// registry's only if it ends at `/v2/`, or names a blob or a manifest.
+    /// registry's only if it ends with `/v2/`, or names a blob or a manifest.
     #[must_use]
     pub fn parse(path: &str) -> Option<Self> {
         // If the path has no `/v2/`, `rest` is the placeholder `?`, which matches no kind of
@@ -89,6 +89,7 @@ impl RegistryPath {
                 | Resource::Other
                 | Resource::MalformedDigest
         );
+        // `/v2` has no slash at its end, so the split above has taken all of it for a prefix.
         let prefix = if path == API_ROOT_PATH { "" } else { prefix };
         let has_no_prefix = prefix.is_empty() && !path.is_empty();
         let is_registry_below_prefix = proves_registry && is_valid_prefix(prefix);
@@ -119,7 +120,7 @@ impl RegistryPath {
 
     /// Returns the repository's name with its `host`, for display. A secret in the prefix, such as
     /// an access token, is redacted. The form is `<host>/` and then [`Self::prefixed_repository`],
-    /// so a prefix, which begins with a slash itself, follows two slashes.
+    /// which gives `example.org/app`, or `example.org//api/v2/app` with the prefix `/api`.
     #[must_use]
     pub fn display_repository(&self, host: &str) -> String {
         let host_and_prefix = redact(format_args!("{host}{}", self.prefix));
@@ -182,7 +183,7 @@ fn is_valid_prefix(prefix: &str) -> bool {
 
 /// Returns whether the path after `/v2/` lists repositories, tags or referrers, or names an upload.
 fn is_listing(rest: &str) -> bool {
-    // A server could resolve such a path to one outside the registry's API.
+    // A server could resolve a path with `..` to one outside the registry's API.
     if has_dot_segments(rest) {
         return false;
     }
@@ -205,7 +206,7 @@ fn parse_referrers(rest: &str) -> Option<(&str, Resource)> {
 
 /// Classifies the text after `/blobs/`.
 fn parse_blob(text: &str) -> Resource {
-    // The registry could parse such a path differently.
+    // The registry could decode the percent-encoding into a valid digest.
     if text.contains('%') {
         return Resource::Other;
     }
@@ -226,16 +227,16 @@ fn parse_manifest(reference: &str) -> Resource {
     }
 }
 
-/// Returns whether a digest is a hash of content. The IDs of some tasks, such as those of files,
-/// are not, but have the same form as digests. Clients must not be able to request those tasks as
-/// blobs.
+/// Returns whether a digest can be a hash of content, and is not the ID of another kind of task.
+/// The tasks of files, for example, have IDs in the form of a digest, with a marker that tells them
+/// apart. Clients must not be able to request those tasks as blobs.
 #[must_use]
 pub fn is_content_digest(digest: &Digest) -> bool {
     TaskId::blob(*digest).content() == Some(*digest)
 }
 
 /// Returns whether `text` is `algorithm:encoded` by the image specification, with an algorithm
-/// other than the two supported here.
+/// other than SHA-256 and SHA-512.
 fn is_unsupported_digest(text: &str) -> bool {
     let Some((algorithm, encoded)) = text.split_once(':') else {
         return false;
@@ -324,11 +325,12 @@ mod tests {
         }
     }
 
-    /// Routers and registries disagree about case, escapes, dots and doubled slashes (S28).
+    /// HTTP servers disagree about case, percent-encoding, dots and doubled slashes in a path
+    /// (security rule S28).
     #[test]
     fn only_the_plain_form_is_a_blob() {
         let hex = "ab".repeat(32);
-        let good = format!("sha256:{hex}");
+        let digest = format!("sha256:{hex}");
         for name in [
             "a",
             "library/busybox",
@@ -336,36 +338,36 @@ mod tests {
             "a.b_c__d---e/f0",
             "blobs/blobs",
         ] {
-            let path = format!("/v2/{name}/blobs/{good}");
+            let path = format!("/v2/{name}/blobs/{digest}");
             assert!(blob_repository(&path).as_deref() == Some(name), "{path}");
             let path = format!("/api/docker/hub{path}");
             let prefixed_name = format!("/api/docker/hub/v2/{name}");
             assert!(blob_repository(&path) == Some(prefixed_name), "{path}");
         }
         for path in [
-            format!("/v2//blobs/{good}"),
-            format!("/v2/a//b/blobs/{good}"),
-            format!("//v2/a/blobs/{good}"),
-            format!("/v2/../v2/a/blobs/{good}"),
-            format!("/a/../v2/a/blobs/{good}"),
-            format!("/a%2f/v2/a/blobs/{good}"),
-            format!("/a//v2/a/blobs/{good}"),
-            format!("a/v2/a/blobs/{good}"),
+            format!("/v2//blobs/{digest}"),
+            format!("/v2/a//b/blobs/{digest}"),
+            format!("//v2/a/blobs/{digest}"),
+            format!("/v2/../v2/a/blobs/{digest}"),
+            format!("/a/../v2/a/blobs/{digest}"),
+            format!("/a%2f/v2/a/blobs/{digest}"),
+            format!("/a//v2/a/blobs/{digest}"),
+            format!("a/v2/a/blobs/{digest}"),
             "/a/v2/a/blobs/x".into(),
-            format!("/v2/a/../b/blobs/{good}"),
-            format!("/v2/./a/blobs/{good}"),
-            format!("/v2/a%2fb/blobs/{good}"),
+            format!("/v2/a/../b/blobs/{digest}"),
+            format!("/v2/./a/blobs/{digest}"),
+            format!("/v2/a%2fb/blobs/{digest}"),
             format!("/v2/a/blobs/sha256%3A{hex}"),
-            format!("/v2/a/%62lobs/{good}"),
-            format!("/V2/a/blobs/{good}"),
-            format!("/v2/A/blobs/{good}"),
-            format!("/v2/a.-b/blobs/{good}"),
-            format!("/v2/a___b/blobs/{good}"),
-            format!("/v2/-a/blobs/{good}"),
-            format!("/v2/{}/blobs/{good}", "a".repeat(256)),
-            format!("/v2/a/blobs/{good}/"),
-            format!("/v2/a/blobs/{good}/x"),
-            format!("/v1/a/blobs/{good}"),
+            format!("/v2/a/%62lobs/{digest}"),
+            format!("/V2/a/blobs/{digest}"),
+            format!("/v2/A/blobs/{digest}"),
+            format!("/v2/a.-b/blobs/{digest}"),
+            format!("/v2/a___b/blobs/{digest}"),
+            format!("/v2/-a/blobs/{digest}"),
+            format!("/v2/{}/blobs/{digest}", "a".repeat(256)),
+            format!("/v2/a/blobs/{digest}/"),
+            format!("/v2/a/blobs/{digest}/x"),
+            format!("/v1/a/blobs/{digest}"),
             format!("/v2/a/blobs/blake3:{hex}"),
             format!("/v2/a/blobs/sha256+b64:{hex}"),
             "/".into(),
@@ -393,8 +395,8 @@ mod tests {
 
     #[test]
     fn manifests_are_tags_and_digests() {
-        let good = format!("sha256:{}", "ab".repeat(32));
-        for reference in ["latest", "v1.2-rc_3", &good] {
+        let digest = format!("sha256:{}", "ab".repeat(32));
+        for reference in ["latest", "v1.2-rc_3", &digest] {
             let tag = Resource::Tag(reference.to_owned());
             let expected = reference.parse().map_or(tag, Resource::ManifestByDigest);
             let path = format!("/v2/a/b/manifests/{reference}");

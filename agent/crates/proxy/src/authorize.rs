@@ -1,20 +1,20 @@
 //! Decides whether a client may read content. Each client is authorized by the upstream, with its
-//! own credentials: those of the client that filled the cache prove nothing about the next.
+//! own credentials: those of the client that filled the cache prove nothing about the next client.
 //!
 //! A *grant* is the upstream's confirmation that given credentials may read given content. It is
 //! cached briefly in `access_cache`, and the module `outage` stores it as a fact for use while the
 //! upstream is down. An image's manifest also authorizes its recipient for the blobs that it lists,
 //! within the same repository. Some registries, however, serve manifests to credentials that may
-//! not read blobs, so some clients must first prove their access by getting one byte of a blob: see
-//! the module `blob_grants`.
+//! not read blobs, so a client with a password, for example, must first prove its access by getting
+//! one byte of a blob: see the module `blob_grants`.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `principal` | a *principal*: a client, as the credentials of one request identify it |
-//! | `query` | the question of an access check (`AccessQuery`), and its result |
-//! | `check`, `headers` | send the request of a check; the headers that describe the content |
+//! | `query` | the question of an access check (`AccessQuery`), and its result; an *item* is a blob or a manifest |
+//! | `check`, `headers` | send the request of a check; build and read the headers that describe the content |
 //! | `grant_cache` | the bounded cache in which grants are kept |
-//! | `files`, `destination` | let one check cover a file's short ranges; where its redirects lead |
+//! | `files`, `destination` | let one check cover a file's short ranges; identify where a file's redirects lead |
 //! | `issued` | the tokens that clients have fetched through the agent |
 //! | `grantee_names` | hashes credentials into the names under which facts store their grants |
 
@@ -65,10 +65,10 @@ pub(crate) use self::principal::{IdentityProof, OutageIdentity, Principal};
 use self::query::AccessQuery;
 pub(crate) use self::query::{AccessResult, Repository, RepositoryItem};
 
-/// How long an access check may take, if the repository is known to have the content and
-/// `when_registry_down` is `deny`. The client's own request is forwarded after that. The limit
-/// exists because some pull-through caches, such as Nexus, fetch the whole layer before they answer
-/// even a HEAD.
+/// How long an access check may take, before the client's own request is forwarded instead. Some
+/// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD. The
+/// limit applies only if the repository is known to have the content, and the setting
+/// `when_registry_down` is `deny`, which forbids stale responses.
 const KNOWN_CONTENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits to learn whether its manifest is blocked (see
@@ -107,9 +107,9 @@ pub(crate) struct Authorizer {
 
 impl Authorizer {
     /// Creates an authorizer with an empty cache. `secrets` are the cluster's secrets, which are
-    /// the keys for hashing passwords. `credentials_ttl` is the setting `login_ttl`, if the
-    /// operator has set it. It limits how long a grant for a client's credentials counts in an
-    /// outage.
+    /// the keys for hashing passwords into grantees. `credentials_ttl` is the setting `login_ttl`,
+    /// if the operator has set it. It limits how long a grant for a client's credentials counts in
+    /// an outage.
     pub(crate) fn new(
         upstream: Arc<Upstream>,
         facts: Arc<FactStore>,
@@ -129,7 +129,8 @@ impl Authorizer {
         }
     }
 
-    /// Identifies a client by its credentials, and by what the agent knows of its token.
+    /// Identifies a client by its credentials. A token that was fetched through the agent is traced
+    /// to the credentials for which it was issued.
     pub(crate) fn principal(
         &self,
         repository: &Repository,
@@ -140,8 +141,9 @@ impl Authorizer {
             .with_identity_behind_token(repository, Principal::of(request));
         if let IdentityProof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
-            // Tokens are cached under the repository's name without its `repository_name_suffix`,
-            // which begins with `?`.
+            // `name` may end in a suffix such as `?ns=docker.io` (see
+            // `UpstreamRequest::repository_name_suffix`). Tokens are cached under the name without
+            // that suffix.
             let name = name.split('?').next().unwrap_or_default();
             *signed_in_at = self.upstream.signed_in_at(registry, name, request);
         }
@@ -219,9 +221,10 @@ impl Authorizer {
         let repository = &query.repository;
         let has_timeout =
             !repository.allows_stale() && self.is_known_to_exist(repository, query.item);
-        // Only a GET proves access to a blob. A manifest gets a HEAD, because a metered registry
-        // counts each GET of a manifest as a pull. A blob gets a HEAD too if the client is
-        // anonymous and the repository has just proved to be public.
+        // A blob is checked with a GET of its first byte, because a registry may allow a HEAD to
+        // credentials that may only push. A manifest gets a HEAD, because a metered registry counts
+        // each GET of a manifest as a pull. A blob gets a HEAD too if the client is anonymous and
+        // the repository has just proved to be public.
         let uses_get = !query.item.is_manifest
             && !self
                 .blob_grants
@@ -233,8 +236,8 @@ impl Authorizer {
             // The client's own request is forwarded instead, and the registry authorizes that.
             () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessResult::MustForward,
         };
-        // The agent may have got a new token during a manifest's check, so the time of its sign-in
-        // is looked up again.
+        // `Delegated` means that the agent signs in for the client. The agent may have got a new
+        // token during a manifest's check, so the time of that sign-in is looked up again.
         let principal = match principal.proof {
             IdentityProof::Delegated { .. } if query.item.is_manifest => {
                 &self.principal_with_url_query(request, repository)
@@ -276,7 +279,8 @@ impl Authorizer {
     }
 
     /// Records that the repository has the item that a response describes. For an anonymous client,
-    /// callers record this a second time, as of when the client's token was issued (see
+    /// callers also record this as of when the client's token was issued. That is the time of the
+    /// anonymous grant, which in an outage covers only the content that was known by then (see
     /// `Principal::confirmation_times`).
     fn record_item_fact(
         &self,
@@ -287,8 +291,9 @@ impl Authorizer {
         confirmed_at: Instant,
     ) {
         let digest = item.digest;
-        // When a manifest of a known type is pushed, the registry checks the blobs that it lists.
-        // Content of any other type could list any digest, so it is not recorded as a manifest.
+        // When a manifest of a known media type is pushed, the registry checks that the repository
+        // has the listed blobs. Content of any other type could list any digest, so it is not
+        // recorded as a manifest. `described_manifest` returns `None` for such content.
         let value = if !item.is_manifest {
             self.cache().record_length(repository, digest, length);
             FactValue::Blob(digest, length)
@@ -358,9 +363,10 @@ impl Authorizer {
                 proved_at,
             );
         }
-        // The way of signing in is also recorded for the registry as a whole. Only a token that was
-        // fetched through the agent shows that agents can reach the token service, so any other
-        // token is recorded for the registry as `NoSignIn`.
+        // The way of signing in is also recorded for the registry as a whole. In an outage,
+        // `Bearer` in that record makes the agent tell clients to fetch their tokens through the
+        // agent. Only a token that was fetched in that way shows that agents can reach the token
+        // service, so any other token is recorded as `NoSignIn`.
         let scheme = match principal.proof {
             IdentityProof::TokenFetchedElsewhere { .. } => SignInScheme::NoSignIn,
             _ => scheme,
@@ -376,7 +382,7 @@ impl Authorizer {
 
     /// Revokes these clients' grants on this node, and their access during an outage on all nodes.
     pub(crate) async fn revoke(&self, repository: &Repository, identities: &[OutageIdentity]) {
-        // The aliases are this repository under each scheme and host by which its registry is
+        // The aliases are this repository under each URL scheme and host by which its registry is
         // known.
         let aliases = repository.aliases(&self.upstream);
         let mut revocations = Vec::new();
@@ -507,10 +513,11 @@ impl Authorizer {
     }
 
     /// Records that the registry refuses the GET of a manifest to a client that may read its
-    /// repository. Such a *block* may come from a vulnerability scanner. Until a GET succeeds, no
-    /// node serves the manifest in the registry's place. The fact is replicated even if
-    /// `when_registry_down` is `deny`, because under that setting too, other members serve
-    /// manifests to the clients whose grants they have cached.
+    /// repository. Such a *block* may come from a vulnerability scanner. The block is stored as the
+    /// withdrawal of the fact that a GET has succeeded. Until a GET succeeds again, no node serves
+    /// the manifest from its cache. The withdrawal is replicated even if `when_registry_down` is
+    /// `deny`, because under that setting too, other members serve manifests to the clients whose
+    /// grants they have cached.
     pub(crate) fn record_block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);
@@ -535,8 +542,8 @@ impl Authorizer {
     }
 
     /// Records the grant that the registry gave the same credentials on another node at
-    /// `granted_at`, either for a GET or a HEAD of the manifest. If the registry has responded to
-    /// this node since, that response takes precedence.
+    /// `granted_at`, either for a GET or a HEAD of the manifest. If this node has asked the
+    /// registry since, or the client has been refused since, nothing is recorded.
     pub(crate) fn record_grant_from_peer(
         &self,
         repository: &Repository,
@@ -608,9 +615,9 @@ impl Authorizer {
     /// Like [`Self::record_manifest_blob_grants`], for a verified manifest that the swarm served.
     ///
     /// The grants for its blobs date from the registry's grant for the manifest, so they expire
-    /// with that grant, and a revocation takes effect in time. If the client has no such grant, as
-    /// in an outage, each blob needs its own check. The facts about the blobs get the confirmation
-    /// times of the manifest's fact.
+    /// with that grant, and do not prolong the access of revoked credentials. If the client has no
+    /// such grant, as in an outage, each blob needs its own check. The blobs are recorded as
+    /// confirmed at the times at which the registry first and last confirmed the manifest.
     pub(crate) fn record_cached_manifest(
         &self,
         repository: &Repository,
@@ -733,9 +740,10 @@ impl Authorizer {
     }
 }
 
-/// Returns whether the registry may have refused the agent's anonymous token. Such a refusal is
-/// neither cached nor shared, because another client without credentials must get its own
-/// challenge.
+/// Returns whether the registry has refused a request for which the agent itself gets an anonymous
+/// token (`Credentials::Anonymous`). Such a refusal is neither cached nor shared. Another client
+/// without credentials would otherwise get that refusal in place of the challenge with which it
+/// signs in.
 fn refuses_anonymous_token(request: &UpstreamRequest, access_result: &AccessResult) -> bool {
     request.auth.credentials == Credentials::Anonymous
         && matches!(access_result, AccessResult::Refused(_))

@@ -4,11 +4,12 @@
 //! module owns all of these tasks, so none outlives [`Proxy::serve`].
 //!
 //! A *transfer* is a running request or tunnel, for which a stopping agent waits (`transfers`). To
-//! reach a moment without transfers, such an agent *pauses* its listeners: they accept no clients.
+//! reach a moment without transfers, such an agent *pauses* its listeners: for a while they accept
+//! no new clients.
 //!
-//! `heartbeat` sends interim responses to clients that would otherwise give up waiting. `unread`
-//! notices an HTTP/2 client that reads none of its responses, and `span` has a request's tracing
-//! span.
+//! The module `heartbeat` sends interim (1xx) responses to clients that would otherwise give up
+//! waiting. `unread` notices an HTTP/2 client that reads none of its responses, and `span` has a
+//! request's tracing span.
 
 mod heartbeat;
 mod http1;
@@ -75,7 +76,7 @@ const LOCAL_SEND_BUFFER_BYTES: usize = 256 << 10;
 /// The role of a listener.
 #[derive(Clone)]
 pub enum ListenerKind {
-    /// Serves everything in [`ProxySettings`].
+    /// The agent's main port, which serves all that [`ProxySettings`] configures.
     Proxy,
     /// Like `Proxy`, but mirrors this registry instead of the default one.
     Mirror(Server),
@@ -92,11 +93,12 @@ enum Upgrade {
     /// A blind tunnel, whose bytes the agent copies without reading them.
     Tunnel {
         upstream_stream: UpstreamStream,
-        /// Counts the tunnel and its bytes.
+        /// Counts the tunnel and its bytes in the metrics.
         metrics_guard: TunnelCounters,
-        /// Decides whether a stopping agent waits for the tunnel.
+        /// Identifies the client's pull or push to which the tunnel belongs. A stopping agent
+        /// decides by this whether it waits for the tunnel.
         purpose: TransferPurpose,
-        /// The span of the CONNECT.
+        /// The tracing span of the CONNECT.
         span: Span,
     },
     /// TLS interception for this host.
@@ -107,7 +109,7 @@ enum Upgrade {
 struct Connection {
     client_ip: IpAddr,
     inbound: Inbound,
-    /// Tracks whether the client is reading.
+    /// Tracks whether the client is reading its responses.
     activity: Activity,
     /// Passes a CONNECT from the request handler to the connection's task.
     upgrade: Mutex<Option<(OnUpgrade, Upgrade)>>,
@@ -182,7 +184,8 @@ impl Proxy {
     }
 
     /// Serves shared repositories from `images`. For an image that the nodes are configured to keep
-    /// or unpack, the proxy then also downloads the blobs that its client does not request.
+    /// or unpack, the proxy then also downloads the blobs that a client skips when it pulls that
+    /// image.
     ///
     /// This method also lets other members confirm outages, and loads the outages that the previous
     /// agent has saved for a hot restart.
@@ -196,8 +199,9 @@ impl Proxy {
         self
     }
 
-    /// Lets requests during an outage wait for members that are in a hot restart, according to
-    /// `reports`.
+    /// Lets requests during an outage wait for members that are in a hot restart, because such a
+    /// member may be the only one with the facts or the bytes for a stale response. `reports` tells
+    /// whether any member is restarting.
     pub fn enable_waiting_for_successors(&self, reports: Arc<MemberReports>) {
         self.pipeline
             .resolver
@@ -217,10 +221,12 @@ impl Proxy {
         self.pipeline.services().monitor.save_outages();
     }
 
-    /// Handles a request of the agent's own preheat, which may reach any host. `fills_cache` says
-    /// whether the preheat reads in order to fill the cache, and not, for example, a held folder.
-    /// It then waits for a slow disk. With `agent_signs_in`, the agent answers the upstream's
-    /// challenge itself, with any `Authorization` among `headers`.
+    /// Handles a request of the agent's own preheat. Such a request may reach any host.
+    /// `fills_cache` is true if the purpose is to store the content in the cache, and false if it
+    /// is, for example, to write a held folder. With `fills_cache`, the download waits for a slow
+    /// disk, and the blob does not become stream-only. With `agent_signs_in`, the agent answers the
+    /// upstream's challenge itself, with the credentials in the `Authorization` of `headers`, if
+    /// there is one.
     ///
     /// # Errors
     /// See [`Failure`].
@@ -247,18 +253,19 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// Returns what names the tasks of a hub repository's *documents*, the small responses that are
-    /// saved for outages. `url` and `headers` are those of a preheat's request for that repository.
-    /// Returns `None` if the cluster does not save its documents.
+    /// A hub repository's *documents* are its small responses, which are saved for outages. Returns
+    /// the value that computes the task under which each is saved. `url` and `headers` are those of
+    /// a preheat's request for that repository. Returns `None` if the cluster does not save that
+    /// repository's documents.
     #[must_use]
     pub fn hub_document_names(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
         let (head, inbound) = preheat_request(url, headers);
         self.pipeline.hub_document_names(head, &inbound)
     }
 
-    /// Returns the cluster's copy of the hub's response that describes a commit or lists its files,
-    /// for a preheat whose credentials the hub has accepted for the repository. It sends nothing to
-    /// the hub.
+    /// Returns the cluster's copy of the hub's response that describes a commit or lists its files.
+    /// Nothing is sent to the hub, so the hub must have accepted the credentials in `headers` for
+    /// the repository before.
     pub async fn saved_hub_response(&self, url: Uri, headers: HeaderMap) -> Option<Reply> {
         let (head, inbound) = preheat_request(url, headers);
         self.pipeline.saved_hub_response(head, &inbound).await
@@ -271,9 +278,10 @@ impl Proxy {
         respond::failure_response(url.host().unwrap_or_default(), failure, metrics)
     }
 
-    /// If `url` is at the registry that the agent mirrors by default, gives it the scheme that is
-    /// configured for that registry. An image's name has no scheme, and the cluster treats HTTP and
-    /// HTTPS as two registries, so a preheat must use the same scheme as the mirror's clients.
+    /// If `url` is at the registry that the agent mirrors by default, returns `url` with the scheme
+    /// that is configured for that registry. An image's name has no scheme, and the cluster treats
+    /// HTTP and HTTPS as two registries, so a preheat must use the same scheme as the mirror's
+    /// clients.
     #[must_use]
     pub fn with_mirror_scheme(&self, url: Uri) -> Uri {
         let mirror = &self.pipeline.identifier.mirror;
@@ -286,8 +294,9 @@ impl Proxy {
         self.pipeline.forget_tag(image).await
     }
 
-    /// Serves clients until `stop`, and then lets their connections finish. Once
-    /// [`Transfers::stopping`] is cancelled too, the connections have `drain_timeout` to finish.
+    /// Accepts clients until `stop` is cancelled, and then lets their connections finish. They have
+    /// no deadline until [`Transfers::stopping`] is cancelled too, as by a stop signal. From then
+    /// on they have `drain_timeout`.
     pub fn serve(
         self: Arc<Self>,
         listener: TcpListener,
@@ -372,9 +381,9 @@ impl Proxy {
         if inbound.is_loopback_client {
             _ = SockRef::from(stream.get_ref()).set_send_buffer_size(LOCAL_SEND_BUFFER_BYTES);
         }
-        // A connection is aborted if a response fails whose end is marked only by the close of the
-        // connection. With a linger time of zero, that close sends a TCP reset, which tells the
-        // client of the failure.
+        // Some responses have no length, and end when the connection closes. If such a response
+        // fails, a normal close would make it look complete, so the connection is *aborted*. With a
+        // linger time of zero, the close sends a TCP reset, which tells the client of the failure.
         stream.on_abort(|socket| _ = socket.set_zero_linger());
         let connection = Connection::new(client_ip, inbound, stream.activity());
         let handle = |request| self.clone().handle(request, connection.clone());
@@ -405,9 +414,9 @@ impl Proxy {
                 let stopping = &self.transfers.stopping;
                 let relayed = tunnel::relay(client, upstream_stream, &metrics_guard, stopping);
                 let relayed_bytes = relayed.instrument(span).await;
-                // The agent cannot see into the tunnel, so only its volume tells whether it has
-                // carried content, after which a stopping agent waits for the client's next
-                // request.
+                // The agent cannot see into the tunnel, so it takes a tunnel with many bytes to
+                // have carried content, such as a blob. After content, a stopping agent waits for
+                // the client's next request.
                 transfer.is_content = relayed_bytes >= SWARM_FILE_BYTES_MIN;
             }
             (Ok(client), Upgrade::Intercept(host)) => {
@@ -420,8 +429,8 @@ impl Proxy {
         }
     }
 
-    /// Handles one request. Its span, and its place among the running transfers, last until the
-    /// response's body has ended.
+    /// Handles one request. Until the response's body has ended, the request's span stays open, and
+    /// the request counts as a running transfer.
     fn handle(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -446,11 +455,13 @@ impl Proxy {
             }
             // A stopping agent waits for the next request of a client that is transferring content.
             // Content is a blob's download, every request of a blob's push, any range, and any
-            // response that is long enough for the swarm (`SWARM_FILE_BYTES_MIN`).
+            // response that is as long as the smallest file that the swarm shares
+            // (`SWARM_FILE_BYTES_MIN`).
             transfer.is_content = is_blob && (!is_get || response.status().is_success())
                 || response.status() == StatusCode::PARTIAL_CONTENT
                 || response.size_hint().lower() >= SWARM_FILE_BYTES_MIN;
-            // The body owns this closure, which keeps both guards alive until the body is dropped.
+            // This closure changes no error. `map_err` only serves to make the body own it, so that
+            // `transfer` and `in_use` live until the body is dropped.
             let hold_guards = move |error| {
                 let _guards = (&transfer, &in_use);
                 error
@@ -559,7 +570,8 @@ impl Proxy {
                 let host = host.authority();
                 metrics.client_refusals.inc();
                 tracing::info!(%host, error = %error_chain(&error), "cannot terminate a client's TLS");
-                // There is a detail only if the client has rejected the agent's certificate.
+                // `rejection_detail` is `Some` only if the client has rejected the agent's
+                // certificate.
                 if let Some(detail) = error.rejection_detail() {
                     let item = RequestedItem {
                         host,
@@ -617,8 +629,8 @@ impl Proxy {
         framing::check_safe_to_forward(request).is_ok()
     }
 
-    /// Wraps a client's stream to inspect its request heads. The closure returns whether a head had
-    /// both a length and a transfer coding.
+    /// Wraps a client's stream to inspect its request heads. The returned closure tells whether a
+    /// head had both `Content-Length` and `Transfer-Encoding`.
     pub fn detect_ambiguous_framing(
         io: impl tokio::io::AsyncRead,
     ) -> (impl tokio::io::AsyncRead, impl Fn() -> bool) {

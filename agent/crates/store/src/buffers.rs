@@ -1,9 +1,10 @@
-//! The pool of buffers for pieces. A piece arrives in one, and is then hashed, kept until it is
-//! written to the disk (see `write_buffer`), and sent to clients and peers from that same memory.
+//! The pool of buffers for pieces. A piece is received into a buffer, and stays there until it is
+//! written to the disk (see `write_buffer`). It is hashed, and sent to clients and peers, from that
+//! same memory.
 //!
 //! Faulting in a fresh page costs more than hashing its bytes. Buffers are therefore reused, and
-//! large ones ask for huge pages. They are anonymous mappings, because their memory then returns to
-//! the system as soon as the pool drops them, unlike heap memory.
+//! large ones ask for huge pages. All but small buffers are anonymous memory mappings. Unlike heap
+//! memory, a mapping returns to the system as soon as the pool drops it.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
@@ -81,7 +82,7 @@ impl BufferPool {
         lock(&self.state).in_use_bytes as u64
     }
 
-    /// Returns the idle buffers to the system.
+    /// Unmaps all idle buffers.
     pub(super) fn free_idle_buffers(&self) {
         // The buffers are unmapped after the lock is released.
         let _idle = lock(&self.state).trim(0);

@@ -14,8 +14,8 @@ fn is_in_pod() -> bool {
 }
 
 /// Returns instructions for making the container runtime pull `image` through the agent. In a pod,
-/// or without a valid `image`, they make containerd pull all images through the agent. The caller
-/// puts the text after a sentence about the runtime, to which the text's "it" may refer.
+/// or without a valid `image`, they make containerd pull all images through the agent. The text may
+/// say "makes it use the agent", so the caller must put it after a sentence about the runtime.
 pub fn use_the_agent(image: Option<&str>) -> String {
     if is_in_pod() {
         let namespace = std::fs::read_to_string(NAMESPACE_FILE);
@@ -39,8 +39,9 @@ pub fn use_the_agent(image: Option<&str>) -> String {
     )
 }
 
-/// Returns advice on making a node's container runtime use the agent for the first time. The caller
-/// puts the text after a sentence which says that no runtime has used the agent.
+/// Returns advice on making a node's container runtime use the agent for the first time. The text
+/// ends with "connects one", so the caller must put it after a sentence which says that no runtime
+/// has used the agent.
 pub fn connect_a_runtime() -> &'static str {
     if is_in_pod() {
         "The chart's value `containerd` or `crio` connects one"

@@ -18,12 +18,13 @@ use crate::token;
 
 /// The credentials that the agent presents to a token service.
 pub(crate) struct RealmCredentials<'a> {
-    /// A Basic `Authorization`, or `None` for an anonymous token.
+    /// The value of a Basic `Authorization` header, with both the user name and the password. It is
+    /// `None` in a request for an anonymous token.
     pub(crate) password: Option<&'a Secret>,
     /// Whether `password` is treated as an OAuth 2 refresh token if its user name is empty.
     pub(crate) may_be_refresh_token: bool,
-    /// The client's other credentials, such as a gateway's API key. It is empty unless the token
-    /// service is meant to get them.
+    /// The client's other credentials, such as a gateway's API key. The map is empty unless the
+    /// agent signs in for a client whose headers it may pass on (`Owner::ClientWithHeaders`).
     pub(crate) headers: HeaderMap,
     /// The client certificate for TLS.
     pub(crate) certificate: Option<CertificateId>,
@@ -82,14 +83,14 @@ impl Upstream {
             .map(Secret::new))
     }
 
-    /// Sends `request` without signing in. The request goes either to the token service of
-    /// `registry`, or to `registry` itself, as a probe in an outage does. Both servers may have a
-    /// certificate from the private CA of `registry`. If the request's extensions have an [`Auth`],
-    /// only the client certificate in that `Auth` is used.
+    /// Sends `request` without signing in. Despite this method's name, the request need not go to
+    /// the token service of `registry`: a probe may go to `registry` itself. Both servers may have
+    /// a certificate from the private CA of `registry`. If the request's extensions have an
+    /// [`Auth`], only the client certificate in that `Auth` is used.
     ///
     /// Redirects are followed on the same server. A redirect to another server is returned to the
     /// caller, with an absolute URL as its `Location`. `Cookie` and `Set-Cookie` are removed unless
-    /// the token service is on the registry's own server.
+    /// the request goes to the registry's own server.
     ///
     /// # Errors
     /// If a URL is unusable, there is no response, or there are too many redirects.
@@ -122,13 +123,13 @@ impl Upstream {
             head.headers.remove(COOKIE);
         }
         for _ in 0..=REDIRECTS_MAX {
-            let realm = UpstreamTarget {
+            let target = UpstreamTarget {
                 inherited_ca: self.private_ca(registry),
                 ..self.target(&head.uri)?
             };
             let request = Outgoing {
                 purpose: Purpose::TokenOrProbe,
-                target: &realm,
+                target: &target,
                 method: &head.method,
                 headers: &head.headers,
                 authorization: password,
@@ -139,12 +140,12 @@ impl Upstream {
             if is_outside_registry {
                 response.headers_mut().remove(SET_COOKIE);
             }
-            let Some(next) = redirect_target(&realm.uri, &response) else {
+            let Some(next) = redirect_target(&target.uri, &response) else {
                 return Ok(response);
             };
-            if !self.is_same_server(&next, &realm.uri) {
-                // The client has sent its request to the agent, and would resolve a relative URL
-                // against the agent's address.
+            if !self.is_same_server(&next, &target.uri) {
+                // The proxy may pass this redirect on to a client that has requested its token from
+                // the agent. That client would resolve a relative URL against the agent's address.
                 if let Ok(absolute) = HeaderValue::try_from(next.to_string()) {
                     response.headers_mut().insert(LOCATION, absolute);
                 }

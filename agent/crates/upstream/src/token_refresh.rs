@@ -22,14 +22,14 @@ use crate::error::UpstreamError;
 use crate::redirect::FollowedResponse;
 use crate::request::UpstreamRequest;
 
-/// How long requests with the same expired token wait for the first of them to refresh it. They
-/// then attempt a refresh of their own.
+/// When several requests have the same expired token, the first of them attempts the refresh alone.
+/// The others wait at most this long for its result, and then make their own attempts.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Upstream {
-    /// Sets the function that is called when a registry refuses a request after a token refresh. It
-    /// gets that request, and the status and headers of the refusal. Only the first listener that
-    /// is set takes effect.
+    /// Sets the function that is called when a registry refuses a request although the agent has
+    /// signed in again for it. The function gets that request, and the status and headers of the
+    /// refusal. Only the first listener that is set takes effect.
     pub fn set_refused_refresh_listener(
         &self,
         listener: impl Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()>
@@ -81,7 +81,8 @@ impl Upstream {
             ranges
         )));
         // The first caller starts its attempt here. All others wait, because a registry may lock
-        // out a user who repeats a wrong password.
+        // out a user who repeats a wrong password. If the first attempt is refused, they send no
+        // request.
         refresh
             .first_attempt
             .get_or_init(|| timeout(FIRST_ATTEMPT_TIMEOUT, &mut attempt).map(drop))

@@ -1,10 +1,11 @@
-//! Calls the model hub's API once for the whole cluster.
+//! Lets one node make each call to the model hub's API for the whole cluster.
 //!
 //! The API's responses about a commit, which list its files or describe it, never change. The proxy
 //! saves them as *documents*: small responses whose body is in the cache and whose headers are a
-//! fact, so that all nodes can read them. When many nodes need one at the same time, a *note* shows
-//! that one of them is fetching it. A note is a short text that a home stores for the cluster, here
-//! under an ID derived from the document's URL. A lost note only causes a further call to the hub.
+//! fact, so that all nodes can read them. When many nodes need the same document at once, a *note*
+//! shows that one node is fetching it. A note is a short text that a home stores for the cluster,
+//! here under an ID derived from the document's URL. A lost note only causes a further call to the
+//! hub.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -31,8 +32,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a node waits after writing the note, before it reads the note again. Several nodes may
-/// have found no note and written their own. The last write replaces the others, and its node
-/// fetches the document.
+/// have found no note and written their own. The last write replaces the others, and the node that
+/// still reads its own text fetches the document.
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 /// The hub's API, with the cluster's saved responses in front of it.
@@ -112,7 +113,7 @@ impl<'a> ClusterCachedHubApi<'a> {
         sleep(SETTLE_TIME).await;
         let (current_text, _age) = self.pulls.read_or_write_note(note_id, None).await;
         // The note is empty if its home does not respond, or if another node has cleared it. This
-        // node then goes ahead too.
+        // node then fetches the document too, unless it has been saved meanwhile.
         current_text == own_text || current_text.is_empty()
     }
 }
@@ -121,13 +122,13 @@ impl HubApi for ClusterCachedHubApi<'_> {
     type Error = FetchError;
 
     async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
-        // Only the responses about a commit are read from the cluster, because the others can
+        // Only the responses about a commit are read from the cluster, because other responses can
         // change.
         let is_at_commit = url.path().split('/').any(is_commit);
-        // `document_tasks` gives the task under which a document is saved, which depends on its
-        // repository. It is looked up for each URL, because the later pages of a renamed
-        // repository's listing are saved under its new name. It is `None` if the cluster does not
-        // save the documents.
+        // `document_tasks` computes the task under which a document of one repository is saved. It
+        // is looked up for each URL, because the repository can differ: after a rename, the later
+        // pages of a listing are saved under the repository's new name. The lookup returns `None`
+        // if the cluster does not save this repository's documents.
         let document_tasks = self.client.hub_documents(url.clone());
         let Some(document_tasks) = document_tasks.filter(|_| is_at_commit) else {
             return self.client.fetch_hub_api_response(url).await;

@@ -3,9 +3,9 @@
 //!
 //! One loop, `run`, starts and stops all prefetches. Each is an ordinary pull without a reader, and
 //! requests little from peers ([`darter_swarm::task::Downloader::set_is_prefetch`]) until its
-//! client requests the layer. A layer that completes earlier is protected from eviction until the
-//! client requests it or is no longer expected to. Requested blobs take priority when the cache is
-//! short of space.
+//! client requests the layer. A layer that is complete before that request is protected from
+//! eviction until the client requests it or is no longer expected to. The blobs that clients have
+//! requested take priority over such layers when the cache is short of space.
 
 pub(super) mod state;
 
@@ -37,7 +37,8 @@ use super::running::{self, Demand, PULLS_MAX, PullHandle};
 /// running. The other half of `PULLS_MAX` is reserved for client requests.
 pub(super) const PULLS_MAX_FOR_BACKGROUND: usize = PULLS_MAX / 2;
 
-/// The outcome of a prefetch, with the number of bytes fetched.
+/// The outcome of a prefetch. The number is the bytes that it has fetched, which count as wasted if
+/// the client never requests the layer.
 enum PrefetchOutcome {
     Complete(Arc<Blob>, u64),
     /// The pull failed or did not start, or the cache's disk fell behind.
@@ -76,8 +77,8 @@ impl Drop for LayerRequestGuard {
 
 impl Pulls {
     /// Records that a client received a manifest with these `layers`, each a task with its length
-    /// in bytes. Connects to their homes, so that no handshake delays the first byte. Nothing is
-    /// fetched until the client requests a layer.
+    /// in bytes. Connects to the layers' homes, so that no handshake delays the first byte. Nothing
+    /// is fetched until the client requests a layer.
     pub fn expect_layers(self: &Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         let tracker = self.context.tracker.clone();
         let tasks: Vec<TaskId> = layers.iter().map(|(task, _)| *task).collect();
@@ -281,8 +282,8 @@ async fn fetch(
         _ = guard.handle.wait_for_end() => false,
         () = stop.cancelled() => true,
     };
-    // The planner counts the returned bytes as wasted if the expected client never comes. They are
-    // not wasted if any client is reading them, so 0 is returned then.
+    // The bytes in the outcome count as wasted if the client never requests the layer. They are not
+    // wasted if any client is already reading them, so the outcome then has 0 bytes.
     let has_readers = !guard.handle.read_positions().is_empty();
     let bytes = if has_readers {
         0

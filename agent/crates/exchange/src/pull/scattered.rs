@@ -1,8 +1,8 @@
 //! Fetches a *scattered run*, which is one lease for many short ranges of an excerpt, with one
 //! request if the upstream allows that.
 //!
-//! Many upstreams serve only one range at a time, or limit the length of a header. Such an upstream
-//! gets fewer ranges per request. Requests for single ranges are sent concurrently.
+//! Many upstreams serve only one range per request, or limit the length of a header. Such an
+//! upstream gets fewer ranges per request. Requests for single ranges are sent concurrently.
 
 mod multipart;
 
@@ -18,27 +18,28 @@ use futures_util::{Stream, TryStreamExt as _, stream};
 use super::piece_ranges::bytes_of;
 use super::run::{Run, RunError, UPSTREAM_READ_BYTES};
 
-/// The number of ranges that fit a header line of 8 KiB, which is a common limit.
+/// The number of ranges that fit in a `Range` header of 8 KiB, which is a common limit.
 const SHORT_HEADER_RANGES: usize = 256;
 
 /// The limit on concurrent requests for the single ranges of one scattered run.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 
-/// The limit on the bytes of the consecutive pieces that are stored together. A larger piece is
-/// stored alone.
+/// Consecutive pieces are stored and reported together, up to this many bytes at a time. A larger
+/// piece is stored alone.
 const STORED_TOGETHER_BYTES_MAX: u32 = 256 << 10;
 
 impl Run {
-    /// Fetches the ranges of a scattered run. If the upstream declines a request, the next has
-    /// fewer ranges: first [`SHORT_HEADER_RANGES`], and then one.
+    /// Fetches the ranges of a scattered run. If the upstream *declines* a request, which means
+    /// that it does not respond with the ranges, the next request has fewer ranges: first
+    /// [`SHORT_HEADER_RANGES`], and then one.
     pub(super) async fn fetch_scattered(
         &self,
         mut remaining: &[PieceRange],
     ) -> Result<(), RunError> {
         let server_limits = self.pulls.running.range_count_limits();
         let geometry = self.handle.blob.geometry();
-        // A request whose headers are signed and so must be sent `verbatim`, as for S3, is only
-        // ever sent with one range.
+        // `verbatim` is set if the client's signature covers the headers, as for S3. Such a request
+        // is only ever sent with one range.
         let mut ranges_per_request = if self.upstream_request.verbatim.is_some() {
             1
         } else {
@@ -83,8 +84,8 @@ impl Run {
             if ranges.len() > SHORT_HEADER_RANGES {
                 ranges_per_request = SHORT_HEADER_RANGES;
             } else {
-                // One range is tried alone before the limit is saved, since the upstream may refuse
-                // this client, or even a single range.
+                // The limit of one range is saved only after a request for one range has succeeded.
+                // If that fails too, the number of ranges was not the cause.
                 self.fetch_single_range(remaining[0]).await?;
                 remaining = &remaining[1..];
                 ranges_per_request = 1;

@@ -1,9 +1,11 @@
 //! A health check for the images that this node keeps (see `keep`). It fails if one of them could
-//! not be served during an outage. A *gap* is the reason why it could not.
+//! not be served during an outage. A *gap* (`OfflineGap`) is the reason why an image could not be
+//! served.
 //!
 //! A node that keeps an image gets a copy of the image's facts. It is also told when a member finds
-//! that the registry has deleted the image, or has refused a client that had a grant. The node
-//! therefore asks the other members only about images for which its own facts show a gap.
+//! that the registry has deleted the image, or has refused a client that had a grant. The node's
+//! own facts are therefore enough to show that an image has no gap. If they show a gap, another
+//! member may have the missing facts, so only then does the node ask the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -39,7 +41,8 @@ pub(crate) struct KeptImagesCheck<'a> {
 }
 
 impl KeptImagesCheck<'_> {
-    /// Keeps `problem`, the text of the failing health check, up to date. Never returns.
+    /// Updates `problem`, the text of the failing health check, which is `None` while the check
+    /// passes. Never returns.
     pub(crate) async fn run(&self, routes: &dyn PullRoutes, problem: &Mutex<Option<String>>) {
         let mut gaps = BTreeMap::new();
         let mut next_query_at = Instant::now();
@@ -79,7 +82,8 @@ impl KeptImagesCheck<'_> {
         for image in images {
             let mut gap = unintended_gap(forecaster, &cluster_facts, &image);
             if gap == Some(OfflineGap::TagMoved) {
-                // The tag points to another image now. That is no gap if some node has that image.
+                // The tag points to another image now. That is no gap if some node has the new
+                // image.
                 for digest in forecaster.current_digests(&cluster_facts, &image) {
                     if self
                         .search
@@ -99,7 +103,8 @@ impl KeptImagesCheck<'_> {
 
 /// Describes a kept image for the forecast. This node has all of the image, so no blob is missing.
 /// In a `shared` repository, `ImageSearch` is assumed to find the image both by digest and by name.
-/// The platforms' names stay empty, because the health check does not show them.
+/// The names of the image's platforms, such as `linux/amd64`, stay empty, because the health check
+/// does not show them.
 fn to_located_image(image: Image) -> Option<LocatedImage> {
     let root = image.root()?.digest;
     Some(LocatedImage {
@@ -111,8 +116,8 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         name: image.name,
         is_in_inventory: true,
         // `complete_manifests` lists the manifests whose blobs the nodes have. It can stay empty,
-        // because `is_in_inventory` already says that clients of trusted registries can read all of
-        // this image's blobs.
+        // because `is_in_inventory` already says that a node lists this image as its own, and so
+        // has all of its blobs.
         complete_manifests: BTreeSet::new(),
         lacks_member_replies: false,
         is_shared_by_digest: true,
@@ -123,7 +128,7 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
 
 /// Returns the image's gap, unless it follows from a setting such as `when_registry_down: deny`,
 /// which forbids serving in an outage. An operator who has chosen such a setting keeps images only
-/// for speed.
+/// to speed up pulls, so the gap is no problem to report.
 fn unintended_gap(
     forecaster: &Forecaster<'_>,
     facts: &FactStore,

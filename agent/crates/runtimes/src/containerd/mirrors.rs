@@ -19,10 +19,10 @@ use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 /// The key of the entry that applies to all registries without one of their own.
 const WILDCARD: &str = "*";
 
-/// Checks that `registry.mirrors` names the agent first for each registry. The returned
-/// `HostsLookup` has no directories for `hosts.toml` files, so no file is written. Its field
-/// `unconfigurable_registries` has the registries that lack an entry, and the lines that the
-/// operator must append for them.
+/// Checks that `registry.mirrors` has the agent as the first endpoint of each registry in `setup`.
+/// The returned `HostsLookup` has no directories for `hosts.toml` files, so no file is written. Its
+/// field `unconfigurable_registries` has the registries that lack an entry, and the lines that the
+/// operator must append to containerd's configuration for them.
 ///
 /// Returns `None` if there is no such table, or if appending entries would not be enough. The
 /// caller then configures containerd through `hosts.toml` files.
@@ -61,11 +61,12 @@ pub(super) fn hosts_lookup_if_table_suffices(
     let path = file.path.display();
     if lacking_agent.is_empty() {
         let next_steps = format!("registry.mirrors in {path} names the agent: nothing was written");
-        // containerd applies the wildcard only to registries without an entry of their own.
-        let bypassing_entries = mirrors.iter().map(|(name, _)| name);
-        let bypassing_entries = bypassing_entries
+        // containerd applies the wildcard only to registries without an entry of their own. So even
+        // if the wildcard names the agent, the operator must be told of the entries that do not.
+        let entries_without_agent_first = mirrors.iter().map(|(name, _)| name);
+        let entries_without_agent_first = entries_without_agent_first
             .filter(|name| setup.includes_unnamed_registries && !is_agent_first(name));
-        let notes = bypassing_entries.map(|name| {
+        let notes = entries_without_agent_first.map(|name| {
             format!(
                 "left out: {name}. Its own entry in registry.mirrors does not begin with the \
                  agent. To share its images, put \"{url}\" first in its endpoints, and give the \

@@ -3,8 +3,8 @@
 //! The variables follow curl: `https_proxy`, `http_proxy`, `all_proxy` as the fallback, and
 //! `no_proxy`. All but `http_proxy` may also be in upper case. Two details follow Docker and
 //! containerd, which usually run with the same proxy variables as the agent: a proxy's default port
-//! is 80 or 443, and `no_proxy` may include ports. A variable that is set but empty means no proxy,
-//! and does not fall back to `all_proxy`.
+//! is 80 for HTTP and 443 for HTTPS, and `no_proxy` may include ports. A variable that is set but
+//! empty means no proxy, and does not fall back to `all_proxy`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -27,7 +27,8 @@ const LOOPBACK_NAMES: [&str; 4] = [
 #[derive(Debug)]
 pub struct Proxies {
     matcher: Matcher,
-    /// `matcher` has the other `no_proxy` entries, but does not support those with a port.
+    /// The `no_proxy` entries with a port, which `matcher` does not support. `matcher` has all
+    /// others.
     no_proxy_with_port: Vec<HostPattern>,
 }
 
@@ -163,17 +164,21 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
         return Err(UnusableProxy::Url);
     }
     // The proxy must not be this agent. Only IP addresses and loopback names can be checked for
-    // that here. Other names are checked once they are resolved. ::1 is checked as 127.0.0.1,
-    // because `filter` recognises this host's addresses by binding them, and not every host has
-    // ::1.
+    // that here. Other names are checked once they are resolved. `filter` tests whether an address
+    // belongs to this host by binding a socket to it. That fails for `::1` on a host without IPv6,
+    // so `::1` is checked as `127.0.0.1`.
     let address = host
         .parse()
         .ok()
         .filter(|address| *address != IpAddr::from(Ipv6Addr::LOCALHOST));
     let address = address.or_else(|| is_loopback(&host).then_some(Ipv4Addr::LOCALHOST.into()));
-    let may_be_local = true;
+    let allows_loopback_and_link_local = true;
     match address.map(|address| {
-        filter::check_address(SocketAddr::new(address, port), may_be_local, listeners)
+        filter::check_address(
+            SocketAddr::new(address, port),
+            allows_loopback_and_link_local,
+            listeners,
+        )
     }) {
         Some(Err(RefusedAddress::ThisAgent)) => Err(UnusableProxy::ThisAgent),
         _ => Ok(Some(proxy)),
@@ -250,7 +255,7 @@ mod tests {
 
     #[test]
     fn no_proxy_takes_hosts_domains_networks_and_ports() {
-        for (exceptions, host, port, is_proxied) in [
+        for (no_proxy, host, port, is_proxied) in [
             ("", "registry.example.org", 443, true),
             ("*", "registry.example.org", 443, false),
             ("*", "10.1.2.3", 443, false),
@@ -277,11 +282,11 @@ mod tests {
             ("", "a.localhost", 5000, false),
         ] {
             let [https, _] = https_and_http_proxies(
-                &[("HTTPS_PROXY", "http://a:3128"), ("NO_PROXY", exceptions)],
+                &[("HTTPS_PROXY", "http://a:3128"), ("NO_PROXY", no_proxy)],
                 host,
                 port,
             );
-            assert_eq!(https.is_some(), is_proxied, "{exceptions:?}: {host}:{port}");
+            assert_eq!(https.is_some(), is_proxied, "{no_proxy:?}: {host}:{port}");
         }
     }
 

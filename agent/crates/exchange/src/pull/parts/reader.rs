@@ -39,12 +39,12 @@ use crate::pull::{by_digest, clients, ended, uncached};
 /// use all connections to an upstream.
 const PARTS_AHEAD_MAX: usize = 8;
 
-/// The parts ahead of one client take at most the cache's size divided by this, but this limit
-/// always allows one part.
+/// The parts ahead of one client take at most the cache's size divided by this number. One part
+/// ahead is allowed even if it is larger.
 const AHEAD_CACHE_SIZE_DIVISOR: u64 = 8;
 
-/// The parts ahead have at most this many times the bytes that the client has read, since the
-/// client may leave early. This limit always allows one part too.
+/// For each byte that the client has read, at most this many bytes are fetched ahead, since the
+/// client may leave early. Here too, one part ahead is always allowed.
 const AHEAD_BYTES_PER_BYTE_READ: u64 = 64;
 
 /// How long a part waits for cache space, unless the previous part has found none.
@@ -53,8 +53,8 @@ const SPACE_TIMEOUT: Duration = times::TIMEOUT;
 /// The interval at which a part that waits for cache space tries again.
 const SPACE_RETRY_DELAY: Duration = times::PULSE;
 
-/// How long the upstream may take to show whether the file's length differs from the one in the
-/// request.
+/// After a file has failed its digest, the upstream is asked whether `BlobRequest::length` is the
+/// file's real length. This is how long it may take to respond.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One client's read of a file in parts.
@@ -78,7 +78,8 @@ pub(in crate::pull) struct PartsReader {
     remaining_bytes: u64,
     /// The failure that `drop` reports.
     error: Option<PullError>,
-    /// Counts the current part among the parts that all clients use, which `fetch_ahead` limits.
+    /// Counts the current part in this node's total of parts in use. `fetch_ahead` limits that
+    /// total while the disk is too slow.
     _in_use: PartInUse,
 }
 
@@ -144,12 +145,12 @@ impl PartsReader {
             Some(hasher) => FileDigestVerifier::resume(expected_digest, hasher),
             None => FileDigestVerifier::new(expected_digest, copy),
         });
-        let fitting_parts =
+        let parts_fitting_in_cache =
             pulls.context.store.max_bytes() / AHEAD_CACHE_SIZE_DIVISOR / pulls.sizes().part_bytes;
         Ok(Self {
             current_part: current_part.fuse(),
             pending_parts: VecDeque::new(),
-            pending_parts_max: fitting_parts.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
+            pending_parts_max: parts_fitting_in_cache.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
             next_offset: part_end(offset, pulls.sizes()),
             space_timeout: SPACE_TIMEOUT,
             verifier,
@@ -197,8 +198,8 @@ impl PartsReader {
         // `drop` logs this error. It is set now, because the client may leave during the request
         // below.
         self.error = Some(PullError::Poisoned);
-        // If a manifest understates the length, the digest fails although the parts are right. A
-        // request for one byte shows the real length.
+        // If a manifest understates a layer's length, the digest fails although the parts are
+        // right. A request for one byte shows the real length.
         let BlobRequest {
             upstream_request,
             length,
@@ -219,10 +220,10 @@ impl PartsReader {
         Err(PullError::Poisoned)
     }
 
-    /// Returns the verifier of the file's digest, if there is one. The verifier saves work by using
-    /// the hashes of a part's copy, which is valid only if the client gets that copy's bytes. So
-    /// once the successor or the upstream has supplied bytes of any part, this tells the verifier
-    /// to stop using the copy.
+    /// Returns the verifier of the file's digest, if there is one. The verifier skips the pieces
+    /// whose midstates are stored with a part's copy. That shortcut is valid only if the client
+    /// gets that copy's bytes. So once the successor or the upstream has supplied bytes of any
+    /// part, this tells the verifier to stop using the copy.
     fn current_verifier(&mut self) -> Option<&mut FileDigestVerifier> {
         let verifier = self.verifier.as_mut()?;
         if self
@@ -265,8 +266,9 @@ impl PartsReader {
         }
     }
 
-    /// Fetches one part ahead, and more if the upstream is faster with more connections. Parts that
-    /// would have to wait for the disk are not fetched until the client reaches them.
+    /// Starts fetching parts ahead: one, or more if the upstream is faster with more connections.
+    /// While the disk is too slow, a part that would not fit in memory is not fetched until the
+    /// client reaches it.
     fn fetch_ahead(&mut self) {
         let FileInParts {
             pulls,
@@ -283,9 +285,10 @@ impl PartsReader {
             return;
         }
         let read_bytes = range.end - range.start - self.remaining_bytes;
-        let justified_parts = (read_bytes * AHEAD_BYTES_PER_BYTE_READ / part_bytes) as usize;
+        let parts_justified_by_progress =
+            (read_bytes * AHEAD_BYTES_PER_BYTE_READ / part_bytes) as usize;
         let wanted_parts = runs_ahead
-            .min(justified_parts)
+            .min(parts_justified_by_progress)
             .clamp(1, self.pending_parts_max);
         while self.pending_parts.len() < wanted_parts {
             let offset = self.next_offset + self.pending_parts.len() as u64 * part_bytes;
@@ -452,11 +455,13 @@ impl FileInParts {
     /// which one is wrong. Their next pulls use only the upstream.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
-        // Without a copy, there are no signed statements from which to find the member to blame.
+        // `avoid_peers` takes the *statements* that members have signed about a task's pieces, so
+        // that the member that supplied wrong bytes can be found later. Without the task's blob in
+        // the cache, there are none.
         let no_statements = Vec::new;
         // A range whose digest is verified begins after the file's first byte only if
-        // `open_after_truncation` has opened it. The earlier bytes then came from the file's own
-        // task, and the wrong bytes may have been among them.
+        // `open_after_truncation` has opened it. The earlier bytes then came from the task of the
+        // whole file, and the wrong bytes may have been among them.
         if request.range.start > 0 {
             pulls.integrity.avoid_peers(request.task, no_statements);
         }
