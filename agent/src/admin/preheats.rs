@@ -68,7 +68,8 @@ pub(super) async fn read_json<T: DeserializeOwned>(
     request: Request<Incoming>,
 ) -> Result<T, AdminResponse> {
     // Requiring JSON keeps web pages from starting a preheat. A browser lets any page send a form
-    // or plain text to this host, but sends JSON only after a CORS preflight.
+    // or plain text to this host, but sends JSON only if this host has allowed that in a CORS
+    // preflight, which it never does.
     let content_type = request
         .headers()
         .get(CONTENT_TYPE)

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use crate::update::format_error_chain;
 
-/// The longest backoff that a server can request.
+/// A longer `Retry-After` from the server is reduced to this.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum size of an error response's body that is parsed as a Kubernetes `Status`.
@@ -59,7 +59,7 @@ pub(super) enum RequestError {
     /// The response was interrupted or exceeded its size limit.
     #[error("the response was interrupted: {0}")]
     InterruptedOrTooLarge(String),
-    /// The response could not be parsed, so its content is lost.
+    /// The response could not be parsed.
     #[error("malformed response: {0}")]
     Malformed(String),
     /// The server or the network is too slow.
@@ -86,8 +86,9 @@ impl RequestError {
     }
 }
 
-/// Creates a client. Its default namespace comes from the credentials. Without `kubeconfig`, it
-/// uses the defaults of `kubectl`, or else the pod's service account.
+/// Creates a client. Without `kubeconfig`, it looks for a kubeconfig file where `kubectl` does, and
+/// otherwise uses the pod's service account. The client's default namespace is that of the
+/// kubeconfig's context, or of the service account.
 pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, RequestError> {
     let configuration_error =
         |error: &dyn std::error::Error| RequestError::Configuration(format_error_chain(error));
@@ -107,7 +108,7 @@ pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, Request
     config.connect_timeout = Some(CONNECT_TIMEOUT);
     // The callers decide about retries, so the client must not retry by itself.
     config.default_retry = false;
-    // Connect directly, ignoring any proxy that is configured for registries.
+    // Connect directly. An HTTP proxy in the agent's environment is meant for registries.
     config.proxy_url = None;
     Client::try_from(config).map_err(|error| configuration_error(&error))
 }

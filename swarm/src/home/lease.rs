@@ -31,8 +31,8 @@ pub const SOLE_DOWNLOADER_RUNS_MAX: usize = 16;
 const RUNS_PER_BLOB_ALONE: u32 = 4;
 
 /// The usual limit on the size of a run. A fetcher may ask for more if its upstream is far away.
-/// Runs of this size leave work for a member that joins late, and keep the fetchers close to the
-/// readers' position.
+/// Longer runs would leave no work for a member that joins late, and would take the fetchers far
+/// from the pieces that the readers need next.
 pub const RUN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The number of registry requests that a blob may cost, in addition to one for each
@@ -173,8 +173,9 @@ impl Leases {
 
     /// Records a sign of life from `node`.
     pub fn mark_alive(&mut self, node: NodeId, now: Instant) {
-        // `silence` adapts its timeouts to the gaps between signs of life. It has the time of the
-        // previous sign if `node` has timed out, and the leases of `node` have that time otherwise.
+        // `silence` adapts its timeouts to the gaps between signs of life, so the time of the
+        // previous sign is needed. That time is in the leases of `node`, or in `silence` if those
+        // leases have expired because `node` was silent.
         let mut previously_seen = self.silence.take_last_seen_if_timed_out(node);
         for lease in self
             .active
@@ -227,8 +228,9 @@ impl Leases {
 
     /// Returns the longest delay after which a member that got no lease should ask again, because
     /// the limit on concurrent runs may have risen by then. Returns `None` if no rise is expected.
-    /// Runs show early whether more of them are faster, so a rise becomes less likely as time
-    /// passes. The delay therefore grows with the age of the first lease.
+    /// The limit rises when concurrent runs prove faster than a single one. That shows early in a
+    /// download, so a rise becomes less likely as time passes. The delay therefore grows with the
+    /// age of the first lease.
     #[must_use]
     pub fn retry_delay_max(&self, now: Instant) -> Option<Duration> {
         if self.was_pause_requested || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
@@ -330,8 +332,8 @@ impl Leases {
         lease
     }
 
-    /// Leases the pieces in `missing` to `node`, to be read in one response. Returns `None` while
-    /// another such lease exists.
+    /// Leases the pieces in `missing` to `node`, to be read in one response, because the registry
+    /// of `node` serves no ranges. Returns `None` while another such lease exists.
     pub fn grant_all_missing_pieces(
         &mut self,
         id: LeaseId,
@@ -392,7 +394,8 @@ impl Leases {
     /// its members have them or are fetching them, so that they are not fetched twice. Several
     /// homes coordinate one task while members disagree about which is its home. A lease from
     /// [`Self::grant_for_run_in_progress`] loses only the pieces that are already `stored` by the
-    /// other home's members, because the run probably started under that home, which relies on it.
+    /// other home's members, because the run probably started under that home, which still expects
+    /// the run's other pieces from it.
     pub fn cede_to_other_home(&mut self, claimed: &Bitmap, stored: &Bitmap) {
         for lease in self.active.values_mut() {
             lease.outstanding.remove_all(if lease.run_predates_lease {
@@ -462,8 +465,8 @@ pub fn next_run_piece_count(
     }
     let requests_max = REQUESTS_BASE + geometry.length() / RUN_BYTES_MAX;
     let piece_count_min = u64::from(geometry.pieces()).div_ceil(requests_max);
-    // Each fetcher takes half of an equal share, which leaves the other half for later and shorter
-    // runs.
+    // The unassigned pieces are divided equally among the highest possible number of fetchers. A
+    // run gets half of such a share, which leaves the other half for later and shorter runs.
     let shares = 2 * tuning.fetchers_max as u64;
     // The cast is safe, because the result is bounded by the blob's piece count, which is a `u32`.
     u64::from(unassigned_count)

@@ -7,7 +7,8 @@
 //! A *register* is a value that each newer event overwrites. The member that publishes an event is
 //! its *author*. Each author has three registers per task: `Holding` (which the events Start,
 //! Progress and Remove write), `Length` and `Recover`. An event's *version* is its (epoch,
-//! sequence), and the highest wins. Older events are dropped before the costly signature check.
+//! sequence), and the highest wins. An event that is not newer than its register's version is
+//! dropped before the costly signature check.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,7 +102,7 @@ fn decode(bytes: &[u8]) -> Option<SignedEvent> {
     }
 }
 
-/// The capacity of the channel for accepted events, which must hold those of one datagram. A
+/// The capacity of the channel for accepted events, which must hold all events of one datagram. A
 /// datagram of 1200 bytes has room for only eight of the smallest events.
 const ACCEPTED_EVENTS_MAX: usize = 32;
 
@@ -156,6 +157,7 @@ impl Relay {
         let signed = decode(data)?;
         let subject = EventSubject::from_event(&signed.event);
         let version = (signed.event.epoch, signed.event.sequence);
+        // Gossip brings this member's own events back to it.
         if !is_local && signed.event.author == self.me {
             return None;
         }
@@ -229,7 +231,8 @@ mod tests {
     #[test]
     fn the_largest_event_fits() {
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
-        let node = NodeKey::new(&keys, &[2; 32], u64::MAX).unwrap();
+        let largest_epoch = u64::MAX;
+        let node = NodeKey::new(&keys, &[2; 32], largest_epoch).unwrap();
         let geometry = Geometry::new(1 << 38, PieceSize::new(1 << 24).unwrap()).unwrap();
         let body = EventBody::Length {
             task: TaskId::blob(Digest::Sha512([255; 64])),
@@ -252,8 +255,8 @@ mod tests {
         let (mut relay, accepted) = relay(&keys);
 
         assert!(forwards(&mut relay, &progress));
-        assert!(!forwards(&mut relay, &progress), "seen");
-        assert!(!forwards(&mut relay, &start), "overtaken");
+        assert!(!forwards(&mut relay, &progress), "a duplicate");
+        assert!(!forwards(&mut relay, &start), "an older version");
         assert_eq!(drain_and_count(&accepted), 1);
 
         let other_cluster = ClusterKeys::new("lab", &[[9; 32]]).unwrap();

@@ -24,7 +24,7 @@ const SECRET_FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The minimum length of the admin token, long enough to resist guessing.
 const TOKEN_BYTES_MIN: usize = 16;
 
-/// The size limit for a PEM file, three times the size of an operating system's CA bundle.
+/// The size limit for a PEM file, several times the size of an operating system's CA bundle.
 const PEM_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The world read and write bits.
@@ -78,7 +78,7 @@ pub(super) fn read_secrets_file(path: &Path) -> Result<Vec<Redacted<Vec<u8>>>, V
     }
 }
 
-/// Reads a one-word token from a file.
+/// Reads the admin token from a file. The token must not contain whitespace.
 pub(super) fn read_token_file(path: &Path) -> Result<Redacted<String>, String> {
     let (bytes, mode) = read_with_mode(path, SECRET_FILE_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {
@@ -109,8 +109,9 @@ pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), Stri
         .map_err(|why| with_path(docker_config_problem(text).as_deref().unwrap_or(why)))
 }
 
-/// Explains why `text`, if it is docker's `config.json`, yields no password. Returns `None` for
-/// another kind of file, or if the file is valid JSON and names no credential helper.
+/// Returns a more specific message for a credentials file that has yielded no password, if the file
+/// looks like docker's `config.json` and either is not valid JSON or names a credential helper.
+/// Returns `None` in all other cases.
 fn docker_config_problem(text: &str) -> Option<String> {
     let byte_order_mark = '\u{feff}';
     let text = text.trim_start_matches(byte_order_mark);
@@ -264,8 +265,8 @@ fn read_with_mode(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
     Ok((bytes, mode))
 }
 
-/// Describes a read error. A permission error names the user, because checks often run as a
-/// different user than the agent.
+/// Describes a read error. A permission error names the user ID of this process, because an
+/// operator often checks the configuration as a different user than the agent's.
 pub(super) fn describe_read_error(path: &Path, error: &io::Error) -> String {
     let who = match error.kind() {
         io::ErrorKind::PermissionDenied => {

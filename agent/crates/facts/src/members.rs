@@ -22,9 +22,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request that this crate sends to a member.
 ///
-/// It shares the stream type [`OpeningFrame::Images`] with the requests of the crate `images`. The
-/// receiver decodes it as the variant of the same name in that crate's `ImageRequest`. The replies
-/// are documented there.
+/// Like the requests of the crate `images`, it is sent on a stream that begins with
+/// [`OpeningFrame::Images`]. The receiver decodes the request as the variant of the same name in
+/// that crate's `ImageRequest`, which also documents the replies.
 #[derive(Debug)]
 pub enum MemberRequest {
     /// Exchanges the facts about one repository, or about an upstream as a whole.
@@ -33,8 +33,8 @@ pub enum MemberRequest {
     SelectFacts(FactFilter),
     /// Has the receiver probe an upstream.
     Probe(ProbeRequest),
-    /// Gives the receiver the keys with which credentials were hashed under the cluster's former
-    /// secrets. See `store::keys`.
+    /// Gives the receiver the keys with which facts hash credentials. Each is derived from a secret
+    /// of the cluster, so a new member cannot compute those of former secrets. See `store::keys`.
     LoginKeys(Vec<UsedCredentialsKey>),
 }
 
@@ -105,8 +105,8 @@ impl MemberClient {
             .unwrap_or_default()
     }
 
-    /// Waits until this node knows at least `count` other members. Returns at once if there is no
-    /// gossip.
+    /// Waits until this node knows at least `count` other members. Returns at once for an agent
+    /// without a secret, or if gossip has ended.
     pub async fn wait_for_peer_count(&self, count: usize) {
         if let Some((_, mut roster)) = self.transport_and_roster.clone() {
             // An error means that gossip has ended.
@@ -116,8 +116,8 @@ impl MemberClient {
         }
     }
 
-    /// Waits until the roster, the list of members, meets a condition. Never returns if there is no
-    /// gossip.
+    /// Waits until the roster, the list of members, meets a condition. Never returns for an agent
+    /// without a secret, or if gossip ends before the condition is met.
     pub async fn wait_until(&self, condition: impl Fn(&Roster) -> bool) {
         if let Some((_, mut roster)) = self.transport_and_roster.clone()
             && roster.wait_for(|roster| condition(roster)).await.is_ok()
@@ -155,8 +155,9 @@ impl MemberClient {
             .collect()
     }
 
-    /// Exchanges facts with a member. The request is built only once the stream is open, because it
-    /// contains the time at which it is sent.
+    /// Exchanges facts with a member. The request is built only once the stream is open, because
+    /// the request contains the time at which it is sent. The receiver uses that time to correct
+    /// for the difference between the two clocks.
     pub(crate) async fn exchange_facts(
         &self,
         member: Member,

@@ -2,8 +2,8 @@
 //! does so for as many registries as it can, and saves the problems of the other registries for the
 //! agent's health checks.
 //!
-//! The runtime may still be pulling through the agent of the previous pod, so its files are not
-//! touched unless their contents change.
+//! The runtime may still be pulling through the agent of the previous pod, so the runtime's
+//! configuration files are rewritten only if their contents change.
 
 use std::io;
 
@@ -24,8 +24,10 @@ use super::{company_proxy, connection, containerd, plan, report_lines, tls};
 /// Restores the runtime's original configuration files, and returns a report.
 pub(crate) fn undo(args: &NodeConfigureArgs) -> String {
     let root = FsRoot::new(&args.root);
-    let undone = record::undo_unedited(&root, args.runtime, &[])
-        .map(|file_outcomes| report_lines(&root, args.runtime, &file_outcomes, None));
+    let kept_files: &[DesiredFile] = &[];
+    let custom_next_steps = None;
+    let undone = record::undo_unedited(&root, args.runtime, kept_files)
+        .map(|file_outcomes| report_lines(&root, args.runtime, &file_outcomes, custom_next_steps));
     match undone {
         Ok(lines) => lines.join("\n"),
         Err(error) => format!("this node's runtime still asks the agent first: {error:#}"),
@@ -51,8 +53,8 @@ pub(crate) async fn configure(
         }
         Err(error) => {
             problems.push(Problem::from_error(&error, ALL_REGISTRIES_LABEL));
-            // After such a failure no file is wanted, so all recorded changes to the runtime's
-            // files are undone.
+            // This failure concerns every registry. So the list of wanted files is empty, and all
+            // recorded changes to the runtime's files are undone.
             lines.extend(undo_unwanted(&root, args.runtime, &[]));
         }
     }
@@ -60,8 +62,8 @@ pub(crate) async fn configure(
         .into_iter()
         .map(|problem| problem.with_remedy_step(rerun_step))
         .collect();
-    // An empty list of problems would tell the agent that the runtime pulls through it. If that
-    // could not be tested, the list's file is removed instead.
+    // An empty list of problems would tell the agent that the runtime pulls through the agent. If
+    // that could not be tested, the saved list is removed instead.
     let saved = if was_test_unobservable && problems.is_empty() {
         problem::forget_problems(&cache_dir).context(PROBLEMS_FILE)
     } else {
@@ -78,8 +80,9 @@ pub(crate) async fn configure(
 struct Written {
     /// The lines of the report.
     lines: Vec<String>,
-    /// Whether the test that the runtime pulls through the agent (`connection`) was left out,
-    /// because no agent could report the runtime's requests. That is no fault of the node.
+    /// Whether the test that the runtime pulls through the agent (`connection`) was left out. That
+    /// test needs an agent that reports the requests which it gets from the runtime, and there was
+    /// none. This does not count as a problem.
     was_test_unobservable: bool,
 }
 
@@ -93,9 +96,9 @@ async fn write_and_test(
     let mut setup = RuntimeSetup::new(args, config)?;
     setup.is_in_pod = true;
     setup.query_runtime_version().await;
-    // The plan is made as if the recorded changes of earlier runs had been undone, so that it has
-    // no files for a registry that the agent's configuration no longer names. `root` remains the
-    // real file system.
+    // The plan is made as if the recorded changes of earlier runs had been undone, so that the plan
+    // has no files for a registry that the agent's configuration no longer names. `setup.root`
+    // becomes a view of the file system without those changes, and `root` remains the real one.
     let root = setup.root.clone();
     setup.root = setup.record.view_after_undo(&root);
     let mut plan = plan(&setup)?;
@@ -106,7 +109,7 @@ async fn write_and_test(
         ..0,
         refused.map(|(names, error)| Problem::from_error(error, names)),
     );
-    // One refusal may list several registries.
+    // One entry of `plan.refused` may name several registries, separated by commas.
     let is_refused = |name: &str| {
         let mut names = plan.refused.iter().flat_map(|(names, _)| names.split(", "));
         names.any(|refused| refused == name)
@@ -142,9 +145,10 @@ async fn write_and_test(
     let connection_test = connection::test(&setup, &plan).await;
     problems.extend(plan.problems);
     problems.extend(connection_test.problems);
-    // The report ends with the operator's next step, such as a restart of the runtime. It is
-    // omitted for CRI-O, and if a problem or the test already says what remains to be done. For
-    // `report_lines`, an empty text means no next step, and `None` the runtime's usual one.
+    // The report ends with the operator's next step, such as a restart of the runtime. That step is
+    // always omitted for CRI-O. For other runtimes, it is omitted if a problem or the connection
+    // test already says what remains to be done. For `report_lines`, an empty text means no next
+    // step, and `None` the runtime's usual one.
     let omits_next_step =
         connection_test.is_tested || !problems.is_empty() || args.runtime == RuntimeKind::Crio;
     let next_steps = if omits_next_step {
@@ -152,6 +156,7 @@ async fn write_and_test(
     } else {
         plan.next_steps
     };
+    // This reports a runtime that uses an outbound HTTP proxy other than the agent.
     problems.extend(company_proxy::find(&setup));
     lines.splice(..0, connection_test.summary);
     lines.extend(report_lines(
@@ -167,7 +172,8 @@ async fn write_and_test(
 }
 
 /// Undoes the recorded changes to all files but the `wanted` ones, and returns a line for the
-/// report if that fails.
+/// report if that fails. A file that somebody has edited since is left as it is, and counts as a
+/// failure.
 fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) -> Option<String> {
     let error = record::undo_unedited(root, runtime, wanted).err()?;
     Some(format!("{error:#}"))

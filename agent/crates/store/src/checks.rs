@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 use darter_common::lock::lock;
 use darter_tracker::{Bitmap, PieceIndex};
 
-/// The age at which a set of checks expires. The age is tested when the blob's files are reopened,
-/// and while the files of an offloaded blob stay open. In other cases, files that stay open keep
-/// their checks for longer.
+/// The age at which all checks of a blob expire together. The age is tested when the blob's files
+/// are reopened. While the files stay open, it is tested only for an offloaded blob, whose files
+/// `writeback` keeps open without a reader. So the checks of any other open blob can get older.
 const CHECK_TTL: Duration = Duration::from_secs(60);
 
 /// An upper bound for one tick of any kernel's clock. Linux stamps a file with a coarse time that
@@ -126,7 +126,8 @@ pub(super) struct CheckMemo(Mutex<Option<CheckedPieces>>);
 impl CheckMemo {
     /// Saves the checks when the files close, unless the data file has only just changed.
     pub(super) fn put(&self, checked: CheckedPieces) {
-        // File timestamps advance in ticks, so a second change within one tick would go unnoticed.
+        // A second change within the same `CLOCK_TICK` would leave the modification time as it is,
+        // and so `take` would not notice that change.
         let is_stable =
             |(_, modified_at): FileStamp| modified_at.elapsed().is_ok_and(|age| age > CLOCK_TICK);
         *lock(&self.0) = checked.version.is_some_and(is_stable).then_some(checked);

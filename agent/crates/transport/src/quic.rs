@@ -51,8 +51,8 @@ impl Timing {
 /// Concurrent streams that a peer may open on one connection: enough for the concurrent requests of
 /// several pulls. Further streams wait at the peer.
 const STREAMS_MAX: u32 = 256;
-/// The receive window of one stream: 30 ms at 1 Gb/s. A piece that exceeds the window does not
-/// stall, because it is read as it arrives.
+/// The receive window of one stream. It holds the bytes that arrive in 30 ms at 1 Gb/s. A piece
+/// that exceeds the window does not stall, because it is read as it arrives.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The largest receive window of a connection. The connection pool (`pool`) gives each connection
 /// its share of [`RECEIVE_BUDGET_BYTES`].
@@ -63,8 +63,8 @@ const WINDOW_BYTES_MIN: u32 = 64 * 1024;
 /// The *receive budget*, which limits the sum of all receive windows, and so the memory for bytes
 /// that have arrived but have not been read.
 const RECEIVE_BUDGET_BYTES: u32 = 32 * 1024 * 1024;
-/// Concurrent connections, dialled and accepted. Beyond this, an idle connection is closed, or else
-/// the new one is rejected.
+/// The limit on concurrent connections, dialled and accepted together. At the limit, a new
+/// connection replaces an idle one, or is rejected if none is idle.
 pub(super) const CONNECTIONS_MAX: usize = 512;
 /// Unacknowledged bytes per connection. This matches the peer's largest receive window.
 const SEND_WINDOW_BYTES: u64 = 8 * 1024 * 1024;
@@ -81,13 +81,13 @@ const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
 /// lost. See `MAX_TRANSMIT_SEGMENTS` in
 /// <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/connection.rs>
 const GSO_PAYLOAD_BYTES_MAX: u16 = 6550;
-/// The requested number of packets per acknowledgement. The default of two costs CPU time at both
-/// ends, with no benefit on a path without long queues.
+/// The number of packets per acknowledgement that the peer is asked to use. The default of two
+/// costs CPU time at both ends, with no benefit on a path without long queues.
 const ACK_THRESHOLD: u32 = 10;
 /// The longest delay of an acknowledgement that [`ACK_THRESHOLD`] does not trigger. Most traffic is
-/// single small messages, whose acknowledgements can share a later packet. The acknowledgement of a
-/// piece's last packet is not delayed, because it travels in the packet with which the downloader
-/// then closes its side of the stream.
+/// single small messages, and the delay lets their acknowledgements travel in a later packet that
+/// is sent anyway. The acknowledgement of a piece's last packet is not delayed, because it travels
+/// in the packet with which the downloader then closes its side of the stream.
 ///
 /// A higher value would have no effect: quinn-proto 0.11 caps the delay at 25 ms unless the round
 /// trip takes longer. See `MIN_AUTOMATIC_ACK_DELAY` in

@@ -1,8 +1,9 @@
 //! Gives quinn a weak reference to the UDP socket, so that the transport can free the port at once
 //! for the agent's successor in a hot restart.
 //!
-//! Each connection of quinn 0.11 holds a reference to the socket of its `quinn::Endpoint`, and
-//! lives for as long as a handle to any of its streams exists:
+//! A strong reference would keep the port bound, because each connection of quinn 0.11 holds a
+//! reference to the socket of its `quinn::Endpoint`, and lives for as long as a handle to any of
+//! its streams exists:
 //! <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/connection.rs>
 
 use std::io::{self, IoSliceMut};
@@ -71,7 +72,8 @@ impl AsyncUdpSocket for WeakSocket {
 #[derive(Debug)]
 struct WeakPoller {
     socket: Weak<dyn AsyncUdpSocket>,
-    /// The socket's own poller, which is that strong reference.
+    /// The socket's own poller, while a wait is in progress. It holds a strong reference to the
+    /// socket.
     current_wait: Option<Pin<Box<dyn UdpPoller>>>,
 }
 

@@ -3,8 +3,9 @@
 //! The agent runs without privileges and sees none of the node's configuration. On Azure's AKS,
 //! only root may read the file that the provider gets as its argument, and the provider's program
 //! may be a symlink into `/usr/bin`. So an init container copies the providers' configuration, and
-//! the programs and files that it names. Each copy keeps the node's path below the target
-//! directory, so that the agent's messages still show which of the node's files is meant.
+//! the programs and files that it names. The copy of the node's `/etc/azure.json`, for example, is
+//! `DIR/etc/azure.json`, where `DIR` is the argument of `--into`. So the agent's messages still
+//! show which of the node's files is meant.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -19,7 +20,7 @@ use serde_json::Value;
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// The limit on all copies together. Files that would exceed it are reported and left out. The
-/// clouds' programs have tens of MiB.
+/// credential providers of the clouds have tens of MiB each.
 const COPIES_BYTES_MAX: u64 = 512 << 20;
 
 /// A copy is flushed after this many bytes, because unwritten pages count towards the container's
@@ -177,8 +178,8 @@ impl Copier<'_> {
         Ok(File::open(source)?.take(metadata.len()))
     }
 
-    /// Creates the empty file for the copy of `path`. The container runs again after a reboot, so
-    /// an earlier copy may exist. That copy is read-only, and so is removed first.
+    /// Creates the empty file for the copy of `path`. The init container runs again after a reboot
+    /// of the node, so an earlier copy may exist. That copy is read-only, and so is removed first.
     fn create(&self, path: &Path, mode: u32) -> anyhow::Result<File> {
         let copy_path = self.copy_path(path)?;
         fs::create_dir_all(copy_path.parent().context("it has no directory")?)?;
@@ -234,8 +235,8 @@ mod tests {
         fn new() -> Self {
             let directory = tempfile::tempdir().unwrap();
             let args = ProviderArgs {
-                root: directory.path().join("host"),
-                into: directory.path().join("node"),
+                root: directory.path().join("node-root"),
+                into: directory.path().join("pod-volume"),
                 config: "/kubelet/config".into(),
                 bin_dir: "/kubelet/bin".into(),
             };
@@ -266,6 +267,7 @@ mod tests {
         // `top` is the directory below which the configuration expects the files that it names.
         let config = |top: &str| {
             let file = format!("{top}/etc/azure.json");
+            // Only the first two arguments name a file. The others must stay unchanged.
             let args = json!([
                 file,
                 format!("--file={file}"),
@@ -303,6 +305,7 @@ mod tests {
     #[test]
     fn a_faulty_file_in_the_config_directory_does_not_stop_the_other_copies() {
         let fixture = Fixture::new();
+        // `hunter2` stands for a password, which the report must not quote.
         fixture.write("kubelet/config/1.yaml", "[hunter2");
         fixture.write("kubelet/config/2.json", &" ".repeat((1 << 20) + 1));
         fixture.write("kubelet/config/3.json", "[1]");

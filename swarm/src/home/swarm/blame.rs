@@ -1,10 +1,11 @@
 //! A home's handling of complaints about members that have failed to deliver to a peer, or that
-//! lacked a piece which the home had listed for them.
+//! lacked a piece although the home had named them as its holders.
 //!
-//! After a single complaint, the home only stops naming the accused member to the complainant, or
-//! *delists* a few pieces, which removes them from the home's bitmap of that member's pieces. Once
-//! two members have complained, or the only member that still downloads has, the accused member is
-//! *banned*: the home names it to nobody as a holder or a neighbour.
+//! After a single complaint, the home only stops naming the accused member to the complainant. If
+//! the complaint is about missing pieces, the home *delists* them instead: it removes them from its
+//! bitmap of the accused member's pieces. Once two members have complained, the accused member is
+//! *banned*: the home names it to nobody as a holder or a neighbour. If only one member still
+//! downloads, one complaint is enough for a ban.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -15,9 +16,9 @@ use super::Swarm;
 use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
-/// A member with this many distinct complainants is banned while their complaints are fresh, which
-/// each is for [`times::FORGET_AFTER`]. One complainant is enough only if at most one member still
-/// lacks pieces.
+/// A member with this many distinct complainants is banned while their complaints are fresh. A
+/// complaint is fresh for [`times::FORGET_AFTER`]. One complainant is enough only if at most one
+/// member still lacks pieces.
 const BLAME_QUORUM: usize = 2;
 
 /// Limit on the stored complaints about one member, enough for one from each of its neighbours. At
@@ -25,19 +26,19 @@ const BLAME_QUORUM: usize = 2;
 const COMPLAINTS_MAX: usize = DEGREE_MAX;
 
 /// One report that a holder lacks a piece is enough to remove the piece from that holder's bitmap.
-/// The piece can then be fetched from the upstream again. To bound the cost of false reports, this
-/// is done for only one in this many of a blob's pieces, plus one. Further reports count as
-/// complaints against the holder.
+/// The piece can then be fetched from the upstream again. To bound the cost of false reports, the
+/// home delists at most `piece_count / DELISTED_DIVISOR + 1` pieces per task, over all holders.
+/// Further reports count as complaints against the holder.
 const DELISTED_DIVISOR: u32 = 16;
 
 /// One member's complaint about another.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Complaint {
     at: Instant,
-    /// Whether the complaint is only about a first, brief silence. The accused member may only have
-    /// stalled, so while this home still sees it alive, the complaint hides it from the complainant
-    /// but does not count towards a ban. On a busy host, a healthy fetcher can be silent to several
-    /// peers for a second.
+    /// Whether the complaint is only about a first, brief silence. On a busy host, a healthy member
+    /// can be silent to several peers for a second. So while this home still gets signs of life
+    /// from the accused member, such a complaint does not count towards a ban. It only hides that
+    /// member from the complainant.
     is_first_silence: bool,
 }
 
@@ -80,7 +81,8 @@ impl Swarm {
         Ok(())
     }
 
-    /// Records that `accused` has failed `complainant`.
+    /// Records that `accused` has failed `complainant`. `is_mere_silence` means that `accused` has
+    /// only not responded.
     pub(in crate::home) fn blame(
         &mut self,
         accused: NodeId,
@@ -152,8 +154,9 @@ impl Swarm {
     }
 
     /// Returns the members not to name to `requester`: itself, those that failed it, and the banned
-    /// ones. Callers call this the *distrusted* set. It is small, so subtracting it from a piece's
-    /// holder count is cheaper than scanning all members, of which there may be a thousand.
+    /// ones. Callers call this the *distrusted* set. To count a piece's usable holders, they
+    /// subtract the distrusted holders from the piece's holder count. The set is small, so that is
+    /// cheaper than scanning all members, of which there may be a thousand.
     pub(super) fn members_hidden_from(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_requester = |node: &&NodeId| {
             let complaint = self

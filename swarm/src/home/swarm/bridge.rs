@@ -1,16 +1,17 @@
 //! Coordination between several homes of the same task.
 //!
 //! Members may disagree about the membership, for example after a join or when a partition heals.
-//! They then use different homes, and each home would have the whole blob fetched. To prevent this,
-//! a home through which members are pulling sends updates to the other members that rank highest
-//! for the task (`rendezvous`). Those are the homes that a member uses if it does not know this
-//! one. Two homes of one task are *rivals*. They exchange their *claims*, which are the pieces that
-//! their members have or are fetching, and the ids of some of those members. Neither leases a piece
-//! that the other claims.
+//! They then use different homes, and each home would lease all pieces, so that the blob is fetched
+//! once per home. To prevent this, a home through which members are pulling sends updates to the
+//! other members that rank highest for the task (`rendezvous`). A member that does not know this
+//! home uses one of those *candidates* instead. Two homes of one task are *rivals*. A home's
+//! *claims* are the pieces that its members have or are fetching. Rivals exchange their claims and
+//! the ids of some of their members. Neither leases a piece that the other claims.
 //!
-//! A rival's claim can only delay a lease, because the claims on a piece expire [`times::STALE`]
-//! after the first one. The members that a rival lists are *foreign*. This home introduces some of
-//! them to its own members, in addition to their usual neighbours.
+//! A rival's claim can only delay a lease, because all claims on a piece stop counting once
+//! [`times::STALE`] has passed since the piece was first claimed. The members that a rival lists
+//! are *foreign*. This home introduces some of them to its own members, in addition to their usual
+//! neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -48,7 +49,7 @@ pub(super) struct OtherHomes {
     /// When `candidates` was computed.
     candidates_ranked_at: Option<Instant>,
     rivals: BTreeMap<NodeId, RivalHome>,
-    /// Indexed by piece.
+    /// When any rival first claimed each piece, indexed by piece.
     first_claimed_at: Vec<Option<Instant>>,
     /// Whether this home has already deferred to a higher-ranked one. To *defer* is to lease only
     /// the pieces that readers wait for, and it lasts for [`times::GONE`].
@@ -100,9 +101,9 @@ impl OtherHomes {
                 .any(|rival| rival.is_active(now) && rival.claims.contains(piece))
     }
 
-    /// Returns the foreign members to introduce to `node`. They are those whose ids follow its own,
-    /// so that repeated calls agree. They are added to its usual neighbours, so ids that a rival
-    /// has fabricated displace no real member.
+    /// Returns the foreign members to introduce to `node`. They are those whose ids follow the id
+    /// of `node`, so that repeated calls return the same members. They are added to the usual
+    /// neighbours of `node`, so ids that a rival has fabricated displace no real member.
     pub(super) fn members_to_introduce(
         &self,
         node: NodeId,
@@ -226,8 +227,8 @@ impl Swarm {
             .members
             .range(first..)
             .chain(self.members.range(..first));
-        // A member that has not registered since this process last stalled may have moved to
-        // another home.
+        // While this process is stalled (frozen, or starved of CPU), members may move to another
+        // home. So only those that have registered since the last stall are listed.
         let ids = ring
             .filter(|(_, member)| member.has_registered_since_stall)
             .map(|(node, _)| *node);
@@ -330,9 +331,10 @@ impl Swarm {
 
     /// Records the `claims` of the rival `home`, so that this home grants no new lease for them. If
     /// the rival ranks higher, newly claimed pieces are also removed from the existing leases.
-    /// `stored_pieces` are the claims that the rival's members already have. A lease for a run that
-    /// was in progress when its fetcher came here loses only those, because the rival probably
-    /// relies on that run. `is_direct` is false if a third home has relayed the claims.
+    /// `stored_pieces` are the claimed pieces that the rival's members already have. If a run was
+    /// in progress when its fetcher moved to this home, its lease loses only `stored_pieces`. That
+    /// run probably began under the rival, which still expects the run's other pieces from it.
+    /// `is_direct` is false if a third home has relayed the claims.
     fn cede_to(
         &mut self,
         home: NodeId,
@@ -358,7 +360,8 @@ impl Swarm {
         // Only the lower-ranked home gives up its leases. If both did, neither would fetch the
         // pieces.
         if rendezvous::outranks(&self.task, home, me) {
-            // Defer only once. Otherwise fabricated homes could block leasing indefinitely.
+            // Defer only once. Otherwise a malicious member could block leasing indefinitely, by
+            // reporting rivals that do not exist.
             if !other_homes.has_deferred {
                 other_homes.has_deferred = true;
                 // Some members may use this home only because the higher-ranked one seemed silent
@@ -366,7 +369,8 @@ impl Swarm {
                 // return to it.
                 self.leasing_deferred_until = Some(now + times::GONE);
             }
-            // Any overlapping lease here was granted before the homes knew of each other.
+            // A lease of this home includes a claimed piece only if it was granted before this home
+            // learned of the claim.
             self.leases.cede_to_other_home(&new_claims, stored_pieces);
         }
         let members = other_homes

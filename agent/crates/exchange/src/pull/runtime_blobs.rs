@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 use super::pulls::Pulls;
 
-/// The rate at which blobs are imported before any peer needs them. It covers a few GiB in the
-/// first minute, and takes a tenth of the capacity of a disk and of a CPU core.
+/// The rate at which blobs are imported before any peer needs them. At this rate, a few GiB are
+/// imported in the first minute. That takes a tenth of the capacity of a disk and of a CPU core.
 const IMPORT_BYTES_PER_SECOND: u64 = 64 << 20;
 
 /// How often to scan the runtime's blobs, and to check whether pulls have finished. Pulls have
@@ -26,11 +26,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 pub struct RuntimeBlobSharer {
     pulls: Arc<Pulls>,
     read_limit: RateLimit,
-    /// The blobs still to import, oldest first. They are taken from the end.
+    /// The blobs still to import. The newest is at the end, and is imported first.
     pending: Vec<RuntimeBlob>,
     /// The blobs that cannot be shared, and so are not read again.
     rejected: BTreeSet<TaskId>,
-    /// A download that the runtime began after this time could have used this agent.
+    /// When this sharer was created. A download that the runtime began later could have gone
+    /// through this agent, and counts as a bypass if it did not.
     started_at: SystemTime,
     /// The last error from reading the runtime's directory, so that it is logged only once.
     last_error: Option<String>,
@@ -51,7 +52,7 @@ impl RuntimeBlobSharer {
     }
 
     /// Imports one more blob, and returns its task. No import begins while a pull is writing. Never
-    /// resolves if no runtime is configured.
+    /// resolves if the store may not serve runtime blobs.
     pub async fn share_next_blob(&mut self) -> TaskId {
         if !self.pulls.context.store.may_serve_runtime_blobs() {
             return std::future::pending().await;
@@ -66,8 +67,7 @@ impl RuntimeBlobSharer {
                     return blob.task;
                 }
             }
-            // `pending` is not empty here if a pull is writing. The next scan lists its blobs
-            // again.
+            // If a pull is writing, blobs are left in `pending`. The next scan finds them again.
             self.pending.clear();
             sleep(POLL_INTERVAL).await;
         }
@@ -80,7 +80,8 @@ impl RuntimeBlobSharer {
         // The default rate is 0, which means no limit.
         sharer.read_limit = RateLimit::with_shared_rate(Arc::default());
         loop {
-            // The store never closes the queue, so an error is an overflow. Peers then ask again.
+            // The store never closes the queue, so an error means that the queue has overflowed.
+            // The peers whose requests were lost ask again.
             let Ok(task) = import_requests.recv().await else {
                 continue;
             };
@@ -104,8 +105,8 @@ impl RuntimeBlobSharer {
         }
     }
 
-    /// Sets `pending` to the runtime's blobs that are not imported yet, and reports those that the
-    /// runtime has downloaded during this agent's run to the metrics.
+    /// Sets `pending` to the runtime's blobs that are not imported yet, and updates the metric of
+    /// the runtime's bypasses.
     async fn scan(&mut self) {
         let store = self.pulls.context.store.clone();
         // This fails only when tokio is shutting down.
@@ -125,7 +126,7 @@ impl RuntimeBlobSharer {
         }
         self.last_error = message;
         // A blob that the runtime has downloaded while this agent was running may have bypassed the
-        // agent.
+        // agent. `record_stored` does not count the blobs that this agent has served.
         let runtime_bypasses = &self.pulls.context.metrics.runtime_bypasses;
         for blob in found
             .iter()

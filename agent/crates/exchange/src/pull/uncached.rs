@@ -40,14 +40,15 @@ pub(super) async fn open(
         Some(digest) if request.is_whole() => {
             verify_digest(chunks.boxed(), digest, || PullError::Poisoned)
         }
-        // The upstream may have sent a checksum in its headers. A mismatch fails the body only at
-        // its end, so the last chunk waits for that end.
+        // The upstream may have sent a checksum in its headers. `body` reports a mismatch only
+        // after its last chunk. That chunk is held back until then, so that a client never gets a
+        // complete response with wrong bytes.
         _ => withhold_last_chunk(chunks.boxed()),
     })
 }
 
-/// Opens `range` as the upstream sends it, like a request that bypasses the swarm: without a
-/// bandwidth limit, and without counting towards a pull.
+/// Opens `range` like a request that bypasses the swarm. Unlike `open`, this applies no bandwidth
+/// limit, adds to no download's byte counts, and holds back no chunk.
 pub(super) async fn open_without_bandwidth_limit(
     pulls: &Pulls,
     request: &BlobRequest,

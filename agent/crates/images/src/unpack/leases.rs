@@ -1,13 +1,15 @@
 //! Tells from containerd's leases whether containerd is pulling an image, and which of the agent's
 //! own leases are no longer needed. These leases protect snapshots and layers from containerd's
-//! garbage collection, and have nothing to do with a home's leases.
+//! garbage collection, and have nothing to do with a home's leases. In this file, a *pull* is
+//! containerd's pull of a whole image.
 //!
 //! An *image lease* protects a whole image's snapshots and layers until containerd pulls that
 //! image, at most for the time in the setting `unpack.ttl`. A *job* is the unpacking of one image.
-//! *Work leases* protect the snapshots and layers of the running job, and the unfinished writes of
-//! each of that job's attempts. An image is identified by the chain ID of its *top snapshot*, the
-//! snapshot of its last layer. The agent keeps no state beyond the leases and their names, so a
-//! restart of the agent loses nothing.
+//! containerd's pulls can interrupt a job, which then makes another attempt. The running job has a
+//! *work lease* for its snapshots and layers, and each attempt has one more for its unfinished
+//! writes. An image is identified by the chain ID of its *top snapshot*, the snapshot of its last
+//! layer. The agent keeps no state beyond the leases and their names, so a restart of the agent
+//! loses nothing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -19,8 +21,8 @@ use crate::containerd::RuntimeLease;
 const IMAGE_PREFIX: &str = "darter-image-";
 const WORK_PREFIX: &str = "darter-work-";
 
-/// The agent interrupts its work only for another program's lease of at least this age. A pull with
-/// nothing to unpack, or the creation of a container, ends its lease sooner.
+/// The agent interrupts a job for another program's lease only once that lease is this old. Shorter
+/// leases come from a pull with nothing to unpack, or from the creation of a container.
 const PULL_AGE_MIN: Duration = Duration::from_millis(400);
 
 /// A lease of this age or more does not count as a pull. It may be the lease of a killed pull,
@@ -45,9 +47,10 @@ impl LeaseView {
     }
 
     /// Returns the ID of the lease to delete next: first work leases, then the leases of images
-    /// that containerd has pulled, then the oldest image lease. The oldest image lease must have
-    /// outlived `ttl`, unless the disk is full or there are more than `IMAGES_MAX` image leases.
-    /// Every work lease counts as ended, so the caller must make sure that no job is using one.
+    /// that containerd has pulled, then the oldest image lease. The oldest image lease is returned
+    /// only if it has outlived `ttl`, or the disk is full, or there are more than `IMAGES_MAX`
+    /// image leases. Any work lease may be returned, so the caller must make sure that no job is
+    /// running.
     ///
     /// With containerd 1.6, deleting a lease can make a running pull fail. So while a pull may be
     /// running, a lease is returned only if the disk is full.
@@ -62,19 +65,22 @@ impl LeaseView {
         }
         let ignores_ttl = is_disk_full || self.image_lease_ids(Duration::ZERO).len() > IMAGES_MAX;
         let expired = self.image_lease_ids(if ignores_ttl { Duration::ZERO } else { ttl });
-        let of_pulled = pulled_top_snapshots
+        let of_pulled_images = pulled_top_snapshots
             .iter()
             .flat_map(|top| self.lease_ids_of_image(*top));
         let work = self.ids_with_prefix(WORK_PREFIX, Duration::ZERO);
-        work.into_iter().chain(of_pulled).chain(expired).next()
+        work.into_iter()
+            .chain(of_pulled_images)
+            .chain(expired)
+            .next()
     }
 
-    /// Returns whether a pull may be running, however briefly.
+    /// Returns whether a pull may be running, even one that has only just begun.
     fn may_be_pulling(&self) -> bool {
         self.has_pull(Duration::ZERO)
     }
 
-    /// Returns whether a pull is running that the agent's work could slow down.
+    /// Returns whether a pull is running that a job could slow down.
     pub(super) fn is_runtime_pulling(&self) -> bool {
         self.has_pull(PULL_AGE_MIN)
     }
@@ -131,13 +137,13 @@ fn unique_suffix() -> String {
 mod tests {
     use super::*;
 
-    fn view(ages_ms: &[(&str, u64)]) -> LeaseView {
+    fn view(ids_and_ages_ms: &[(&str, u64)]) -> LeaseView {
         let now = SystemTime::now();
         let lease = |&(id, age_ms): &(&str, u64)| RuntimeLease {
             id: id.to_owned(),
             created_at: now - Duration::from_millis(age_ms),
         };
-        LeaseView::new(ages_ms.iter().map(lease).collect(), now)
+        LeaseView::new(ids_and_ages_ms.iter().map(lease).collect(), now)
     }
 
     #[test]
@@ -162,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_end_in_order_and_only_a_full_disk_overrides_a_pull() {
+    fn leases_are_deleted_in_order_and_during_a_pull_only_if_the_disk_is_full() {
         let chain_ids = [1, 2].map(|byte| Digest::Sha256([byte; 32]));
         let [new, old] = chain_ids.map(new_image_lease_id);
         let work = new_work_lease_id();
@@ -171,7 +177,7 @@ mod tests {
         let old = (&*old, 5000);
         let work = (&*work, 10);
         let pull = ("pull", 10);
-        let killed_pull = ("stale", 3_600_000);
+        let killed_pull = ("killed-pull", 3_600_000);
         for (leases, ttl_seconds, pulled_chain_id, is_disk_full, next_deleted) in [
             (vec![new, old, killed_pull], 9, None, false, None),
             (vec![new, old, killed_pull], 2, None, false, Some(old)),

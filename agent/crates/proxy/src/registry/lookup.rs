@@ -11,7 +11,8 @@
 //! A client's GET needs a grant that comes from the registry's response to a GET, unless the
 //! registry is metered (see `quota`). Without such a grant, the GET itself goes to the registry,
 //! and no check precedes it. The reason for this rule is that a registry may allow a HEAD and still
-//! refuse the GET, for example of a vulnerable image.
+//! refuse the GET, for example of a vulnerable image. At a metered registry, a grant from a HEAD
+//! suffices, because each GET would use up quota.
 
 use darter_common::single_flight::JoinOutcome;
 use darter_swarm::tags::ResolvedTag;
@@ -31,8 +32,9 @@ use crate::outcome::Failure;
 type LookupResult = Result<Option<ServedManifest>, Failure>;
 
 /// Returns the query that asks a tag's home about the requested manifest, or `None` if only the
-/// registry may answer the request. For a request by digest, the digest takes the place of the tag.
-/// Such a query only serves to derive the query for other nodes' grants.
+/// registry may answer the request. A tag has a home as a blob does, and that home caches the tag's
+/// digest. For a request by digest, the digest takes the place of the tag. No home is asked to
+/// resolve a digest, but `find_in_order` derives the query for other nodes' grants from this query.
 pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     let client_request = request.client_request;
     if !request.path.is_manifest()
@@ -81,7 +83,8 @@ async fn find_in_order(
     let repository = &request.repository;
     let upstream_request = &client_request.upstream_request;
     let Some(query) = tag_query(request) else {
-        return manifest::from_registry(request, &client_request.method, None).await;
+        let no_tag_query = None;
+        return manifest::from_registry(request, &client_request.method, no_tag_query).await;
     };
     let requested_digest = request.item_by_digest().map(|item| item.digest);
     let own_grant_time = |digest| {
@@ -103,8 +106,8 @@ async fn find_in_order(
         }
         None => false,
     };
-    // The host name of an untrusted registry may lead to another server on each node, so its grants
-    // are not shared.
+    // The host name of an untrusted registry may resolve to a different server on each node, so its
+    // grants are not shared.
     let is_shareable = client_request.is_upstream_trusted
         && client_request.is_whole_and_unconditional()
         && !client_request.needs_revalidation();
@@ -112,7 +115,9 @@ async fn find_in_order(
     let Some(sharing) = sharing.filter(|_| is_shareable && !has_own_decision) else {
         return find_with_own_grant(request, &query, needs_get_grant).await;
     };
-    // The shared grant for this tag or digest and these credentials has a home, which stores it.
+    // The shared grant for this tag or digest and these credentials has a home, which stores the
+    // grant with the manifest's digest, length and type. Those three are called `resolved_tag`,
+    // even in a request by digest.
     let grant_query = sharing.grant_query(&query, upstream_request, needs_get_grant);
     let tags = &request.state.tags;
     let Some((resolved_tag, granted_at)) = tags.query_home(&grant_query).await else {
@@ -126,7 +131,7 @@ async fn find_in_order(
             // The tag's digest may come from a lookup that another client has begun earlier. A push
             // of the tag voids only the shared grants that are older than the push. A push after
             // the start of that lookup must void this grant too, so the grant is dated with the
-            // earliest of the three times.
+            // earliest of `granted_at`, `looked_up_at` and `requested_at`.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
         });
@@ -199,10 +204,10 @@ async fn find_by_digest(
     Ok(manifest::from_swarm(request, upstream_request, resolved_tag, headers).await?)
 }
 
-/// Resolves a tag, and serves its manifest. The tag's home is asked first, and then the registry:
-/// with the client's GET if that is needed for the grant anyway, and otherwise with a HEAD.
-/// Concurrent clients share the resolved digest regardless of credentials, because it grants no
-/// access.
+/// Resolves a tag, and serves its manifest. The tag's home is asked first, and then the registry.
+/// With `needs_get_grant`, the registry gets the client's GET, which also yields the grant.
+/// Otherwise it gets a HEAD. Concurrent clients share the resolved digest regardless of
+/// credentials, because knowing a digest gives no access.
 async fn find_by_tag(
     request: &RegistryRequest<'_>,
     query: &TagQuery,
@@ -218,7 +223,8 @@ async fn find_by_tag(
     // With `needs_get_grant`, `fetched` gets the registry's response to this client's GET. A
     // `Shared` outcome goes to all concurrent clients, and a `Private` one only to this client.
     // `Private(None)` means that the tag is not resolved and there is no failure to return. The
-    // client then gets `fetched`, or without that its request goes to the registry.
+    // client then gets `fetched`. If `fetched` is `None`, the client's request goes to the
+    // registry.
     let mut fetched = None;
     let resolve = async {
         let lookup_started_at = Instant::now();
@@ -237,7 +243,7 @@ async fn find_by_tag(
             Ok(Some(resolved_tag)) => {
                 return JoinOutcome::Shared(Ok(((resolved_tag, requested_at), lookup_started_at)));
             }
-            // Only a failure to connect is shared. Any other may be due to one client's
+            // Only a failure to connect is shared. Any other failure may be due to one client's
             // credentials.
             Err(Failure::NoUsableResponse(error)) if matches!(*error, UpstreamError::Dial(_)) => {
                 JoinOutcome::Shared(Err(error))
@@ -309,8 +315,8 @@ async fn serve_resolved(
 }
 
 /// Answers the GET of a tag with the registry's response for the digest that the tag has resolved
-/// to. Returns `None` if it has waited for a concurrent GET with the same credentials instead. That
-/// GET has then recorded a grant that covers this client too.
+/// to. Returns `None` if this call has instead waited for a concurrent GET with the same
+/// credentials. That GET has then recorded a grant that covers this client too.
 async fn get_by_digest(
     request: &RegistryRequest<'_>,
     upstream_request: &UpstreamRequest,

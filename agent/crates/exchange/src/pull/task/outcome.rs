@@ -1,5 +1,5 @@
-//! Decides when a pull is over. [`darter_swarm::retry`] decides how long it retries a failing
-//! upstream.
+//! Decides when a pull is over. [`darter_swarm::retry`] decides for how long the pull retries a
+//! failing upstream.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -24,6 +24,7 @@ impl PullIo {
         if let Some(error) = self.status.fatal_error.take() {
             return Some(Err(error));
         }
+        // The remaining outcomes apply only while `node` has a pull of this task.
         node.pull_of(&self.id().task)?;
         let BlobProgress {
             status,
@@ -48,8 +49,9 @@ impl PullIo {
         if lost_during_pull > 0 {
             return Some(Err(PullError::store("a piece is corrupt on disk")));
         }
-        // `self.readers` may lack a new reader while the node's loop is busy, so the readers in the
-        // `PullHandle` are checked too.
+        // A pull without readers ends after an idle time, or at once if its blob is stream-only.
+        // `self.readers` is the copy that the node's loop keeps, and may lack a new reader while
+        // that loop is busy. So the current readers come from the `PullHandle`.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
         if (is_idle || self.pull_handle().blob.is_stream_only())
             && self.pull_handle().read_positions().is_empty()
@@ -67,9 +69,9 @@ impl PullIo {
             has_neighbours_or_exporters: !self.sessions.is_empty() || has_exporters,
         };
         let error = match node.poll_give_up(&self.id().task, conditions, now)? {
-            // Runs use the credentials of one of `self.clients`. If there is none, they fail as
-            // `Refused` although the upstream was not asked. That counts as a refusal only if a
-            // client has been removed because the upstream refused it.
+            // Runs use the credentials of one of `self.clients`. If no client is left, runs fail as
+            // `Refused` although the upstream was not asked. The pull then reports a refusal only
+            // if it has lost a client because the upstream refused that client.
             GiveUpReason::Refused if !self.clients.is_empty_without_refusal() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)

@@ -81,14 +81,14 @@ pub fn disable_public_defaults(config: &mut Value) {
         ("endpoints", "pypi"),
         ("registry_mirror", "remote"),
     ] {
-        // Indexing inserts a null for a missing key, and a null turns that key off. A key that is
-        // set keeps its value.
+        // This assignment changes only a missing key, for which indexing inserts a null. The agent
+        // reads a null as "off", and would use the default for a missing key.
         config[section][key] = config[section][key].take();
     }
 }
 
-/// Merges `overrides` into `base`. Mappings merge recursively, a null is ignored, and any other
-/// value replaces the one in `base`.
+/// Merges `overrides` into `base`. Mappings merge recursively. A null leaves a value in `base`
+/// unchanged, and is inserted if `base` lacks the key. Any other value replaces the one in `base`.
 fn merge(base: &mut Value, overrides: &Value) {
     match (base, overrides) {
         (_, Value::Null) => {}
@@ -123,7 +123,7 @@ mod tests {
     ) -> Value {
         let config = AgentConfig {
             name: "agent-1",
-            directory: Path::new("/demo/a home/agent-1"),
+            directory: Path::new("/demo/with space/agent-1"),
             secret_file: Path::new("/demo/secret"),
             own_addresses: &all_agent_addresses[0],
             all_agent_addresses,
@@ -160,8 +160,11 @@ mod tests {
             json!({"127.77.0.1:5000": {"ca_file": "/demo/ca.crt"}})
         );
         assert_eq!(value["hijack"]["hosts"], json!(["127.77.0.1:5000"]));
-        assert_eq!(value["hijack"]["key"], "/demo/a home/agent-1/hijack.key");
-        assert_eq!(value["cache"]["dir"], "/demo/a home/agent-1/cache");
+        assert_eq!(
+            value["hijack"]["key"],
+            "/demo/with space/agent-1/hijack.key"
+        );
+        assert_eq!(value["cache"]["dir"], "/demo/with space/agent-1/cache");
     }
 
     #[test]
@@ -179,6 +182,7 @@ mod tests {
         let overrides = json!({"endpoints": {"hf": "http://127.77.0.1"}});
         let value = rendered(&[addresses(2)], None, &overrides);
         assert_eq!(value["endpoints"]["hf"], "http://127.77.0.1");
+        // The generated keys are laid over the agent's defaults, whose public hosts all use HTTPS.
         let mut config: Value = serde_saphyr::from_str(&darter_config::defaults::yaml()).unwrap();
         assert!(config.to_string().contains("https://"));
         for (section, keys) in value.as_object().unwrap() {
@@ -196,7 +200,7 @@ mod tests {
         });
         let value = rendered(&[addresses(2)], None, &overrides);
         let expected =
-            json!({"dir": "/demo/a home/agent-1/cache", "min_free": "0%", "max_size": "64MiB"});
+            json!({"dir": "/demo/with space/agent-1/cache", "min_free": "0%", "max_size": "64MiB"});
         assert_eq!(value["cache"], expected);
         assert_eq!(value["hijack"]["hosts"], json!([]));
         assert_eq!(value["verify"], "before_stream");
