@@ -28,16 +28,16 @@
 //!   which members have each task.
 //! - [`rendezvous`] picks the home of a task, [`home`] implements that role, and [`tags`] caches
 //!   resolved tags.
-//! - [`task`] is the downloader, and [`pull`] adds its sessions. [`scatter`] lets one lease cover
-//!   many short ranges.
+//! - [`task`] has the downloader of one task, and [`pull`] combines the downloader with its
+//!   sessions. [`scatter`] lets one lease cover many short ranges.
 //! - [`retry`] classifies an upstream's failures and decides when a pull gives up, [`verdict`]
 //!   tracks an upstream's health, and [`concurrency`] adapts the number of runs.
 //! - [`upload`] schedules uploads, [`download_slots`] limits downloads, and [`prefetch`] decides
 //!   which layers start early.
 //! - [`batch`] decides how many pieces travel on one turn, and [`voucher`] covers their proofs
 //!   with one signature.
-//! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is the one
-//!   failing.
+//! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is cut off
+//!   from its peers.
 //! - [`wire`] defines the messages between peers.
 //! - [`times`] and [`tuning`] define the parameters.
 //! - [`node`] assembles these modules into a whole node.
@@ -47,8 +47,8 @@
 //!
 //! - `download_rate` tells when a node's peers are slow, `run_length` adapts the length of runs,
 //!   and `speedup` measures whether an upstream is faster with more connections.
-//! - `latency` estimates how many pieces fit into a round trip, and `silence` adapts the timeouts
-//!   for signs of life.
+//! - `latency` estimates how many pieces could be sent during one round trip, and `silence` adapts
+//!   the timeouts for signs of life.
 //! - `import_mark` encodes a home's instruction to import pieces from another zone.
 //! - `series` says how many random seeds a randomised test tries.
 

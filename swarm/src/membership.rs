@@ -15,8 +15,8 @@
 //!   partitions heal.
 //! - `compare` finds and repairs the updates that SWIM has missed, by comparing the *views* of two
 //!   members, which are their lists of members.
-//! - `death_reports` delays reports of the death of a member that has proved such a report wrong
-//!   before.
+//! - `death_reports` delays acting on a report that a member is dead, if an earlier such report
+//!   about that member was false.
 //! - `member_limit` limits the number of members, and `paths` tracks the addresses at which this
 //!   host can reach them.
 //! - `limits` has the bounds that several of these modules share.
@@ -27,8 +27,8 @@
 //! is a number that orders the identities which claim one address.
 //!
 //! Any peer that has the cluster's secret is trusted. It can disturb gossip but cannot corrupt
-//! blobs. Sockets, discovery, task holders ([`crate::holdings`]) and publishing policy are handled
-//! elsewhere.
+//! blobs. Sockets, discovery, task holders ([`crate::holdings`]) and the choice of events to
+//! publish ([`crate::announce`]) are handled elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -81,11 +81,11 @@ use timers::Timers;
 
 /// While this many events wait to be gossiped, this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
-/// The number of known members that this member announces itself to, in addition to the bootstrap
-/// addresses, while no member has responded to its current identity.
+/// After a change of its epoch, this member has to join again, but still knows other members. Until
+/// one responds, it announces itself to this many of them, in addition to bootstrap addresses.
 const KNOWN_MEMBERS_PER_ANNOUNCEMENT: usize = 3;
 
-/// The first byte of a plaintext selects the protocol.
+/// The first byte of a decrypted datagram selects the protocol: SWIM, or the comparison of views.
 const SWIM_PROTOCOL_BYTE: u8 = 0;
 const COMPARISON_PROTOCOL_BYTE: u8 = 1;
 
@@ -96,8 +96,9 @@ pub enum MembershipEvent {
     Up(Member),
     /// A member has left or died. Its leases, and the pieces that it has offered, no longer count.
     Down(NodeId),
-    /// Another member's event. It is verified, and newer than that member's previous event about
-    /// the same thing, such as how many of one task's pieces the member has.
+    /// An event that another member has published, such as how many of one task's pieces it has.
+    /// The signature is verified, and the event is newer than that member's previous event about
+    /// the same subject.
     Event(SignedEvent),
     /// Another member responded, so this member is part of a cluster.
     Joined,
@@ -173,8 +174,9 @@ impl Membership {
         node_key: Arc<NodeKey>,
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
-        // The round trip through `SwimIdentity` normalises the addresses to what peers see: both
-        // get the gossip address's IP, and an IPv4-mapped one becomes plain IPv4.
+        // Converting to `SwimIdentity` and back gives `me` the addresses that peers will see.
+        // `peer_address` gets the IP of `gossip_address`, and an IPv4-mapped IPv6 address becomes
+        // plain IPv4.
         let me = SwimIdentity::from_member(&Member {
             id: node_key.id(),
             ..me
@@ -284,8 +286,8 @@ impl Membership {
         let sequence = self.last_sequence + 1;
         let event = GossipEvent {
             author: self.me.id,
-            // Receivers require the epoch for which the node key was made. Unlike `me.epoch`, that
-            // stays the same at a rejoin.
+            // Receivers accept an event only with the epoch for which the node key was made. That
+            // epoch stays the same at a rejoin, while `me.epoch` changes.
             epoch: self.node_key.signer().epoch,
             sequence,
             body,
@@ -320,8 +322,8 @@ impl Membership {
         }
     }
 
-    /// Tells others that this member leaves. The caller should go on polling for half a second, so
-    /// that the repeated messages are sent too.
+    /// Tells others that this member leaves. The message is repeated, because datagrams get lost.
+    /// The caller should go on polling for half a second, so that the repetitions are sent too.
     pub fn leave(&mut self, now: Instant) {
         if self.departure.is_leaving() {
             return;
@@ -349,7 +351,8 @@ impl Membership {
         if self.rejoin.is_due(now) {
             self.rejoin(now);
         }
-        if self.departure.take_due_announcement(now) {
+        let should_repeat_leave_message = self.departure.take_due_announcement(now);
+        if should_repeat_leave_message {
             let result = self.foca.gossip(&mut self.foca_output);
             self.drain_foca_output(now, result);
         }
@@ -394,9 +397,9 @@ impl Membership {
         self.events.pop_front()
     }
 
-    /// Whether `timer` would declare a suspect dead that has since refuted the suspicion. Given
-    /// such a timer, `Foca::handle_timer` of foca 2.0 does not mark the member down, but still
-    /// tells it that it is dead, which causes a needless rejoin.
+    /// Whether `timer` is the deadline of a suspicion that the suspected member has refuted in the
+    /// meantime. Given such a timer, `Foca::handle_timer` of foca 2.0 does not mark the member
+    /// down, but still tells the member that it is dead, which causes a needless rejoin.
     fn is_refuted(&self, timer: &Timer<SwimIdentity>) -> bool {
         let Timer::ChangeSuspectToDown {
             member_id,
@@ -472,8 +475,8 @@ impl Membership {
     }
 
     fn member_up(&mut self, member: Member) {
-        // One id at two addresses, or this member's id at another address, is a lie. The address
-        // that was known first stays.
+        // An id belongs to one address. A report of a known id at a second address is therefore
+        // false, and is ignored. This applies to this member's own id too.
         let is_known_at_other_address = self
             .other_members
             .get(&member.id)
@@ -506,8 +509,9 @@ impl Membership {
         }
     }
 
-    /// Replaces a restarted member's old identity. A member that has only changed its epoch keeps
-    /// its id. It stays in `other_members`, or is added again if it had been reported dead.
+    /// Replaces the identity at one address. If the ids differ, the agent there has restarted. If
+    /// they are equal, the member has only changed its epoch. It then stays in `other_members`, or
+    /// is added again if it had been reported dead.
     fn replace_identity(&mut self, old: &Member, new: Member, now: Instant) {
         let is_known = self
             .other_members
@@ -521,11 +525,12 @@ impl Membership {
             self.member_down(old, now);
         }
         self.member_up(new);
-        // The first news of the new epoch may be another member's report that it is dead.
-        let is_new_and_dead = |member: &foca::Member<SwimIdentity>| {
+        // This member may have learned of the new identity from a report that the new identity is
+        // dead. That report is recorded here.
+        let is_new_identity_dead = |member: &foca::Member<SwimIdentity>| {
             member.state() == State::Down && member.id().node == new.id
         };
-        if self.foca.iter_membership_state().any(is_new_and_dead) {
+        if self.foca.iter_membership_state().any(is_new_identity_dead) {
             self.death_reports.record_and_delay_if_flapping(new.id, now);
         }
     }
@@ -564,7 +569,7 @@ impl Membership {
         });
     }
 
-    /// Moves to a new epoch, which spreads this member's identity again.
+    /// Moves to a new epoch. That gives this member a new identity, which gossip then spreads.
     fn change_epoch(&mut self, now: Instant) {
         self.me.epoch = self
             .rejoin

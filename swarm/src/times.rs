@@ -2,16 +2,19 @@
 //! that fits it. The name and comment of a step describe its main use, and other rules use it only
 //! for its length.
 //!
-//! Each step is at least 1.5 times the previous one. A *sign of life* (any packet) is therefore
-//! sent before a member counts as silent, the requests to a silent member go to other members
-//! before it counts as gone, and a backoff ends before its cause is forgotten. Some durations are
-//! not on the scale, such as those that something outside the swarm dictates, and the batching
-//! delays in `tuning`.
+//! Each step is at least 1.5 times the previous one, which keeps related events in order:
+//!
+//! - A live member sends a *sign of life* (any packet) before it would count as silent.
+//! - The requests to a silent member go to other members before it counts as gone.
+//! - The initial backoff after a failure ends before the failure is forgotten.
+//!
+//! Some durations are not on the scale, such as those that something outside the swarm dictates,
+//! and the batching delays in `tuning`.
 
 use std::time::Duration;
 
-/// Polling intervals grow by this much per member, which limits all members together to a thousand
-/// requests a second.
+/// When members poll a home, each waits at least this long times the number of members between two
+/// requests. All of them together then send that home at most a thousand requests a second.
 pub const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(1);
 
 /// The minimum delay before a request or notification is repeated.
@@ -24,9 +27,9 @@ pub const PULSE: Duration = Duration::from_millis(100);
 pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
 
 /// A member counts as silent after sending nothing for this long, not even an acknowledgement,
-/// while it owes a response. The requests to it then go to other members. The time that a piece
-/// takes would not show a failure: if four pieces share a 20 Mb/s link, each takes a second or
-/// more.
+/// while it owes a response. The requests to it then go to other members. A timeout for a whole
+/// piece could not be this short: if four pieces share a working 20 Mb/s link, each takes a second
+/// or more.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
 /// The initial backoff after a member fails. It doubles with each consecutive failure. It is
@@ -46,7 +49,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 pub const STALE: Duration = Duration::from_secs(10);
 
 /// How long a member's repeated failures or slowness are remembered. It is also the longest backoff
-/// from a member that has failed.
+/// before a member that has failed is tried again.
 pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
 /// The upper limit on long backoffs, such as an upstream's pause that a home passes on to other

@@ -2,9 +2,10 @@
 //! any client asks for it, or for an entry of `hold`, the configured list of content that nodes
 //! must always have.
 //!
-//! A gateway may answer expired credentials with its sign-in page and status 200. If no model hub
-//! has listed the file's length, the start of the body is checked, so that such a page is not taken
-//! for the file. A file whose name allows HTML is exempt from that check.
+//! A gateway may answer expired credentials with its sign-in page and status 200. Such a page must
+//! not be taken for the file. If a model hub has listed the file's length, the page's wrong length
+//! reveals it. If no length is listed, a body that is HTML is refused, unless the file's name
+//! suggests that the file itself may be HTML.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -40,8 +41,8 @@ pub(crate) struct FileBody {
 }
 
 impl FileBody {
-    /// `is_length_listed` says that the caller knows the file's length from elsewhere, and checks
-    /// it.
+    /// `is_length_listed` says that a model hub's listing or an image's manifest states the file's
+    /// length. The body is then not examined for a sign-in page.
     pub(super) fn new(url: &Uri, reply: Reply, is_length_listed: bool) -> Self {
         let response = reply.response;
         let is_whole = response.status() == StatusCode::OK;
@@ -69,7 +70,8 @@ impl FileBody {
             return Ok(None);
         };
         // Some servers label every unknown file as HTML, so the content type alone proves nothing.
-        // The body must also begin with `<`, after any byte order mark and white space.
+        // The body counts as a sign-in page only if it also begins with `<`, after any byte order
+        // mark and white space.
         let text = chunk.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&chunk);
         if let Some(first) = text.trim_ascii_start().first()
             && std::mem::take(&mut self.may_be_sign_in_page)
@@ -85,7 +87,7 @@ impl FileBody {
     }
 }
 
-/// Returns whether a response is a successful one with HTML.
+/// Returns whether a response has a successful status and the content type of HTML.
 pub(super) fn is_html_page(response: &Response<ResponseBody>) -> bool {
     response.status().is_success()
         && list_elements(response.headers(), &CONTENT_TYPE).any(|value| value.contains("html"))

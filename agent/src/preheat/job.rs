@@ -36,7 +36,8 @@ use super::image::{self, PlatformFilter};
 use super::model::HubModel;
 use super::{members, unpack};
 
-/// How long after its start a preheat waits for unpacking, if the request asks for it.
+/// How long a preheat waits for nodes to unpack its image, counted from the preheat's start. This
+/// applies if the request itself asks for unpacking.
 const UNPACK_WAIT: Duration = Duration::from_secs(3 * 3600);
 
 /// Replaces `UNPACK_WAIT` if only the repository's `unpack` setting in the configuration asks for
@@ -56,8 +57,8 @@ pub enum PreheatKind {
     Model,
 }
 
-/// A preheat request. Harbor's requests have further fields. Those are ignored, because they repeat
-/// parts of the URL.
+/// A preheat request. The Harbor registry sends such requests too, with further fields. Those are
+/// ignored, because they repeat parts of the URL.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct PreheatRequest {
     /// The kind of content.
@@ -138,16 +139,18 @@ pub struct PreheatContext {
     pub proxy: Arc<Proxy>,
     /// The URL of the model hub; `None` if `endpoints.hf` is null.
     pub hub: Option<Uri>,
-    /// Sends commands to other members; `None` without peers.
+    /// Sends commands to other members; `None` without peers, which means that the agent has no
+    /// cluster secret.
     pub commander: Option<Commander>,
     /// This node's name.
     pub node_name: String,
     /// The names of the other members; `None` without peers.
     pub member_names: Option<Arc<MemberNames>>,
-    /// Waits for the successors of members that are restarting; `None` without peers.
+    /// Collects the members' health reports. Preheats use it to wait for the successors of members
+    /// that are restarting. `None` without peers.
     pub reports: Option<Arc<MemberReports>>,
-    /// A signal that preheats wait for. Its cancellation stops nothing. The agent is ready once it
-    /// has joined the cluster, or has found no member to join.
+    /// Signals that the agent is ready: it has joined the cluster, or has found no member to join.
+    /// Preheats wait for this token's cancellation before they download anything.
     pub cancelled_once_ready: CancellationToken,
     /// Keeps and unpacks images.
     pub images: Arc<Images>,
@@ -227,7 +230,8 @@ pub(crate) struct PreheatQueues {
 pub(crate) struct PreheatJob {
     pub(crate) client: PreheatClient,
     source: PreheatSource,
-    /// The other nodes to preheat.
+    /// The sender of commands to other nodes, and the selection of those nodes. `None` if only this
+    /// node is preheated.
     other_nodes: Option<(Commander, NodeSelector)>,
     /// The image to keep, and on how many nodes.
     pub(super) keep: Option<(ImageName, u8)>,
@@ -363,8 +367,8 @@ impl PreheatJob {
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         // Only this node counts until `fetch_on_others` has selected the other nodes.
         progress.node_count.store(1, Ordering::Relaxed);
-        // An agent that has not joined the cluster yet would fetch from the upstream what its peers
-        // have.
+        // Wait until the agent is ready. Before it has joined the cluster, it would use the
+        // upstream even for content that its peers have.
         context.cancelled_once_ready.cancelled().await;
         // The downloads are meant for the cache, so they must wait even for a slow disk.
         self.client.waits_for_slow_disk = true;
@@ -532,9 +536,10 @@ fn describe_failures(report: &CommandReport) -> String {
         .join("; ")
 }
 
-/// Derives a preheat's ID from its `content_id` and from the request's headers. These may contain
-/// credentials, and no user must get the result of another user's preheat. IDs are logged, and the
-/// secret `salt` keeps a reader of the log from testing guessed passwords against the IDs.
+/// Derives a preheat's ID from its `content_id` and from the request's headers. Requests with the
+/// same ID share one preheat. The headers are included because they may contain credentials, and a
+/// user must not get the result of another user's preheat. IDs are logged, and the secret `salt`
+/// keeps a reader of the log from testing guessed passwords against the IDs.
 pub(super) fn preheat_id(content_id: &str, request: &PreheatRequest, salt: &[u8; 32]) -> String {
     if request.headers.is_empty() {
         return content_id.to_owned();
@@ -592,14 +597,15 @@ mod tests {
             "not on 10.0.0.1:1: ask again to retry those nodes"
         );
         let both = describe(&[1, 2], &[2]);
-        let old = describe(&[2], &[2]);
+        let only_outdated = describe(&[2], &[2]);
         assert!(
-            both.starts_with("not on 10.0.0.1:1: ask again") && both.ends_with(&old),
+            both.starts_with("not on 10.0.0.1:1: ask again") && both.ends_with(&only_outdated),
             "{both}"
         );
         assert!(
-            old.starts_with("not on 10.0.0.2:1: an earlier release") && !old.contains("ask again"),
-            "{old}"
+            only_outdated.starts_with("not on 10.0.0.2:1: an earlier release")
+                && !only_outdated.contains("ask again"),
+            "{only_outdated}"
         );
     }
 }

@@ -2,8 +2,8 @@
 //! that an agent contacts to join the cluster. No failure discards the known addresses.
 //!
 //! Only an agent that is *alone*, and so knows no other member, watches. Once it has joined, gossip
-//! knows more than the API server, and a watch would send every change to every agent. A joined
-//! agent only lists periodically.
+//! tells it about the members, so a watch would needlessly make the API server send every change to
+//! every agent. A joined agent only lists periodically.
 //!
 //! | event | reaction |
 //! |---|---|
@@ -35,8 +35,9 @@ use crate::backoff::Backoff;
 use crate::index::{SEEDS_PER_SOURCE_MAX, SourceId};
 use crate::update::SourceUpdate;
 
-/// The minimum watch duration. Jitter makes a watch up to twice as long. A working watch may have
-/// no events, so a dead connection can go unnoticed for the watch's whole duration.
+/// The shortest time after which the server is asked to end a watch. Jitter makes the time up to
+/// twice as long. A dead connection looks like a watch without events, so it can go unnoticed for
+/// that whole time.
 const WATCH_DURATION_MIN: Duration = Duration::from_secs(120);
 
 /// Extra time after which the client ends a watch that the server should have ended.
@@ -61,8 +62,8 @@ const EVENT_BYTES_MAX: usize = 2 << 20;
 /// roles.
 const WARN_THRESHOLD: u32 = 3;
 
-/// Follows the objects that `query` selects, and sends their addresses to `updates` until that
-/// channel is closed. `joined` says whether the agent has joined a cluster.
+/// Lists and watches the objects that `query` selects, and sends their addresses to `updates` until
+/// that channel is closed. `joined` says whether the agent has joined a cluster.
 pub(super) async fn run<K: SeedObject>(
     query: KubernetesQuery,
     source: SourceId,
@@ -140,9 +141,9 @@ impl<K: SeedObject> Follower<K> {
     async fn run(&mut self) {
         loop {
             let ended = self.follow().await;
-            // The loop backs off after a normal end too, so that a server that ends each watch at
-            // once is not flooded. A watch that has delivered a change or lasted for `STABLE_AFTER`
-            // has reset the backoff.
+            // For the backoff, even a normal end counts as a failure, so that a server that ends
+            // each watch at once is not flooded. The delay is short after a watch that has
+            // delivered a change or lasted for `STABLE_AFTER`, because that resets the backoff.
             let backoff_delay = self.backoff.failed(rand::random());
             let retry_after = match &ended {
                 Ok(()) => Duration::ZERO,
@@ -166,7 +167,8 @@ impl<K: SeedObject> Follower<K> {
                 Ok(listed_version) => listed_version,
                 Err(failure) => {
                     tracing::debug!(%failure, "cannot relist the seed objects");
-                    // The next list is postponed by the longest backoff that a server may ask for.
+                    // The server may have asked for a backoff. The next list waits for the longest
+                    // one that is honoured, which covers any such request.
                     self.relist_at = Instant::now() + RETRY_AFTER_MAX;
                     known_version
                 }
@@ -200,8 +202,7 @@ impl<K: SeedObject> Follower<K> {
         let mut objects = AddressesByObject::default();
         let mut continue_token: Option<String> = None;
         let mut version = String::new();
-        // `pages` counts the pages so far, including the current one.
-        for pages in 1..=PAGES_MAX {
+        for page_number in 1..=PAGES_MAX {
             let page = timeout(RESPONSE_TIMEOUT, self.server.fetch_page(continue_token))
                 .await
                 .unwrap_or(Err(RequestError::Timeout))?;
@@ -219,10 +220,10 @@ impl<K: SeedObject> Follower<K> {
             if continue_token.is_none() || objects.address_count() >= SEEDS_PER_SOURCE_MAX {
                 break;
             }
-            if pages == PAGES_MAX {
+            if page_number == PAGES_MAX {
                 tracing::warn!(
                     source = self.source.0,
-                    pages,
+                    pages = page_number,
                     "too many objects without addresses, skipping the rest"
                 );
             }
@@ -309,7 +310,8 @@ impl<K: SeedObject> Follower<K> {
             .resource_version
             .clone()
             .or_else(|| self.version.take());
-        if self.objects.set(object.metadata().name.clone(), seeds) {
+        let have_seeds_changed = self.objects.set(object.metadata().name.clone(), seeds);
+        if have_seeds_changed {
             self.publish().await;
         }
         Ok(())
@@ -337,7 +339,8 @@ impl<K: SeedObject> Follower<K> {
     /// Logs a failure. If the HTTP client's connection or credentials may be the cause, the client
     /// is dropped, so that the next request creates a new one.
     fn handle_failure(&mut self, failure: &RequestError) {
-        if self.failures.record_failure(failure) {
+        let should_warn = self.failures.record_failure(failure);
+        if should_warn {
             tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         } else {
             tracing::debug!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
@@ -382,10 +385,11 @@ mod tests {
             warnings_for_five(&forbidden),
             [false, false, true, false, false]
         );
-        assert!(failures.reset() && !failures.reset());
+        assert!(failures.reset(), "there have been warnings");
+        assert!(!failures.reset(), "there has been no warning since");
         assert!(
             !failures.record_failure(&timed_out) && !failures.reset(),
-            "a hiccup"
+            "a single failure causes no warning"
         );
     }
 }

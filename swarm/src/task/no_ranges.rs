@@ -1,10 +1,11 @@
 //! Handles upstreams that ignore range requests, and serve a blob only in a single response. Most
 //! are pull-through caches that do not have the blob yet.
 //!
-//! One member reads that response, and the others get their pieces from that member. The home picks
-//! the member that reads it. If a member with a lease finds that the upstream ignores ranges, it
-//! registers again, which ends that lease. In that `Register` call it requests a lease for the
-//! whole blob, by putting the flag [`Mark::Whole`] on its list of runs.
+//! The home picks one member to read that response, and the others get their pieces from that
+//! member. If a member with a lease finds that the upstream ignores ranges, it sends the home
+//! another `Register` call, which ends that lease. Every `Register` call lists the runs that the
+//! home should lease to the caller. To request a lease for the whole blob, the member lists one run
+//! of all pieces, and puts the flag [`Mark::Whole`] on the list.
 
 use std::time::Instant;
 
@@ -24,8 +25,9 @@ impl Downloader {
     }
 
     /// Starts the whole-blob run if this node has requested a lease for it, and the home has
-    /// granted one. Any lease that starts at the first piece counts as that lease. A home refuses
-    /// if another member is reading the blob from the upstream.
+    /// granted one. `leases` are those in the home's reply to `Register`. Any of them that starts
+    /// at the first piece is taken for the requested lease. A home refuses the request if another
+    /// member already has a lease for the whole blob.
     pub(super) fn start_whole_if_leased(&mut self, leases: &[Lease], now: Instant) {
         let was_requested = std::mem::take(&mut self.upstream_runs.wants_whole_lease);
         if was_requested
@@ -38,8 +40,9 @@ impl Downloader {
         }
     }
 
-    /// The runs to list in a `Register` call, so that the home leases them to this node. To request
-    /// the whole blob, the node lists a run that it has not started yet.
+    /// The runs to list in a `Register` call, so that the home leases them to this node. These are
+    /// normally the runs in progress. To request the whole blob, the node instead lists a run that
+    /// it has not started yet.
     pub(super) fn runs_to_register(&self) -> Vec<PieceRange> {
         let all_pieces = PieceRange {
             first: PieceIndex(0),

@@ -31,8 +31,8 @@ use crate::gossip::{Member, Roster, zone_number};
 use crate::members::{self, MemberResponse};
 use crate::pull::{Pulls, whole_or_part_tasks};
 
-/// The most tasks that one member fetches at a time. Container runtimes request this many layers at
-/// once.
+/// The most fetch commands that one member is sent at a time. Container runtimes request this many
+/// layers at once.
 const CONCURRENT_TASKS_MAX: usize = 3;
 
 /// How many pulls a member starts for one command before it reports a failure. One attempt is not
@@ -142,9 +142,10 @@ impl Commander {
     pub async fn select_peers(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
         let mut selected = select_ranked(&self.roster.borrow().other_members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
-            // Gossip carries no labels, so this reuses the query about an entry of the `hold` list,
-            // which includes a selector. The default `entry_id` matches no entry, and each member
-            // then only replies whether the selector matches its labels.
+            // Gossip carries no labels, so the members have to be asked. A `HoldQuery` normally
+            // asks about an entry of the `hold` list, and includes that entry's selector. The
+            // default `entry_id` matches no entry, and each member then only replies whether the
+            // selector matches its labels.
             let query = HoldQuery {
                 entry_id: Default::default(),
                 node_selector: selector.to_string(),
@@ -203,8 +204,10 @@ impl Commander {
                 Some((_, pieces)) if pieces.is_full() => vec![(whole_task, length)],
                 _ => whole_or_part_tasks(whole_task, length, &self.sizes),
             };
-            // Release 0.1.0 cannot use parts. It also misreads a task whose ID combines a SHA-256
-            // digest with an upstream, and takes that ID for a SHA-512 digest.
+            // darter's release 0.1.0 cannot use parts. It also misreads the ID of a blob that is
+            // shared only among the clients of one upstream (`TaskId::claimed`). Such an ID
+            // combines a SHA-256 digest with a hash of the upstream, and release 0.1.0 takes it for
+            // a SHA-512 digest.
             let id_includes_upstream = whole_task
                 .content()
                 .is_some_and(|digest| digest != *whole_task.digest());
@@ -258,7 +261,8 @@ impl Commander {
             .copied()
             .collect();
         let remove_on = |member: Member| async move {
-            // One reply sums up all tasks: `InUse` outranks `Done`, which outranks `NotHeld`.
+            // One reply sums up all tasks: `InUse` outranks `Done`, which outranks `NotHeld` (the
+            // member has nothing of the task).
             let mut outcome = CommandReply::NotHeld;
             for &task in tasks {
                 match self.send_command(member, Command::Remove { task }).await {
@@ -403,7 +407,7 @@ mod tests {
         let task = TaskId::blob(Digest::Sha256([7; 32]));
         let chosen = |text: &str| select_ranked(&members, &text.parse().unwrap(), &task);
         assert_eq!(chosen("all").len(), 6);
-        assert_eq!(chosen("1").len(), 0, "the asked one is it");
+        assert_eq!(chosen("1").len(), 0, "a count of 1 selects only this node");
         assert_eq!(chosen("4"), chosen("all")[..3]);
         assert_eq!(chosen("100").len(), 6);
         assert!(
@@ -424,10 +428,10 @@ mod tests {
         }
     }
 
-    /// The first frame of a stream, as the first build of release 0.1.0 (commit 7d49ef7) decodes
-    /// it. That build knows no commands.
+    /// `OpeningFrame` as the first build of release 0.1.0 (commit 7d49ef7) decodes it. That build
+    /// has no variant for commands.
     #[derive(Debug, serde::Deserialize)]
-    enum LegacyOpen {
+    enum LegacyOpeningFrame {
         _Call,
         _Session,
         _Piece,
@@ -437,7 +441,8 @@ mod tests {
     /// Creates a member that listens on loopback.
     fn member(key_seed: u8, mode: TransportMode) -> (Transport, Member) {
         let keys = Arc::new(ClusterKeys::new("lab", &[[1; 32]]).unwrap());
-        let key = NodeKey::new(&keys, &[key_seed; 32], 1).unwrap();
+        let epoch = 1;
+        let key = NodeKey::new(&keys, &[key_seed; 32], epoch).unwrap();
         let transport =
             Transport::bind(([127, 0, 0, 1], 0).into(), mode, keys, &key, Arc::default()).unwrap();
         let address = transport.local_addr();
@@ -445,7 +450,7 @@ mod tests {
             id: key.id(),
             gossip_address: address,
             peer_address: address,
-            epoch: 1,
+            epoch,
             role: Role::Node,
             zone: NO_ZONE,
         };
@@ -487,14 +492,14 @@ mod tests {
                 store,
                 sizes: Sizes::DEFAULT,
             };
-            let old_reply = async {
+            let run_old_member = async {
                 let mut stream = old_transport.accept().await.unwrap().stream;
-                stream.receive::<LegacyOpen>().await.unwrap_err();
+                stream.receive::<LegacyOpeningFrame>().await.unwrap_err();
                 drop(stream);
                 std::future::pending::<()>().await;
             };
             // This member knows the command, but closes the stream before its final reply.
-            let new_reply = async {
+            let run_new_member = async {
                 let mut stream = new_transport.accept().await.unwrap().stream;
                 stream.receive::<OpeningFrame>().await.unwrap();
                 stream.send(&CommandReply::Working).await.unwrap();
@@ -508,8 +513,8 @@ mod tests {
                     std::slice::from_ref(&task_and_length),
                     || {},
                 ) => report,
-                () = old_reply => unreachable!(),
-                () = new_reply => unreachable!(),
+                () = run_old_member => unreachable!(),
+                () = run_new_member => unreachable!(),
             };
             assert_eq!(
                 (report.failed.len(), report.unsupported),

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The bytes that each request may buffer without taking any from the budget. An image with 127
-/// layers has a manifest of 30 KiB.
+/// The largest response that a request may buffer without using the budget. That suffices for
+/// ordinary manifests: even an image with 127 layers has a manifest of only 30 KiB.
 pub(crate) const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 
-/// The budget for larger responses, on all ports together: sixteen of the largest manifests.
+/// The budget for larger responses, on all ports together. It has room for sixteen manifests of the
+/// largest allowed size, 4 MiB.
 const BUDGET_BYTES: usize = 64 << 20;
 
 /// The budget for larger responses. Clones share it.
@@ -44,8 +45,8 @@ impl BufferBudget {
         }
     }
 
-    /// Reserves memory for a response. Returns `None` if it is a larger one, and too little of the
-    /// budget is free.
+    /// Reserves memory for a response. Returns `None` if the response exceeds
+    /// [`UNRESERVED_BYTES_MAX`], and too little of the budget is free.
     pub(crate) fn reserve(&self, bytes: usize) -> Option<BufferReservation> {
         if bytes <= UNRESERVED_BYTES_MAX {
             return Some(BufferReservation { permit: None });
@@ -81,14 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_responses_share_the_budget_until_they_are_read() {
+    fn a_reservation_lasts_until_the_last_slice_of_its_bytes_is_dropped() {
         let budget = BufferBudget::new();
         let buffered = budget.reserve(BUDGET_BYTES).unwrap().attach_to("ab".into());
-        let unread = buffered.slice(1..);
+        let last_slice = buffered.slice(1..);
         drop(buffered);
         assert!(budget.reserve(UNRESERVED_BYTES_MAX + 1).is_none());
         assert!(budget.reserve(UNRESERVED_BYTES_MAX).is_some());
-        drop(unread);
+        drop(last_slice);
         assert!(budget.reserve(BUDGET_BYTES).is_some());
     }
 }

@@ -31,15 +31,15 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time allowed for an agent to notice the CAs that this command has imported from the runtime
-/// (module `tls`), and to load them with a hot restart.
+/// The time allowed for an agent to notice the CAs that `darter node configure` has imported from
+/// the runtime (module `tls`), and to load them with a hot restart.
 const CA_IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks that the agent is ready, that every registry responds through it, and that the manifest
 /// of the image in `--probe` is available. Returns the configured hosts that turn out not to be
-/// registries, each with an explanation. `has_new_cas` says that this command has just changed the
-/// CAs that the agent imports from the runtime.
+/// registries, each with an explanation. `has_new_cas` says that `darter node configure` has just
+/// changed the CAs that the agent imports from the runtime.
 pub(super) async fn run(
     setup: &RuntimeSetup<'_>,
     has_new_cas: bool,
@@ -96,7 +96,9 @@ pub(super) async fn run(
                 "{name} is an insecure registry of docker, but is down, so it was not probed"
             )),
             _ => {
-                let cause = latest_failure(setup, status).await.unwrap_or_default();
+                let cause = latest_failure_suffix(setup, status)
+                    .await
+                    .unwrap_or_default();
                 bail!("{name}: /v2/ returned {status} through the agent{cause}")
             }
         }
@@ -111,8 +113,8 @@ pub(super) async fn run(
     let Some(image) = &setup.args.probe else {
         return Ok(non_registries);
     };
-    // If the agent mirrors all registries, the image may be on one that its configuration does not
-    // list.
+    // If the agent also serves unnamed registries, the image's registry need not be in
+    // `registries`.
     let image_registry = if setup.includes_unnamed_registries {
         image.split('/').next()
     } else {
@@ -144,7 +146,7 @@ pub(super) async fn run(
 /// Returns the cause of the agent's latest failed request, as a suffix for an error message. The
 /// agent does not tell clients the cause, so it is fetched from the admin port. Returns `None`
 /// unless `status`, the response to the probe, is a server error.
-async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<String> {
+async fn latest_failure_suffix(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<String> {
     if !status.is_server_error() {
         return None;
     }
@@ -153,16 +155,17 @@ async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<
         .as_array()?
         .iter()
         .find(|miss| miss["reason"] == "Failed")?;
+    // The field `says` describes the failure in a sentence.
     let cause = latest["says"].as_str()?;
     Some(format!(": {}", sanitized(cause)))
 }
 
-/// Returns whether a host is probed only because docker lists it as an insecure registry, and it
-/// accepts no direct connection either.
+/// Returns whether a host is probed only because docker lists it as an insecure registry, and is
+/// unreachable even without the agent.
 async fn is_unreachable_insecure_registry(setup: &RuntimeSetup<'_>, host: &HostPort) -> bool {
     let args = setup.args;
-    // Without `--registry`, docker's registries are the intercepted hosts and those in its
-    // `insecure-registries`.
+    // Without `--registry`, the hosts that are probed for docker are those whose TLS the agent
+    // intercepts, and those in docker's `insecure-registries`.
     let is_only_listed_as_insecure = args.runtime == RuntimeKind::Docker
         && args.registries.is_empty()
         && !is_intercepted(&setup.config, host);
@@ -259,7 +262,8 @@ pub(super) fn admin_port_client(setup: &RuntimeSetup<'_>) -> AdminArgs {
 }
 
 /// Returns a TLS configuration that trusts the system's roots, the CAs of the registries, and
-/// `identity`. `identity` is the agent's CA for TLS interception, or the certificate of its port.
+/// `identity`. `identity` is the agent's CA for TLS interception, or the agent's own server
+/// certificate (`proxy.tls`).
 fn tls_config(
     identity: &TlsIdentity,
     config: &Config,
@@ -267,8 +271,9 @@ fn tls_config(
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(identity.chain.iter().cloned());
-    // Until it is reloaded, the agent does not intercept the TLS of a newly configured registry.
-    // The probe then sees the registry's own certificate, and must trust the registry's CA too.
+    // The agent intercepts the TLS of a newly configured registry only after it has reloaded its
+    // configuration. Until then the probe sees the registry's own certificate, so it must trust the
+    // registry's CA too.
     let registries = config.registries.values();
     roots.add_parsable_certificates(
         registries.flat_map(|registry| registry.ca_certificates.clone()),

@@ -72,7 +72,8 @@ pub fn token_expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration
 #[must_use]
 pub fn user_name(headers: &HeaderMap) -> Option<String> {
     match user_and_password(headers) {
-        // A name without a password is itself the secret, so it is not returned.
+        // If the password is empty, the name is the secret, such as an API token. It is therefore
+        // not returned.
         Some((name, password)) => (!password.is_empty()).then_some(name),
         None => TokenClaims::from_headers(headers)?.sub,
     }
@@ -91,10 +92,8 @@ mod tests {
     fn reads_token_expiry() {
         let now = UNIX_EPOCH + Duration::from_secs(1000);
         let token = |claims: &str| {
-            headers(&format!(
-                "Bearer e30.{}.sig",
-                URL_SAFE_NO_PAD.encode(claims)
-            ))
+            let payload = URL_SAFE_NO_PAD.encode(claims);
+            headers(&format!("Bearer header.{payload}.signature"))
         };
         let remaining_secs = |headers: &HeaderMap| {
             token_expires_in(headers, now).map(|remaining| remaining.as_secs())

@@ -25,11 +25,12 @@ pub(super) struct PendingCalls<'a, T> {
     pull_tracker: Arc<T>,
     /// Sends the other calls over the network: those about image tags, and those between homes.
     wire_tracker: Arc<WireTracker>,
-    /// The calls whose home is this node itself.
+    /// Receives the calls that this node sends to itself, because it is their home.
     calls_to_own_home: &'a mut mpsc::Receiver<CallToOwnHome>,
     /// The outgoing calls in progress.
     pub(super) outgoing: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
-    /// The tokio tasks outside the loop that wait for the reply to an outgoing call.
+    /// The callers outside the node's loop (see `gossip::tracker`) that wait for the reply to an
+    /// outgoing call.
     pub(super) callers_outside_loop: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
     /// The callers of incoming calls that are answered only after a search for holders.
     pub(super) waiting_for_search: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
@@ -111,8 +112,9 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 if let Some((pull, step)) =
                     outcome.task.and_then(|task| self.pull_io_and_step(&task))
                 {
-                    // The reply may pause the upstream requests for one client. The pull removes
-                    // that pause if it can use another client's credentials.
+                    // The reply may contain a pause, which applies to the upstream requests with
+                    // one client's credentials. If the pull can use another client's credentials,
+                    // it removes the pause from the reply.
                     pull.record_and_adjust_reply(&mut reply, step.node);
                 }
                 self.node.handle_reply(number, reply, now);
@@ -139,18 +141,16 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let pull = task.and_then(|task| self.pulls.get(&task));
         if let Some(pull) = pull {
             // The pull sends its upstream requests with the URL and credentials of one of its
-            // clients. The node does not know that client, so the pull adds what the home needs to
-            // know about it.
+            // clients. `self.node`, which has built the call, does not know that client. So the
+            // pull adds what the home needs, such as the key to which that client's pauses apply.
             pull.add_client_to_call(&mut call);
         }
         // The call counts as in progress until this guard is dropped, so that the pull can wait for
         // its calls before it ends.
         let in_progress_guard = pull.map(|pull| pull.calls.token());
         let mut outcome_future = Box::pin(async move {
-            let reply = dispatch(&*pull_tracker, home, call, |call| {
-                wire_tracker.call(home, call)
-            })
-            .await;
+            let send_other_call = |call: Call| wire_tracker.call(home, call);
+            let reply = dispatch(&*pull_tracker, home, call, send_other_call).await;
             drop(in_progress_guard);
             CallOutcome {
                 number,

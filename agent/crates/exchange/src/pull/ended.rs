@@ -13,9 +13,11 @@ use super::names::TaskNames;
 use super::parts::whole_or_part_tasks;
 use super::pulls::{PullContext, Pulls};
 
-/// Logs and traces the end of a pull, and adds it to the history. A file in parts or segments is
-/// reported once for the pulls of all of them, and without a `snapshot`. A snapshot has the map of
-/// pieces that the status page shows.
+/// Logs and traces the end of a pull, and adds it to the history of recent pulls. `snapshot` is the
+/// pull's final state, with the map of pieces that the status page shows.
+///
+/// A file in parts or segments has one pull for each of them. It is still reported only once, and
+/// without a snapshot.
 pub(super) fn report(
     pulls: &Pulls,
     task: &TaskId,
@@ -49,14 +51,14 @@ pub(super) fn report(
 }
 
 impl Pulls {
-    /// Returns the map from blobs to images.
+    /// Returns the map from the digests of blobs to the names of their images.
     #[must_use]
     pub fn image_names(&self) -> &TaskNames {
         self.history.names()
     }
 
     /// Returns a task's readable name: that of its image, or else the repository or file name from
-    /// its last recent pull.
+    /// its latest pull in the history.
     #[must_use]
     pub fn readable_task_name(&self, task: &TaskId) -> Option<String> {
         self.history
@@ -76,9 +78,9 @@ impl Pulls {
         self.history.summaries()
     }
 
-    /// Returns the summaries that the running pulls would have if they ended now. Their `bytes` is
-    /// 0. Pulls of a single piece are left out, and so are others if the node is busy or runs very
-    /// many.
+    /// Returns the summaries that the running pulls would have if they ended now, except that the
+    /// blob's length (`bytes`) is left at 0. Pulls of a single piece are left out. Other pulls may
+    /// be missing too, if the node's loop is busy or very many pulls are running.
     pub async fn summaries_of_running(&self) -> Vec<EndedPull> {
         let mut snapshots = self.running.snapshots().await;
         // The snapshot of a part or segment has the byte counts of the whole file, so one snapshot
@@ -91,8 +93,9 @@ impl Pulls {
             task: snapshot.task,
             short_name: snapshot.short_name,
             name: snapshot.name,
-            // `snapshot.ms`, the elapsed time, covers only the current part of a file, while the
-            // waits cover all its parts.
+            // For a file in parts, `snapshot.ms` is the elapsed time of only the current part.
+            // `snapshot.waits` has the time that all its parts have spent waiting, which may be
+            // longer.
             duration_ms: snapshot.ms.max(snapshot.waits.total_ms()),
             from_peers: snapshot.from_peers,
             from_upstream: snapshot.from_upstream,

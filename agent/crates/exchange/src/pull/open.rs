@@ -58,15 +58,15 @@ pub(super) async fn find_or_pull(
     pulls
         .reads
         .record_client_kind(task, request.client.as_ref());
-    // The prefetcher counts the request as open for as long as this guard lives. The stream takes
-    // it over through `into_stream`, whose argument is `None` for a read that the prefetcher
+    // The prefetcher counts the request as open for as long as this guard lives. `into_stream`
+    // keeps the guard until the stream ends. Its argument is `None` for a read that the prefetcher
     // ignores.
     let prefetch_guard = prefetch::record_request(pulls, &request);
     if let Some(blob) = find_excerpt(pulls, &request) {
         return Ok((PullReader::stored(&blob, range).into_stream(None), None));
     }
-    // A long, open-ended range pulls the whole blob, because only the whole blob can be checked
-    // against its digest.
+    // For a long, open-ended range (`bytes=N-`), the whole blob is pulled, because only the whole
+    // blob can be checked against its digest.
     let needed_range =
         if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {
             tracing::debug!(target: THRESHOLD_LOG_TARGET, %task, "reading a long tail");
@@ -98,28 +98,29 @@ pub(super) async fn find_or_pull(
         };
         let download = handle.download.clone();
         let mut reader = PullReader::pulled(handle, range, &needed_ranges);
-        // By default, a reader's first read *fails early*: if no source is likely to deliver its
-        // piece, it fails just before the proxy has to send the response's headers. The client can
-        // then still get the upstream's status.
+        // The proxy has a deadline for sending the response's headers. By default, a reader's first
+        // read *fails early*, just before that deadline, if no peer offers its piece and the
+        // upstream keeps failing. The client can then still get the upstream's error status.
         if request.is_response_committed {
             // The client can no longer be sent an error status.
             reader.disable_early_failure();
         } else if request.is_withheld_entirely {
-            // The client gets no byte until the whole range has been read, so the first read does
-            // not begin the response.
+            // The client gets no byte until the whole range has been read, so it can still get an
+            // error status if a later read fails.
             reader.extend_early_failure_to_all_reads();
         }
         // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a
-        // file or a part waits for a short rate limit to end, instead of failing.
+        // file waits for a short rate limit to end, instead of failing. So does the reader of any
+        // part, even a part of a layer.
         if request.is_file || whole_file_download.is_some() {
             reader.wait_out_short_rate_limits();
         }
-        let truncation = TruncationWatch {
+        let truncation_watch = TruncationWatch {
             early_end: reader.allow_early_end_if_truncated(),
             download,
             opened_at: Instant::now(),
         };
-        return Ok((reader.into_stream(prefetch_guard), Some(truncation)));
+        return Ok((reader.into_stream(prefetch_guard), Some(truncation_watch)));
     }
     Err(PullError::unavailable(
         "the pull ended repeatedly before the client could join",

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 /// The number of extra bytes, just before the withheld end, that are held back as keep-alives.
 /// While the check runs, one of them is sent every two seconds ([`times::GONE`]), so that the
-/// client does not time out. They last for over two hours.
-const TRICKLED_BYTES: u64 = 4096;
+/// client does not time out. At that rate, they suffice for over two hours.
+const KEEP_ALIVE_BYTES: u64 = 4096;
 
 type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 
@@ -48,8 +48,8 @@ pub(super) fn withhold_last_chunk<E: Send + 'static>(chunks: Chunks<E>) -> Chunk
 }
 
 /// Passes on the end of `chunks` only once they have ended without an error. If their total
-/// `length` is known, the end is the last `end_bytes` bytes, and the [`TRICKLED_BYTES`] before it
-/// are held back too. Otherwise the end is the last chunk.
+/// `length` is known, the end is the last `end_bytes` bytes, and the [`KEEP_ALIVE_BYTES`] before it
+/// are held back too. Otherwise the end is the last chunk, and `end_bytes` is ignored.
 pub(super) fn withhold_end<E: Send + 'static>(
     chunks: Chunks<E>,
     length: Option<u64>,
@@ -57,7 +57,7 @@ pub(super) fn withhold_end<E: Send + 'static>(
 ) -> Chunks<E> {
     let state = Withholding {
         chunks: chunks.fuse(),
-        passable_bytes: length.map(|length| length.saturating_sub(end_bytes + TRICKLED_BYTES)),
+        passable_bytes: length.map(|length| length.saturating_sub(end_bytes + KEEP_ALIVE_BYTES)),
         end_bytes,
         withheld: Bytes::new(),
     };
@@ -81,12 +81,12 @@ impl<E> Withholding<E> {
     async fn next(&mut self) -> Result<Option<Bytes>, E> {
         loop {
             let next = self.chunks.try_next();
-            let can_trickle =
+            let has_keep_alive_byte =
                 self.passable_bytes.is_some() && self.withheld.len() as u64 > self.end_bytes;
-            let next = if can_trickle {
+            let next = if has_keep_alive_byte {
                 match timeout(times::GONE, next).await {
                     Ok(next) => next?,
-                    Err(_) => return Ok(Some(self.withheld.split_to(1))),
+                    Err(_timed_out) => return Ok(Some(self.withheld.split_to(1))),
                 }
             } else {
                 next.await?
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     const END_BYTES: u64 = 128 << 10;
-    const WITHHELD_BYTES: usize = (END_BYTES + TRICKLED_BYTES) as usize;
+    const WITHHELD_BYTES: usize = (END_BYTES + KEEP_ALIVE_BYTES) as usize;
 
     /// Streams `bytes` in chunks of `chunk_bytes`, followed by the result of `check`. Returns what
     /// `withhold_end` passes on.
@@ -157,7 +157,7 @@ mod tests {
                     let passed = Vec::from_iter(results.into_iter().flatten().flatten());
                     assert!(
                         passed == bytes[..passed_length],
-                        "{length} by {chunk_bytes}"
+                        "{length} bytes in chunks of {chunk_bytes}"
                     );
                 }
             }
@@ -167,7 +167,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_check_lets_out_single_bytes_but_not_the_end() {
         let check = async {
-            // Any delay will do that outlasts the keep-alives "c" and "d".
+            // Only "c" and "d" precede the end. This delay is long enough for both to be sent as
+            // keep-alives.
             tokio::time::sleep(times::LONGEST_WAIT).await;
             Err(())
         };

@@ -29,6 +29,7 @@ impl RequestIdentifier {
     ) -> Result<Option<Server>, Refusal> {
         // The agent's own downloads (preheats) and `darter get` treat a store's object as a plain
         // file, with a URL and a digest. Clients that do not speak S3 can then share the same file.
+        // `endpoints_only` marks the port `endpoints.listen`, which serves only endpoints and S3.
         let is_plain_file_download =
             inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
         // S3 is open to the same clients as the endpoints.
@@ -38,19 +39,18 @@ impl RequestIdentifier {
         let Parts { uri, headers, .. } = &request.head;
         let serves_images = !inbound.endpoints_only;
         let is_signed = signature::is_signed(uri, headers);
-        // An object's key may look like the path of an image. Only a signature tells them apart.
+        // An object's key may look like the path of an image, such as `/v2/app/manifests/1`. A
+        // request for such a path counts as one for S3 only if it has an S3 signature.
         let is_image_request =
             serves_images && !is_signed && RegistryPath::parse(uri.path()).is_some();
         if let Some(url) = url {
             let store = self.s3.store_at(url, is_signed)?;
             return Ok(if is_image_request { None } else { store });
         }
-        // A request that has only a path may instead be for an image, a mirrored server, the
-        // agent's realm or an endpoint. The URLs of a package index or a mirrored server may be
-        // presigned too, so a signature in the query does not make such a request one for the
-        // store. `has_ns_parameter` finds the parameter in which a mirror's client names its
-        // registry.
-        let has_other_meaning = is_image_request
+        // The request has only a path. The same port may also serve images, a mirrored server, the
+        // agent's own token service (`REALM_PATH`) and the endpoints. `ns` is the query parameter
+        // in which a mirror's client names its registry.
+        let is_for_other_service = is_image_request
             || serves_images && (inbound.mirror_port_registry.is_some() || has_ns_parameter(uri))
             || serves_images && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
@@ -61,8 +61,10 @@ impl RequestIdentifier {
             && self.mirror.is_server_specified(uri)
             && !is_signed
             && !request.quirks.has(Quirk::SpeaksS3);
+        // An S3 signature in `Authorization` always selects the store. A signature in the query
+        // does not, because the URLs of a package index or a mirrored server may be presigned too.
         let is_for_store =
-            signature::is_signed_in_authorization(headers) || !has_other_meaning && !is_mirrored;
+            signature::is_signed_in_authorization(headers) || !is_for_other_service && !is_mirrored;
         // `default` is the store for clients that use the agent's own address as their S3 endpoint.
         Ok(self.s3.default.clone().filter(|_| is_for_store))
     }
@@ -86,7 +88,8 @@ impl RequestIdentifier {
                 // The request is addressed to the agent itself, so a web page may have caused it.
                 self.check_not_from_web_page(headers, inbound)?;
                 if signature::is_signed(uri, headers) {
-                    // The signature covers `Host`, so the store must get the agent's name.
+                    // The signature covers `Host`, so that header is forwarded. It must name the
+                    // agent, because any other name could select another virtual host at the store.
                     self.s3.check_host_header_is_agent(headers)?;
                 } else {
                     headers.remove(HOST);
@@ -99,7 +102,8 @@ impl RequestIdentifier {
         let is_direct = self.rules.decide_proxied(&url).operator_excludes_swarm;
         // A description of the file from `darter get` does not apply to a store's object.
         request.hints = FileHints::default();
-        let mut client_request = request.into_client_request(Item::S3, store, url, None)?;
+        let link_map = None;
+        let mut client_request = request.into_client_request(Item::S3, store, url, link_map)?;
         // All headers but `Range` must reach the store unchanged. The S3 adapter changes this to
         // `WithRange` when it pulls a range whose `Range` header the client has signed.
         client_request.upstream_request.verbatim = Some(VerbatimHeaders::ExceptRange);

@@ -1,5 +1,5 @@
-//! The list of a manifest's signatures and other referrers. It is saved for an outage while it
-//! streams to the client.
+//! The list of a manifest's signatures and other referrers (the OCI referrers API). While the list
+//! streams to the client, it is saved, so that the agent can serve it in a later outage.
 
 use darter_common::clock::WallTime;
 use darter_facts::fact::{FactValue, Subject};
@@ -50,6 +50,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
     {
         let authorizer = services.authorizer.clone();
         let repository = request.repository.clone();
+        // The principal is the client, as its credentials identify it.
         let principal = request.principal();
         // The response shows access to the repository, but to no particular image.
         let served_image = None;
@@ -63,9 +64,10 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
                 let Ok((saved, _body)) = save_result else {
                     return;
                 };
-                // An anonymous client's grant dates from when its token was issued, and covers only
-                // content that was known by then. So for such a client the list is recorded as
-                // confirmed at that time, and again at the time of the request.
+                // The list is recorded with the time of the request. For an anonymous client, it is
+                // first also recorded with the earlier time at which the client's token was issued.
+                // That client's grant has the token's time, and in an outage covers only content
+                // that was recorded by then.
                 for confirmed_at in principal
                     .confirmation_times(requested_at)
                     .map(WallTime::from_instant)
