@@ -48,6 +48,7 @@ mod tests {
     fn the_commit_comes_from_the_last_line() {
         let reflog = "0000000000000000 1111111111111111 a <a@b> 1 +0000\tclone: from x\n\
                    1111111111111111 2222222222222222 a <a@b> 2 +0000\tcommit: y\n";
+        // `build.rs` writes `-` for `OLD_COMMIT` if it does not use git's reflog.
         for (lines, digits) in [
             (reflog, "222222222222"),
             (reflog.trim_end(), "222222222222"),

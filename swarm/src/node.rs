@@ -94,7 +94,7 @@ pub struct Node {
     requests: BTreeMap<RequestNumber, OpenRequest>,
     last_request_number: RequestNumber,
     reachability: Reachability,
-    /// Notices from a late pulse that this process was frozen or starved of CPU.
+    /// Detects that this process was frozen or starved of CPU, because a pulse then comes late.
     own_stall_detector: OwnStallDetector,
     next_pulse: Instant,
     /// Whether work has begun since the last pulse.
@@ -210,8 +210,8 @@ impl Node {
             && self.pulls.is_empty()
             && self.turns.is_empty()
             && self.requests.is_empty();
-        // An idle node pulses less often. Most agents are idle most of the time, and each expiry of
-        // a timer costs two wake-ups.
+        // An idle node pulses less often, because most agents are idle most of the time, and each
+        // pulse wakes the process.
         let next_pulse = now + if is_idle { IDLE_PULSE } else { times::PULSE };
         self.next_pulse = next_pulse;
         self.home().expect_pulse_at(next_pulse);
@@ -225,9 +225,9 @@ impl Node {
         self.next_pulse = self.next_pulse.min(now + times::PULSE);
     }
 
-    /// Returns whether this node has just stalled, which means that its process was frozen or
-    /// starved of CPU. Any event may be the first after a stall, so this checks the time itself and
-    /// does not wait for a pulse.
+    /// Returns whether this node has just stalled for so long that its peers have given up on it.
+    /// In a stall, the process is frozen or starved of CPU. Any event may be the first after a
+    /// stall, so this checks the time itself and does not wait for a pulse.
     fn detect_own_stall(&mut self, now: Instant) -> bool {
         self.own_stall_detector.record_wake(now);
         self.own_stall_detector

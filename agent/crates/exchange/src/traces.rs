@@ -2,8 +2,8 @@
 //! that a node pulls gets one trace.
 //!
 //! The ids of the trace and its root span are derived from the task and the pulling node. An
-//! uploading member can therefore compute them and attach its span to the pull. If a node pulls a
-//! task twice without a restart, both pulls share one trace.
+//! uploading member can therefore compute them and attach its span to the pull. A node keeps its id
+//! until its agent restarts, so two pulls of one task by the same process share one trace.
 //!
 //! `otlp` sends the spans to the collector, in the OpenTelemetry protocol.
 

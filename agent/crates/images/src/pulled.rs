@@ -3,8 +3,8 @@
 //!
 //! `inventory` knows only the images that are complete on one node and come from a trusted
 //! registry. This module also covers the images of untrusted registries, those that have lost a
-//! layer, and those whose blobs are spread over several nodes, as they are over seeds. It does no
-//! IO.
+//! layer, and those whose blobs are spread over several nodes, as happens when each blob is stored
+//! by a different seed. It does no IO.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,10 +39,11 @@ pub(crate) struct PulledImage {
     pub(crate) has_root: bool,
     /// If the root is an index, those of its manifests that some node has, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
-    /// The manifests of which every blob is on some node. An index is included if the manifest of
-    /// one of its platforms is.
+    /// The manifests of which every blob is on some node. An index counts as complete if the
+    /// manifest of one of its platforms is complete.
     pub(crate) complete_manifests: BTreeSet<Digest>,
-    /// The nodes that have all manifests and blobs for at least one of the image's platforms.
+    /// The nodes that have all manifests and blobs for at least one of the image's platforms. In
+    /// this set, `None` stands for this node.
     pub(crate) nodes_with_whole_image: NodeOrSelfSet,
     /// The total length of the manifests and blobs, counting only the platforms whose manifest some
     /// node has.
@@ -123,14 +124,15 @@ fn manifest_of(fact: &Fact) -> Option<ImageContent> {
 }
 
 impl PulledRepository {
-    /// Returns the repository's manifests, by their tasks.
+    /// Returns the repository's manifests, each with the task in which it is stored.
     pub(crate) fn manifests(&self) -> impl Iterator<Item = (TaskId, ImageContent)> {
         let manifests = self.facts.values().filter_map(manifest_of);
         manifests.filter_map(|manifest| Some((self.repository_task(manifest.digest)?, manifest)))
     }
 
     /// Returns the repository's images. `entries` maps the task of each of the [`Self::manifests`]
-    /// to the manifests or blobs that this manifest lists. It lacks the manifests that no node has.
+    /// to the manifests or blobs that this manifest lists. A manifest that no node has is missing
+    /// from `entries`.
     pub(crate) fn images(
         &self,
         holdings: &Holdings,
@@ -202,7 +204,7 @@ impl PulledRepository {
                     .complete_manifests
                     .extend([root.digest, manifest.digest]);
             }
-            let nodes_with_all = holders.into_iter().reduce(|some, others| &some & &others);
+            let nodes_with_all = holders.into_iter().reduce(|so_far, next| &so_far & &next);
             image
                 .nodes_with_whole_image
                 .extend(nodes_with_all.unwrap_or_default());
@@ -258,8 +260,9 @@ impl PulledRepository {
         }
     }
 
-    /// Returns the task in which the repository's own pulls store a manifest or blob. An untrusted
-    /// registry's repository has no task for a SHA-512 digest.
+    /// Returns the task in which the repository's own pulls store a manifest or blob. Trusted
+    /// registries share one task per digest. Each repository of an untrusted registry has tasks of
+    /// its own, but none for a SHA-512 digest.
     fn repository_task(&self, digest: Digest) -> Option<TaskId> {
         if self.is_registry_trusted {
             Some(TaskId::blob(digest))

@@ -41,15 +41,16 @@ pub enum PullSecretError {
     IdentityToken,
 }
 
-/// Returns the passwords for `repository`, each as a sensitive Basic `Authorization`. There is at
-/// least one, and they are in the order in which the kubelet tries them. `repository` begins with
-/// its registry's host.
+/// Returns the passwords for `repository`, each as the value of a Basic `Authorization` header that
+/// is marked as sensitive. There is at least one, and they are in the order in which the kubelet
+/// tries them. `repository` begins with its registry's host.
 ///
-/// Two of docker's rules add to the kubelet's. All of Docker Hub's host names count as one
-/// registry. If no key matches, a key with a scheme covers its whole host, whatever its path.
+/// Keys match by the kubelet's rules, and by two rules of docker. First, all of Docker Hub's host
+/// names count as one registry. Second, if no key matches otherwise, a key with a scheme covers its
+/// whole host: `https://r.example/api/docker` then covers `r.example/team/app`.
 ///
 /// # Errors
-/// See [`PullSecretError`]. No error quotes the text.
+/// See [`PullSecretError`]. No error quotes `text`, which is the content of the Secret.
 pub fn pull_secret_passwords(
     text: &str,
     repository: &str,
@@ -196,6 +197,7 @@ mod tests {
             (json!({}), Err(NoPassword)),
             (json!(null), Err(NoPassword)),
         ] {
+            // The malformed entry for another registry must have no effect.
             let file = json!({"Auths": {"r.example": entry, "s.example": {"auth": "?"}}});
             let expected = expected.map(|password| vec![password.to_owned()]);
             assert_eq!(read(&file, APP), expected, "{file}");

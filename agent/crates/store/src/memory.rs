@@ -24,8 +24,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// displace many others.
 const PIECE_SIZE_DIVISOR: u64 = 2;
 
-/// Limit on cached pieces. It keeps small pieces from using all of `PieceCache::bytes_max`, because
-/// they are cheap to read from disk and check again.
+/// The limit on the number of cached pieces. Small pieces reach it before they fill
+/// `PieceCache::bytes_max`. They are not worth more memory, because they are cheap to read from
+/// disk and check again.
 const PIECES_MAX: usize = 64;
 
 /// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a
@@ -84,7 +85,7 @@ impl PieceCache {
             },
         );
         cache.bytes += bytes;
-        cache.bytes -= replaced.map_or(0, |entry| entry.bytes());
+        cache.bytes -= replaced.map_or(0, |entry| entry.length());
         while (cache.bytes > self.bytes_max || cache.pieces.len() > PIECES_MAX)
             && cache.remove_least_recently_used()
         {}
@@ -133,19 +134,19 @@ impl PieceCache {
 
 impl PieceLru {
     fn remove(&mut self, key: &(BlobId, PieceIndex)) {
-        self.bytes -= self.pieces.pop(key).map_or(0, |entry| entry.bytes());
+        self.bytes -= self.pieces.pop(key).map_or(0, |entry| entry.length());
     }
 
     /// Returns `false` if the cache is empty.
     fn remove_least_recently_used(&mut self) -> bool {
         let oldest = self.pieces.pop_lru();
-        self.bytes -= oldest.as_ref().map_or(0, |(_, entry)| entry.bytes());
+        self.bytes -= oldest.as_ref().map_or(0, |(_, entry)| entry.length());
         oldest.is_some()
     }
 }
 
 impl CachedPiece {
-    fn bytes(&self) -> u64 {
+    fn length(&self) -> u64 {
         self.piece.bytes().len() as u64
     }
 }

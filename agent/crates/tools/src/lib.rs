@@ -10,7 +10,7 @@
 //!
 //! [`keys`] implements `darter gen-ca` and `darter secret`. All commands can use [`admin_client`]
 //! for an agent's admin port, [`advice`] for the hints in error messages, [`atomic_file`] to write
-//! files, and [`listening`] to find out which user listens at an address.
+//! files, and [`listening`] to find out which Unix user owns the listening socket at an address.
 
 pub mod admin_client;
 pub mod advice;

@@ -12,8 +12,8 @@ use crate::image::{Image, ImageName};
 
 /// An order is sent again once the image's `named_at` has advanced by this much, so that the
 /// keepers know that the image is still in use. `named_at` is the time at which containerd assigned
-/// the image's name, or the registry last confirmed it, as in a pull. A *use* is anything that
-/// advances it.
+/// the image's name, or the registry last confirmed it, as in a pull. A *use* of the image is
+/// anything that advances `named_at`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The images for which orders have been sent, by their name and the digest that the name points
@@ -38,9 +38,10 @@ impl SentKeepOrders {
 
     /// Returns those of `images` whose orders are due, and records the orders as sent. `images` are
     /// all of this node's images that a rule applies to, with the latest `named_at` first. An order
-    /// is due if the image is new, has gained a platform or has been used again. *Attachments*,
-    /// such as signatures, come last in the result, so that the images that they belong to are kept
-    /// before them.
+    /// is due if the image is new or has gained a platform. It is also due if a use has advanced
+    /// `named_at` by `REFRESH_INTERVAL`, or beyond that of another image in the repository.
+    /// *Attachments*, such as signatures, come last in the result, so that the images that they
+    /// belong to are kept before them.
     pub(super) fn update_and_select_due(&mut self, mut images: Vec<Image>) -> Vec<Image> {
         images.sort_by_key(is_attachment);
         let last_orders = std::mem::take(&mut self.images);
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_is_due_again_after_a_new_platform_or_a_use_that_matters() {
+    fn an_order_is_due_again_after_a_new_platform_or_a_use_that_overtakes_or_is_much_later() {
         let sent = &mut SentKeepOrders::default();
         assert_eq!(due_tags(sent, &[(2, 20, 3), (1, 10, 3)]), ["2", "1"]);
         assert!(due_tags(sent, &[(2, 25, 3), (1, 10, 3)]).is_empty());
@@ -127,7 +128,7 @@ mod tests {
         assert_eq!(due_tags(sent, &[(2, 25, 6), (1, 10, 3)]), ["2"]);
         // Image 1 overtakes image 2.
         assert_eq!(due_tags(sent, &[(1, 30, 3), (2, 25, 6)]), ["1"]);
-        // Its `named_at` advances by `REFRESH_INTERVAL`.
+        // The `named_at` of image 1 advances by `REFRESH_INTERVAL`.
         assert_eq!(due_tags(sent, &[(1, 90, 3), (2, 25, 6)]), ["1"]);
     }
 }

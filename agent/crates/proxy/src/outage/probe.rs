@@ -41,8 +41,8 @@ pub(super) const UPSTREAMS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// The limit on the body of a probe's response. A registry's error body is shorter than 1 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024;
 
-/// How long a probe waits for its response. A dial fails sooner, so it is reported as a failed dial
-/// and not as silence.
+/// How long a probe waits for its response. The timeout for connecting is shorter, so a connection
+/// attempt that hangs is reported as a failed dial and not as silence.
 const TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a client's request waits for a probe, such as the one that shows whether the request
@@ -185,8 +185,8 @@ impl Prober {
             return Ok(());
         };
         let is_gateway = if target.role == ProbeRole::ClientFallback {
-            // The registry behind a pull-through cache must clearly respond as a registry, so no
-            // baseline is consulted.
+            // The registry behind a pull-through cache counts as up only if its response is clearly
+            // its own, so no baseline is consulted.
             true
         } else if self.rejects_probe_itself(target, status) {
             false
@@ -201,9 +201,9 @@ impl Prober {
         }
     }
 
-    /// Returns whether a status means that the probe's request is unacceptable. Such a status is no
-    /// sign that the back end is gone. Gateways refuse a client certificate with 400, 403, or
-    /// nginx's 495 and 496.
+    /// Returns whether a status means that the server rejects the probe's request or its client
+    /// certificate. Such a status is no sign that the back end is gone. Gateways refuse a client
+    /// certificate with 400, 403, or nginx's 495 and 496.
     fn rejects_probe_itself(&self, target: &ProbeTarget, status: StatusCode) -> bool {
         let (server_url, _) = self.build_request(target);
         let has_certificate = self.upstream.client_certificate_for(&server_url).is_some();
@@ -231,6 +231,7 @@ impl Prober {
             url: request.url.parse().ok()?,
             role: ProbeRole::Content,
         };
+        // The last probe comes after the loop, because no delay follows it.
         for _ in 1..PROBES_PER_MEMBER_REQUEST {
             if self.probe(&target).await.is_ok() {
                 return Some(true);
@@ -290,10 +291,10 @@ impl Prober {
         self.facts.get(&scope, &subject).value().cloned()
     }
 
-    /// Records the manifest of a tag at the registry behind a pull-through cache. A client whose
-    /// request fails at the pull-through cache pulls that image from the registry by itself. In a
-    /// later outage, the client must not get the older image that the pull-through cache has served
-    /// for this tag.
+    /// Records the manifest to which a probe has resolved a tag at the registry behind a
+    /// pull-through cache. A client whose request fails at the pull-through cache pulls that image
+    /// from the registry by itself. The fact keeps a later outage from giving the client an older
+    /// image, which the pull-through cache has served for this tag before.
     fn record_tag(&self, target: &ProbeTarget, headers: &HeaderMap, sent_at: WallTime) {
         if let Some(path) = RegistryPath::parse(target.url.path())
             && let Resource::Tag(tag) = &path.resource
@@ -326,8 +327,9 @@ impl Prober {
         (server_url, request)
     }
 
-    /// Sends one probe. Returns `None` if the response is clearly the upstream's own, and else its
-    /// status, which may be a gateway's.
+    /// Sends one probe. Returns `None` if the probe has succeeded whatever the baseline, usually
+    /// because the response is clearly the upstream's own. Returns the response's status if that
+    /// status may be a gateway's.
     async fn send(&self, target: &ProbeTarget) -> Result<Option<StatusCode>, ProbeError> {
         let (server_url, mut request) = self.build_request(target);
         let sent_at = WallTime::now();
@@ -336,6 +338,7 @@ impl Prober {
             let is_fallback = is_tag || target.role == ProbeRole::ClientFallback;
             let response = if is_tag {
                 *request.method_mut() = Method::HEAD;
+                // The agent answers the registry's challenge, but without a password.
                 let auth = request.extensions_mut().get_or_insert_default::<Auth>();
                 auth.credentials = Credentials::Delegated(Delegation::ANONYMOUS);
                 request.headers_mut().extend(

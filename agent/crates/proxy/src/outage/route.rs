@@ -163,9 +163,9 @@ impl Route {
         }
         let needs_attempt = self.has_little_evidence() && self.has_failed_attempt();
         if needs_attempt {
-            // The attempts start afresh, but with an `ObservedRateLimit` that stands for the final
-            // verdict so far, even if that is `Down`. With it, a single further failure restores
-            // that verdict.
+            // New `Attempts` would need a whole series of failures to show a limit again. So they
+            // inherit the failures so far as an `ObservedRateLimit`, with which one further failure
+            // is enough. That type is used even if the verdict was `Down`.
             let limit = self.attempts.observed_rate_limit(now);
             let timeout = self.config.info.silence_timeout;
             let may_be_outdated = true;
@@ -175,10 +175,11 @@ impl Route {
         needs_attempt
     }
 
-    /// Returns a suspicion for each of the route's upstreams that was suspect before this request,
-    /// provided that the route needs at least one of those. Probes slow down while no client asks,
-    /// so the last probe may be old, and a new one is needed. The flags of these suspicions are
-    /// `false`, which does not cancel what an earlier suspicion has asked for.
+    /// Returns a suspicion for each of the route's upstreams that was suspect before this request.
+    /// Returns nothing unless one of the `needed_upstreams` is among them. Probes become rarer
+    /// while no client needs an upstream, so the last probe may be old, and a new one is needed.
+    /// The flags of these suspicions are `false`, which does not cancel what an earlier suspicion
+    /// has asked for.
     pub(super) fn earlier_suspicions(&self, upstreams: &impl UpstreamView) -> Vec<Suspicion> {
         let info = &self.config.info;
         let is_suspect =
@@ -285,8 +286,8 @@ impl Route {
                 .is_down(&upstreams.status(upstream).health, now)
         };
         // A failed probe of the tag at the fallback may be a rate limit or an outage. Only a probe
-        // of the fallback's root tells which, and the outage policy that applies depends on the
-        // answer.
+        // of the fallback's root tells which, and `when_registry_down: allow` applies only in an
+        // outage.
         let has_probe_result = |root| is_down(root) || self.has_responded(root, upstreams);
         info.fallback_root_and_tag().any(is_down)
             && info.client_fallback_registry.iter().all(has_probe_result)
@@ -342,8 +343,8 @@ impl Route {
     }
 
     /// Returns whether the upstream, or the registry behind a cache, may be about to respond with a
-    /// newer tag or branch. That is so if the verdict rests on little evidence, or if a probe of
-    /// the fallback is hanging.
+    /// newer tag or branch. That is so if the verdict rests only on silence or on a single failure,
+    /// or if a probe of the fallback is hanging.
     pub(super) fn may_have_recovered(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let mut root_and_tag = self.config.info.fallback_root_and_tag();
         self.has_little_evidence()
@@ -358,16 +359,17 @@ impl Route {
         now: Instant,
     ) -> bool {
         if next.is_last_resort {
-            // `next` leads to a cache, and the client may write to the registry. The cache may
-            // resolve the tag to an outdated digest, which that client may go on to delete at the
-            // registry. A registry that still responds might accept that deletion, so the cache is
-            // asked only if the registry is unreachable.
+            // This route leads to the registry, and `next` to a cache. The client might delete or
+            // retag the digest that its tag resolves to, and a cache may give it an outdated
+            // digest. A registry that still responds might then change the wrong image, so the
+            // cache is asked only if the registry is unreachable.
             return match self.last_failure {
                 Some(failure) => failure.is_unreachable,
                 None => self.verdict == Verdict::Down,
             };
         }
-        // A slow cache that responds to probes is probably fetching the content.
+        // A slow cache that responds to probes is probably fetching the content. So a slow attempt
+        // alone starts the next route only if the probes hang too.
         let do_probes_hang = upstreams
             .status(&self.config.info.upstream)
             .health
@@ -379,8 +381,9 @@ impl Route {
 
     /// Returns the error to send at once, if the client should not wait for the attempt on this
     /// route. That applies only to a client that uses the agent as a mirror, and so tries the
-    /// registry next. It may succeed there if the agent cannot connect, because it may have a
-    /// network path that the agent lacks. It may also succeed if only a cache is down.
+    /// registry next. The client may succeed there in two cases. If the agent cannot connect, the
+    /// client may have a network path that the agent lacks. If this route leads to a cache, the
+    /// registry behind that cache may still respond.
     pub(super) fn reason_to_abandon(
         &self,
         upstreams: &impl UpstreamView,
@@ -400,7 +403,8 @@ impl Route {
     /// Returns whether a request with two routes need not wait any longer for this one.
     pub(super) fn is_exhausted(&self) -> bool {
         if self.config.is_anonymized {
-            // The client does not know of this cache, and would not wait for one that is down.
+            // The client does not know of this cache, so it must not be kept waiting once the cache
+            // is down, even if the attempt there still hangs.
             self.verdict == Verdict::Down
         } else {
             self.has_failed_attempt()

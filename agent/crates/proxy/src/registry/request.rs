@@ -33,12 +33,13 @@ use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
 
 /// How long a registry's refusal of the node identity is trusted before the module
-/// `identity_grants` may check again. It is short, because the operator may be granting the
-/// permission. It is also the least time between two checks that a node starts for one manifest.
+/// `identity_grants` may check again. The time is short, because the operator may be about to give
+/// that identity the missing permission. It is also the least time between two checks that a node
+/// starts for one manifest.
 pub(super) const REFUSED_IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How many entries `RegistryState::served_stale` has, and for how long. A tool that deletes an
-/// image does so right after it has resolved the tag, so a short time is enough.
+/// The capacity of `RegistryState::served_stale`, and the lifetime of its entries. A tool that
+/// deletes an image does so right after it has resolved the tag, so a short time is enough.
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 
@@ -51,13 +52,15 @@ const MISSING_BLOB_DOWNLOADS_MAX: usize = 16;
 /// skipped until its client's next request.
 const ACCESS_CHECKS_MAX: usize = 64;
 
-/// The number of checks that run at one time, in each set of tokio tasks of the modules
-/// `identity_grants` and `possession`. A node that starts may pull a hundred images, with three
-/// requests for manifests each. A further manifest is skipped until its next pull.
+/// The number of checks that run at one time in each of `identity_checks_after_pull`,
+/// `identity_checks_after_refusal` and `possession_checks` of `RegistryState`. A node that starts
+/// may pull a hundred images, with three requests for manifests each. A further manifest is skipped
+/// until its next pull.
 const MANIFEST_CHECKS_MAX: usize = 512;
 
-/// How many entries each table of recent checks in `RegistryState` has, and for how long. A
-/// forgotten check is repeated. Only `started_identity_checks` has a shorter lifetime.
+/// The capacity and the entries' lifetime for `granted_platform_manifests` and `attempted_proofs`
+/// of `RegistryState`. `started_identity_checks` uses only the capacity. A forgotten check is
+/// repeated.
 const RECENT_CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const RECENT_CHECKS_TTL: Duration = Duration::from_secs(3600);
 
@@ -75,9 +78,9 @@ pub(crate) struct RegistryState {
     pub(crate) tags: TagResolver,
     /// The tokio tasks of `background_checks`.
     pub(super) access_checks: BackgroundTasks,
-    /// The manifests below an index for which `background_checks` has recently got a client's
-    /// grant. An `OutageIdentity` is the identity under which a client's grants are recorded for
-    /// outages. Unlike a token, it usually stays the same from one pull to the next.
+    /// The manifests of an index's platforms for which `background_checks` has recently got a grant
+    /// on behalf of a client. An `OutageIdentity` is the identity under which a client's grants are
+    /// recorded for outages. Unlike a token, it usually stays the same from one pull to the next.
     pub(super) granted_platform_manifests:
         Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
     /// `None` unless the setting `manifest_ttl` lets nodes share their grants for manifests.
@@ -92,8 +95,8 @@ pub(crate) struct RegistryState {
     pub(super) identity_checks_after_pull: BackgroundTasks,
     /// The manifests for which one of `identity_checks_after_pull` has recently started.
     pub(super) started_identity_checks: Expiring<(Repository, Digest)>,
-    /// The tokio tasks of `identity_grants` that follow a refusal. They may revoke grants, so they
-    /// have their own limit, which the checks after pulls cannot use up.
+    /// The tokio tasks of `identity_grants` that start when a registry has refused a client. They
+    /// may revoke grants, so they have their own limit, which the checks after pulls cannot use up.
     pub(super) identity_checks_after_refusal: BackgroundTasks,
     /// The tokio tasks of `possession`. Each asks a repository of an untrusted registry to prove
     /// that it has the layers that a client has skipped.
@@ -106,11 +109,12 @@ pub(crate) struct RegistryState {
     /// The running GETs, by digest, of the manifests that tags have resolved to. The key is a hash
     /// of the URL and the credentials.
     pub(super) manifest_gets: SingleFlight<blake3::Hash, ()>,
-    /// For each password, the token service that it was sent to, and the sealed password. It is
-    /// sealed in the format of a substitute token (see `crate::realm`).
+    /// By registry and identity: the URL of the token service to which a password was sent, and
+    /// that password. The password is sealed in the format of a substitute token (see
+    /// `crate::realm`).
     pub(super) sealed_passwords: Expiring<(Server, OutageIdentity), (Uri, String)>,
     /// The manifests that were recently the stale response for a tag. A `DELETE` of one is refused,
-    /// because its tag may have moved.
+    /// because the tag may have moved, and the client would then delete the wrong image.
     served_stale: Expiring<(Repository, Digest)>,
 }
 
@@ -150,11 +154,11 @@ impl RegistryState {
         tag_or_digest: &str,
     ) {
         let tag = TagQuery::for_any_accept_header(repository, tag_or_digest).tag;
-        // The tag's home caches the digest that the tag resolves to. That entry is invalidated
-        // first, because this node's running lookups of the tag read it. Next, those lookups are
-        // closed to further clients. The grants that nodes share under `manifest_ttl` are last,
-        // because they come from lookups. In another order, a client could restore what has just
-        // been invalidated.
+        // The old digest may be in three places, each of which feeds the next: the tag's home, this
+        // node's running lookups of the tag, and the grants that nodes share under `manifest_ttl`.
+        // They are invalidated in that order, because a client could otherwise refill one place
+        // from the one before it. A running lookup is invalidated by letting no further client join
+        // it.
         self.tags.homes.tell(tag, TagUpdate::Forget).await;
         self.tags
             .in_flight
@@ -179,7 +183,8 @@ impl RegistryState {
         };
         withdraw();
         self.invalidate_lookup_and_grants(repository, tag).await;
-        // A client with a shared grant may have recorded the old digest meanwhile.
+        // Until the grants that nodes share were invalidated, a request could use one of them, and
+        // so record the tag's old digest as a fact again.
         if self.grant_sharing.is_some() {
             withdraw();
         }
@@ -283,7 +288,8 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Returns the task for a digest. Returns `None` for a SHA-512 digest at an untrusted registry,
-    /// because a repository can have no task of its own for such a digest.
+    /// because a task ID is too short for both such a digest and the hash that identifies the
+    /// repository.
     ///
     /// Any server can claim to have a digest. Trusted registries share one task per digest. Each
     /// repository of an untrusted registry has its own task, so its clients cannot read what that
@@ -350,7 +356,8 @@ impl<'a> RegistryRequest<'a> {
             kind: ContentKind::Blob {
                 client: self.has_no_query().then(|| self.prefetch_identity()),
                 // Whether the registry has confirmed that this client gets the blob. If it has not,
-                // wrong bytes may be a sign-in page, and not a damaged blob.
+                // bytes that do not match the digest may be the registry's sign-in page, and not a
+                // damaged blob.
                 is_confirmed: self.has_no_query() && granted_at.is_some(),
             },
             upstream_request: client_request.upstream_request.clone(),
@@ -403,8 +410,9 @@ impl<'a> RegistryRequest<'a> {
             .await;
     }
 
-    /// Records the manifest that the requested tag has resolved to. The client's `Accept` decides
-    /// under which of the [`tag_subjects`] it is recorded.
+    /// Records the manifest that the requested tag has resolved to. An index is always recorded
+    /// under the first of the [`tag_subjects`]. For any other manifest, the client's `Accept`
+    /// decides the subject.
     pub(super) fn record_tag(&self, (resolved_tag, resolved_at): DatedTag) {
         let Some([index_subject, no_index_subject]) = self.tag().map(tag_subjects) else {
             return;

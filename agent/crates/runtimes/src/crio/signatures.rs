@@ -1,8 +1,8 @@
 //! Tells CRI-O and podman where to find the signatures of images that come through the agent.
 //!
 //! The location of signatures is a setting of a *scope*, which is a registry or a path in one. Both
-//! programs look it up by the name of the mirror that serves the image, so darter repeats each
-//! scope with the agent's address in place of the registry. The format is described in
+//! programs look that setting up by the name of the mirror that serves the image, so darter repeats
+//! each scope with the agent's address in place of the registry. The format is described in
 //! containers-registries.d(5):
 //! <https://github.com/containers/image/blob/137bd7e0ff101e9b833f5e1b83a512b77a59afd7/docs/containers-registries.d.5.md>
 
@@ -16,7 +16,7 @@ use crate::names::registry_name;
 use crate::read::parse_yaml;
 use crate::root::FsRoot;
 
-const FOLDER: &str = "/etc/containers/registries.d";
+const REGISTRIES_DIRECTORY: &str = "/etc/containers/registries.d";
 /// The file that `darter node configure` writes.
 const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 
@@ -25,12 +25,14 @@ const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
     let mut existing_scopes = Map::new();
     let mut agent_scopes = Map::new();
-    for file in root.files_with_extension(Path::new(FOLDER), "yaml")? {
+    for file in root.files_with_extension(Path::new(REGISTRIES_DIRECTORY), "yaml")? {
+        // `AGENT_FILE` is about to be replaced, so its scopes do not count as existing.
         let text = if file == Path::new(AGENT_FILE) {
             None
         } else {
             root.read(&file)?
         };
+        // The format lists all scopes under the key `docker`.
         if let Some(Value::Object(scopes)) =
             parse_yaml(&file, &text.unwrap_or_default())?.get("docker")
         {
@@ -41,8 +43,9 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         let name = registry_name(&mirror.registry);
         let address = mirror.address.to_string();
         let host = &mirror.registry.host;
-        // The scopes go from the widest to the narrowest: `*.org`, `*.example.org`, and the
-        // registry itself.
+        // No wildcard for the registry's host would match the agent's address, so the scope for
+        // that address merges all scopes that cover the whole registry. They go from the widest to
+        // the narrowest: `*.org`, `*.example.org`, and the registry itself.
         let wildcards = host
             .rmatch_indices('.')
             .map(|(dot, _)| format!("*{}", &host[dot..]));
@@ -53,12 +56,13 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         if !settings.is_empty() {
             agent_scopes.insert(address.clone(), settings.into());
         }
-        // The scopes for paths in the registry are copied as they are.
+        // A scope for a path in the registry is repeated with unchanged settings:
+        // `example.org/team` becomes `AGENT_ADDRESS/team`.
         for (scope, settings) in &existing_scopes {
-            let rest = scope
+            let path = scope
                 .strip_prefix(&name)
-                .filter(|rest| rest.starts_with('/'));
-            agent_scopes.extend(rest.map(|rest| (format!("{address}{rest}"), settings.clone())));
+                .filter(|path| path.starts_with('/'));
+            agent_scopes.extend(path.map(|path| (format!("{address}{path}"), settings.clone())));
         }
     }
     // A scope that appears in two files makes every pull fail.

@@ -77,10 +77,10 @@ pub(super) struct RateShare {
 }
 
 impl RateShare {
-    /// Takes a slot among the invocations with the state directory `home`, which share `total_rate`
+    /// Takes a slot among the invocations that use `state_directory`, which share `total_rate`
     /// bytes per second.
-    pub(super) fn join(home: &Path, total_rate: u64) -> io::Result<Self> {
-        let slot_directory = home.join(SLOT_DIRECTORY);
+    pub(super) fn join(state_directory: &Path, total_rate: u64) -> io::Result<Self> {
+        let slot_directory = state_directory.join(SLOT_DIRECTORY);
         std::fs::create_dir_all(&slot_directory)?;
         let mut own_slot = None;
         for slot in 0..SLOTS {
@@ -127,8 +127,9 @@ impl RateShare {
             let Ok(file) = File::open(self.slot_directory.join(slot.to_string())) else {
                 break;
             };
-            // The test uses a shared lock, so that another invocation that counts at the same time
-            // does not take this slot for occupied.
+            // A slot is occupied if it cannot be locked. This attempt asks for a shared lock,
+            // because an exclusive one would make a free slot look occupied to another invocation
+            // that counts at the same time.
             if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
                 other_invocations += 1;
             }
@@ -145,11 +146,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn invocations_share_the_rate_and_release_it_on_exit() {
-        let home = tempfile::tempdir().unwrap();
-        let mut first = RateShare::join(home.path(), 12).unwrap();
+        let state_directory = tempfile::tempdir().unwrap();
+        let mut first = RateShare::join(state_directory.path(), 12).unwrap();
         assert_eq!(first.current_bytes_per_second(), 12);
-        let mut second = RateShare::join(home.path(), 12).unwrap();
-        let third = RateShare::join(home.path(), 12).unwrap();
+        let mut second = RateShare::join(state_directory.path(), 12).unwrap();
+        let third = RateShare::join(state_directory.path(), 12).unwrap();
         // `second` has not counted again since `third` joined.
         assert_eq!((third.rate, second.rate), (4, 6));
         tokio::time::advance(RECOUNT_INTERVAL).await;
@@ -164,10 +165,11 @@ mod tests {
         tokio::time::advance(RECOUNT_INTERVAL).await;
         assert_eq!(second.current_bytes_per_second(), 6);
         drop((second, third));
-        let other_home = tempfile::tempdir().unwrap();
-        let _other = RateShare::join(other_home.path(), 12).unwrap();
+        // An invocation with another state directory is not counted.
+        let other_directory = tempfile::tempdir().unwrap();
+        let _other = RateShare::join(other_directory.path(), 12).unwrap();
         assert_eq!(
-            RateShare::join(home.path(), 12)
+            RateShare::join(state_directory.path(), 12)
                 .unwrap()
                 .current_bytes_per_second(),
             12

@@ -31,8 +31,9 @@ pub(super) struct ProgressPoller {
 }
 
 impl ProgressPoller {
-    /// Reads the URL from a response of the agent. Returns `None` if it is missing, lacks the
-    /// prefix [`PROGRESS_PATH_PREFIX`], or has an address that is neither loopback nor the agent's.
+    /// Reads the progress URL from a response of the agent. Returns `None` if the URL is missing,
+    /// lacks the prefix [`PROGRESS_PATH_PREFIX`], or has an address that is neither loopback nor
+    /// the agent's.
     pub(super) fn from_headers(agent_address: &str, headers: &HeaderMap) -> Option<Self> {
         let url: Uri = headers
             .get(PROGRESS_URL_HEADER)?
@@ -46,8 +47,9 @@ impl ProgressPoller {
             .is_ok_and(|agent_address| agent_address.ip() == address.ip());
         let is_trusted = url.path().starts_with(PROGRESS_PATH_PREFIX)
             && (address.ip().is_loopback() || is_agents_ip);
+        let tls = None;
         is_trusted.then(|| Self {
-            client: RegistryClient::direct(address, None),
+            client: RegistryClient::direct(address, tls),
             path: url.path().to_owned(),
         })
     }

@@ -27,13 +27,15 @@ pub(super) struct Sessions {
     /// The queue of each session's outgoing frames.
     open: BTreeMap<(NodeId, SessionId), mpsc::Sender<SessionFrame>>,
     next_id: u64,
-    /// The tokio tasks that send the frames. Each ends when its session is dropped.
+    /// The tokio tasks that send the frames. Each ends once its session has left `open` and its
+    /// queue is empty.
     send_tasks: JoinSet<()>,
 }
 
 impl Sessions {
     /// Starts sending to a neighbour, beginning with `first_frame`, which offers this node's
-    /// pieces. It is `None` if this node has opened the session, and so has sent its offer already.
+    /// pieces. `first_frame` is `None` if this node has opened the session, and so has sent its
+    /// offer already.
     pub(super) fn begin(
         &mut self,
         peer: NodeId,
@@ -83,7 +85,8 @@ pub(super) struct PendingTurns {
     /// The tokio tasks that each wait for a turn from one peer.
     pub(super) turn_requests: BTreeMap<NodeId, AbortHandle>,
     /// The streams on which this node has asked peers for turns, and which the next request can
-    /// reuse. Each has the time since which it is idle.
+    /// reuse. Each has the time since which it is idle. Dropping a stream gives up any unused turn
+    /// that the peer has granted on it.
     idle_streams: BTreeMap<NodeId, (TurnStream, Instant)>,
     /// The tokio tasks that each download a batch, by the batch's sender and first piece.
     pub(super) batches_in_transit: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
@@ -97,10 +100,11 @@ impl PendingTurns {
         }
     }
 
-    /// Records that the batch that starts at `piece` has failed. Closes the turn stream, which
-    /// gives any unused turn back to `peer`, unless other batches from it are in transit.
-    pub(super) fn record_batch_failed(&mut self, peer: NodeId, piece: PieceIndex) {
-        self.batches_in_transit.remove(&(peer, piece));
+    /// Records that the batch that starts at `first_piece` has failed. If no other batch from
+    /// `peer` is in transit, this also closes the turn stream, which gives any unused turn back to
+    /// `peer`.
+    pub(super) fn record_batch_failed(&mut self, peer: NodeId, first_piece: PieceIndex) {
+        self.batches_in_transit.remove(&(peer, first_piece));
         if self
             .batches_in_transit
             .keys()
@@ -110,9 +114,9 @@ impl PendingTurns {
         }
     }
 
-    /// Cancels the fetch of the batch that starts at `piece`.
-    pub(super) fn cancel_batch(&mut self, peer: NodeId, piece: PieceIndex) {
-        if let Some(tokio_task) = self.batches_in_transit.remove(&(peer, piece)) {
+    /// Cancels the fetch of the batch that starts at `first_piece`.
+    pub(super) fn cancel_batch(&mut self, peer: NodeId, first_piece: PieceIndex) {
+        if let Some(tokio_task) = self.batches_in_transit.remove(&(peer, first_piece)) {
             tokio_task.abort();
         }
     }
