@@ -22,7 +22,7 @@ use crate::update::SourceUpdate;
 use lookup::{DnsClient, LookupRound};
 
 /// Timeout for a *round*, which is all the queries that resolve the name once. It leaves time for
-/// the address queries after both SRV queries have timed out.
+/// the A and AAAA queries after the SRV queries for both of `DnsQuery::srv_names` have timed out.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// The maximum retry delay. It is shorter than for other sources, because a query costs only one
@@ -51,26 +51,26 @@ pub struct DnsQuery {
 pub type Query = DnsQuery;
 
 impl DnsQuery {
-    /// The names to query for SRV records, best first. The name with `_gossip._udp.` comes first,
-    /// because a service with several named ports lists all of them under its name without that
-    /// prefix.
+    /// The names to query for SRV records, best first. The name with the prefix `_gossip._udp.`
+    /// comes first, because its records have only the gossip port. Without that prefix, a
+    /// Kubernetes service lists all its named ports.
     fn srv_names(&self) -> Vec<String> {
-        let plain = self.name.trim_end_matches('.');
-        if plain.starts_with('_') {
-            return vec![format!("{plain}.")];
+        let name = self.name.trim_end_matches('.');
+        if name.starts_with('_') {
+            return vec![format!("{name}.")];
         }
-        vec![format!("_gossip._udp.{plain}."), format!("{plain}.")]
+        vec![format!("_gossip._udp.{name}."), format!("{name}.")]
     }
 
-    /// Describes the query for the operator. The text names the resolver, since only a cluster's
-    /// own resolver knows the cluster's names.
+    /// Describes the query for the operator. The text names the resolver, because a wrong resolver
+    /// can be why nothing is found: only a Kubernetes cluster's own resolver knows its services.
     pub(crate) fn describe(&self) -> String {
-        let (servers, owner) = match self.servers.as_slice() {
+        let (servers, resolver_label) = match self.servers.as_slice() {
             [] => (lookup::system_servers(), "this host's resolver"),
             servers => (servers.to_vec(), "the resolver"),
         };
         let servers: Vec<_> = servers.iter().map(ToString::to_string).collect();
-        let resolvers = format!("{owner} {}", servers.join(", "));
+        let resolvers = format!("{resolver_label} {}", servers.join(", "));
         format!(
             "the name {} (resolved by {})",
             self.name,
@@ -80,8 +80,8 @@ impl DnsQuery {
 
     /// The name to query for A and AAAA records, or `None` if it is only queried for SRV records.
     fn host_name(&self) -> Option<String> {
-        let plain = self.name.trim_end_matches('.');
-        (!plain.starts_with('_')).then(|| format!("{plain}."))
+        let name = self.name.trim_end_matches('.');
+        (!name.starts_with('_')).then(|| format!("{name}."))
     }
 }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use tokio::time::Instant;
 
-/// A change that has failed. Each kind has a health check of its own.
+/// What has failed: a start, a replacement of the agent, or a reload of certificates and secrets.
+/// Each kind has a health check of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Degradation {
     /// The agent could not start with its configuration.
@@ -60,14 +61,15 @@ struct DegradationRecord {
 }
 
 impl Degradations {
-    /// Records a degradation until it is cleared or its `ttl` ends. Only the failure of a successor
-    /// in another container may have a `ttl`, because `has_failed_container_successor` recognises
-    /// that failure by it.
+    /// Records a degradation until it is cleared or its `ttl` ends. Pass a `ttl` only for the
+    /// failure of a successor in another container: `has_failed_container_successor` assumes that
+    /// every record with a `ttl` is such a failure.
     pub fn record(&self, degradation: Degradation, cause: &anyhow::Error, ttl: Option<Duration>) {
         let cause = Vec::from_iter(format!("{cause:#}").lines().map(str::trim)).join("; ");
         let message = format!("{}: {cause}", degradation.consequence());
         let mut records = lock(&self.0);
-        // An unusable configuration is retried at intervals, so the same error is logged only once.
+        // An unusable configuration is retried at intervals. Its error is logged only when it
+        // changes, so that the retries do not fill the log.
         let is_repeated = records
             .get(&degradation)
             .is_some_and(|record| record.message == message);
@@ -84,8 +86,8 @@ impl Degradations {
         );
     }
 
-    /// Clears the degradations that a successful change resolves. `change` is the degradation that
-    /// would have been recorded if the change had failed.
+    /// Clears the degradations that a successful reload resolves. `change` says which kind of
+    /// reload has succeeded: it is the degradation that a failure would have recorded.
     pub fn clear_resolved_by(&self, change: Degradation) {
         let mut records = lock(&self.0);
         if change == Degradation::CredentialReload {

@@ -59,7 +59,7 @@ async fn delete_if_complete(name: &str) -> Result<Option<u32>, RequestError> {
     Ok(set.status.map(|status| status.number_ready.unsigned_abs()))
 }
 
-/// Returns whether the DaemonSet is ready on all its nodes. Its status counts only once the
+/// Returns whether the DaemonSet is ready on all its nodes. Its status is ignored until the
 /// controller has observed the current generation.
 fn is_complete(set: &DaemonSet) -> bool {
     let is_current =

@@ -2,9 +2,9 @@
 //!
 //! An *announcement* is SWIM's request to join. A lone member frequently announces itself to
 //! bootstrap addresses. After joining, it compares its view (its list of members) with those of
-//! random members, often for a few seconds and then occasionally. It also keeps contacting
-//! bootstrap addresses occasionally, so that partitions heal. Discovery supplies the addresses, and
-//! foca, the SWIM library, handles the responses.
+//! random members. It does so at short intervals for the first seconds, and later at longer ones.
+//! It also keeps contacting bootstrap addresses occasionally, so that partitions heal. Discovery
+//! supplies the addresses, and foca, the SWIM library, handles the responses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,8 +14,8 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 /// Initial delay between announcements while alone. With `ALONE_GROWTH`, this gives five attempts
-/// in the first four seconds. A join takes four datagrams, and at 10 % packet loss all of them
-/// arrive in two out of three attempts.
+/// in the first four seconds. Several attempts may be needed: a join takes four datagrams, so at
+/// 10 % packet loss one attempt in three fails.
 const ALONE_DELAY_MIN: Duration = Duration::from_millis(500);
 /// The factor by which that delay grows with each announcement.
 const ALONE_GROWTH: f64 = 1.25;
@@ -31,8 +31,8 @@ const JOINED_INTERVAL: Duration = Duration::from_secs(30);
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// Interval between comparisons during that period.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between later comparisons. A few of them repair anything that SWIM has missed. Each
-/// sends 150 bytes with a hundred members, and 700 bytes with thousands.
+/// Interval between later comparisons. A few comparisons repair anything that SWIM has missed. Each
+/// one sends 150 bytes in a cluster of a hundred members, and 700 bytes in one of thousands.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Bootstrap addresses contacted per attempt while alone. A few are enough even if a thousand are
 /// listed.
@@ -49,7 +49,7 @@ pub(super) struct ContactSchedule {
     bootstrap_addresses: BTreeSet<SocketAddr>,
     /// When the next announcement is due, or `None` until one is first scheduled.
     announce_at: Option<Instant>,
-    /// The delay after the next announcement, while alone.
+    /// While alone, the delay between the next announcement and the one after it.
     alone_delay: Duration,
     /// The end of the period of frequent comparisons.
     startup_until: Option<Instant>,
@@ -104,7 +104,7 @@ impl ContactSchedule {
         if self.announce_at.is_none() || (changed && !has_joined) {
             self.alone_delay = ALONE_DELAY_MIN;
             self.announce_at = Some(if has_joined {
-                now + jitter(JOINED_INTERVAL, rng)
+                now + with_jitter(JOINED_INTERVAL, rng)
             } else {
                 now
             });
@@ -114,20 +114,20 @@ impl ContactSchedule {
     /// Switches to the schedule of a joined member.
     pub(super) fn set_joined(&mut self, now: Instant, rng: &mut impl RngExt) {
         self.startup_until = Some(now + STARTUP_PERIOD);
-        self.compare_at = Some(now + jitter(STARTUP_INTERVAL, rng));
-        self.announce_at = Some(now + jitter(JOINED_INTERVAL, rng));
+        self.compare_at = Some(now + with_jitter(STARTUP_INTERVAL, rng));
+        self.announce_at = Some(now + with_jitter(JOINED_INTERVAL, rng));
     }
 
     /// Switches to the schedule of a lone member.
     pub(super) fn set_alone(&mut self, now: Instant, rng: &mut impl RngExt) {
         self.alone_delay = ALONE_DELAY_MIN;
         self.compare_at = None;
-        self.announce_at = Some(now + jitter(ALONE_DELAY_MIN, rng));
+        self.announce_at = Some(now + with_jitter(ALONE_DELAY_MIN, rng));
     }
 
     /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
-    /// bootstrap addresses. A joined member picks at most one, which is not that of a `live`
-    /// member.
+    /// bootstrap addresses. A joined member picks at most one, and skips the addresses of `live`
+    /// members, which it already knows.
     pub(super) fn poll_announcement_targets(
         &mut self,
         has_joined: bool,
@@ -155,7 +155,7 @@ impl ContactSchedule {
                 ),
             )
         };
-        self.announce_at = Some(now + jitter(delay, rng));
+        self.announce_at = Some(now + with_jitter(delay, rng));
         Some(targets)
     }
 
@@ -175,7 +175,7 @@ impl ContactSchedule {
         } else {
             COMPARE_INTERVAL
         };
-        self.compare_at = Some(now + jitter(interval, rng));
+        self.compare_at = Some(now + with_jitter(interval, rng));
         pick_random_addresses(live.iter().copied(), 1, rng).pop()
     }
 }
@@ -189,6 +189,6 @@ pub(super) fn pick_random_addresses(
     from.into_iter().sample(rng, count)
 }
 
-fn jitter(delay: Duration, rng: &mut impl RngExt) -> Duration {
+fn with_jitter(delay: Duration, rng: &mut impl RngExt) -> Duration {
     delay.mul_f64(rng.random_range(1.0 - JITTER..=1.0 + JITTER))
 }

@@ -10,8 +10,9 @@ use darter_common::image::ImageReference;
 use super::read::{TreeReader, join_key_path};
 use super::scalar;
 
-/// The limit on the nodes that keep one image, because each of those nodes polls the others once a
-/// minute. To put an image on more nodes than this, an operator uses `darter preheat --nodes`.
+/// The most nodes that may keep one image. Each of them contacts the others once a minute, so the
+/// traffic grows with the square of their number. To put an image on more nodes than this, an
+/// operator uses `darter preheat --nodes`.
 pub const KEPT_COPIES_MAX: u8 = 16;
 
 /// The settings of all repositories.
@@ -35,9 +36,8 @@ pub struct RepositoryPolicy {
 #[derive(Clone, Debug)]
 struct RepositoryPattern {
     registry: HostPort,
-    /// The pattern without its `*`, so a final `/` stands for `/*`. The text begins with the
-    /// registry's host as image names spell it, so a configured `index.docker.io` becomes
-    /// `docker.io`.
+    /// The pattern without its final `*`, and with the registry's host as image names spell it. For
+    /// example, the key `index.docker.io/team/*` becomes `docker.io/team/`.
     text: String,
 }
 
@@ -187,7 +187,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn the_longest_pattern_wins_and_its_registry_gets_an_entry_in_registries() {
+    fn the_longest_pattern_wins_and_a_pattern_makes_its_registry_trusted() {
         let text = "repositories: {r.example/team/*: {shared: true, keep: 2, unpack: true}, \
              r.example/team/vault: {}, index.docker.io/*: {keep: 1}}";
         let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();
@@ -209,6 +209,7 @@ mod tests {
                 "{repository}"
             );
         }
+        // A registry that a pattern names is trusted, as if the section `registries` listed it.
         assert!(
             config
                 .registries
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_would_never_match_is_refused() {
+    fn a_malformed_pattern_is_refused() {
         for wrong in [
             "*",
             "alpine",

@@ -8,7 +8,7 @@ use super::root::FsRoot;
 use super::setup::CRIO_SERVICE;
 use super::{docker, rancher, unit};
 
-/// The prefix of instructions that require action.
+/// Begins each instruction that asks the operator to do something.
 pub(super) const NEXT_STEP_PREFIX: &str = "next step: ";
 
 /// The step that makes CRI-O read its mirrors and its environment variables again.
@@ -19,10 +19,10 @@ pub(super) const CRIO_RESTART_STEP: &str =
 pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, changed_files: &[&Path]) -> String {
     // k3s and RKE2 read their `registries.yaml` only when they start, so they need a restart if it
     // has changed.
-    let k3s_or_rke2 = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
+    let flavour_to_restart = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
         .find(|flavour| changed_files.contains(&&*rancher::registries_yaml_path(*flavour)));
-    let step = match (runtime, k3s_or_rke2) {
+    let step = match (runtime, flavour_to_restart) {
         (RuntimeKind::Containerd, Some(flavour)) => {
             format!(
                 "run `{}` (pods keep running)",
@@ -34,8 +34,8 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, changed_files: &
                 .to_owned();
         }
         (RuntimeKind::Docker, _) => docker::restart_step(root),
-        // This systemd drop-in makes the agent CRI-O's proxy. It sets environment variables, which
-        // take effect only at a restart.
+        // This systemd drop-in makes CRI-O use the agent as its proxy. The drop-in sets environment
+        // variables, which take effect only when CRI-O restarts.
         (RuntimeKind::Crio, _) if changed_files.contains(&&*unit::drop_in_path(CRIO_SERVICE)) => {
             CRIO_RESTART_STEP.to_owned()
         }

@@ -17,8 +17,9 @@ use darter_tracker::{Geometry, PieceDigest, PieceIndex, PieceProof, PieceSize, S
 const MAGIC: [u8; 8] = *b"darterpj";
 
 /// Replaces [`MAGIC`] for a *sparse* blob, an incomplete one of which only some ranges are wanted.
-/// The purpose is that releases up to 0.2.0, which do not know this value, drop the blob after a
-/// downgrade. With [`MAGIC`], they would allocate disk space for its whole length at startup.
+/// This release reads both values alike. Releases up to 0.2.0 do not know this one, and so drop the
+/// blob after a downgrade, which is the purpose: with [`MAGIC`], they would allocate disk space for
+/// the blob's whole length at startup.
 const SPARSE_MAGIC: [u8; 8] = *b"darterps";
 
 /// Incremented with every change of the format.
@@ -28,11 +29,12 @@ const VERSION: u32 = 1;
 /// to the cache's directory.
 const CHECKSUM_BYTES: usize = 8;
 
-/// Bytes of the header: magic, version, piece size, blob length, checksum.
+/// The length of the header, field by field: magic, version, piece size, blob length, checksum.
 pub(super) const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + CHECKSUM_BYTES;
 
-/// Bytes of a record: piece index, signer's epoch, piece digest, signer's public key, signer's tag
-/// (a MAC that proves its membership), signature, checksum.
+/// The length of a record, field by field: piece index, signer's epoch, piece digest, signer's
+/// public key, signer's tag, signature, checksum. The *signer* is the member that has signed the
+/// piece's proof. Its *tag* is a MAC that proves that it has the cluster's secret.
 pub(super) const RECORD_BYTES: usize = 4 + 8 + 32 + 32 + 16 + 64 + CHECKSUM_BYTES;
 
 /// Encodes the header of a journal.
@@ -180,13 +182,13 @@ mod tests {
     use darter_tracker::Digest;
     use proptest::prelude::*;
 
-    fn proof(seed: u8) -> PieceProof {
+    fn proof(fill_byte: u8) -> PieceProof {
         let signer = Signer {
-            public_key: [seed; 32],
-            epoch: u64::from(seed) << 40,
-            tag: [seed ^ 1; 16],
+            public_key: [fill_byte; 32],
+            epoch: u64::from(fill_byte) << 40,
+            tag: [fill_byte ^ 1; 16],
         };
-        PieceProof::new(PieceDigest::of(&[seed]), signer, &[seed ^ 2; 64])
+        PieceProof::new(PieceDigest::of(&[fill_byte]), signer, &[fill_byte ^ 2; 64])
     }
 
     fn task_with_pieces(pieces: u32) -> (TaskId, Geometry) {
@@ -212,9 +214,9 @@ mod tests {
             None
         );
         for at in 0..bytes.len() {
-            let mut torn = bytes.clone();
-            torn[at] ^= 1;
-            assert_eq!(read_header(&task, &torn), None, "byte {at}");
+            let mut damaged = bytes.clone();
+            damaged[at] ^= 1;
+            assert_eq!(read_header(&task, &damaged), None, "byte {at}");
             assert_eq!(read_header(&task, &bytes[..at]), None, "length {at}");
         }
     }

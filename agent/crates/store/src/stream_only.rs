@@ -26,8 +26,8 @@ use crate::verify::BlobHasher;
 const WINDOW_BYTES_MAX: u64 = 256 << 20;
 
 /// A window is small enough for this many to fit into the write buffer, which is the memory for
-/// pieces that are not on disk yet. That is one more than the three layers that runtimes pull at
-/// once.
+/// pieces that are not on disk yet. Runtimes pull three layers at once, so this leaves room for one
+/// more window.
 const WINDOWS_PER_WRITE_BUFFER: u64 = 4;
 
 /// How often the reader of a truncated blob checks whether the hashing of the blob has reached the
@@ -41,8 +41,8 @@ const HASH_POLLS_MAX: u32 = 100;
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long peers get to fill a blob's *gaps*, which are the missing pieces between its stored
-/// ones. It is long enough for a write that is waiting for the disk to end, and then for the peers'
-/// pieces to arrive.
+/// ones. In this time, a write that is waiting for the disk can finish, and the peers' pieces can
+/// then arrive.
 const GAP_FILLING_TIME: Duration = Duration::from_secs(2);
 
 /// Sets [`BlobState::delays_upstream_writes`], which delays the writing of pieces from the
@@ -103,8 +103,8 @@ impl Blob {
     }
 
     /// Returns whether the disk is slowing down a reader of this blob, and the blob may become
-    /// stream-only to avoid that. One condition is that the blob still collects its pieces in
-    /// memory. Once its buffer has been closed for flushing, they go to the disk anyway.
+    /// stream-only to avoid that. One condition is that the blob still collects its pieces in the
+    /// write buffer. Once the blob has begun to flush them, all its pieces go to the disk anyway.
     #[must_use]
     pub fn is_slowed_by_disk(&self) -> bool {
         let context = &self.context;
@@ -125,8 +125,8 @@ impl Blob {
     /// Makes the blob transient, if it may become stream-only. Returns how many pieces should
     /// arrive ahead of the reader from then on, or `None` if the blob was not made transient.
     pub fn make_transient(&self) -> Option<u32> {
-        // Only a reader of the whole blob moves the point up to which pieces are freed. Without
-        // such a reader, a transient blob would never free a piece.
+        // The next line returns `None` unless the blob has a reader that reads all of it. Pieces
+        // are freed only behind such a reader, so without one a transient blob would free nothing.
         self.with_state(|state| state.whole_blob_reader_piece)?;
         let buffer_bytes = self.context.buffer_usage.bytes_max();
         let window_bytes = WINDOW_BYTES_MAX.min(buffer_bytes / WINDOWS_PER_WRITE_BUFFER);
@@ -202,8 +202,8 @@ impl Blob {
         // The state marks the pieces as freed before their bytes are dropped. Otherwise a reader
         // could believe that such a piece is stored, not find it in memory, and read the hole in
         // the data file instead.
-        if let Some(end) = self.with_state(|state| state.advance_freed_before()) {
-            files.drop_buffered_before(end);
+        if let Some(first_kept_piece) = self.with_state(|state| state.advance_freed_before()) {
+            files.drop_buffered_before(first_kept_piece);
         }
     }
 }
@@ -228,7 +228,8 @@ impl Store {
         }
     }
 
-    /// Waits while a task's blob is transient, for a caller that cannot do without the cache.
+    /// If a task's blob is transient, waits until the cache has dropped it. This is for a caller
+    /// that needs a stored blob, which a transient one will never be.
     pub async fn wait_while_transient(&self, task: &TaskId) {
         let progress = lock(&self.index)
             .get(task)

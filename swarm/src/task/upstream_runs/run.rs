@@ -19,13 +19,14 @@ pub(super) struct Run {
     pub(super) lease: Option<(NodeId, LeaseId)>,
     pub(super) pieces: PieceRange,
     /// The outstanding pieces of a scattered run, which consists of many short ranges (`scatter`).
-    /// Such a run may read all these pieces without waiting for `Action::ReadBatch`.
+    /// Such a run may read all these pieces without waiting for `Action::ReadBatch`. The field is
+    /// `None` for any other run.
     pub(super) scattered_pieces_left: Option<BTreeSet<PieceIndex>>,
     pub(super) purpose: RunPurpose,
     /// The next piece to arrive.
     pub(super) next_piece: u32,
-    /// The number of pieces that `Action::ReadBatch` has allowed to be read, and that have not
-    /// arrived.
+    /// The number of *credited* pieces: those that an `Action::ReadBatch` has told this crate's
+    /// caller to read from the response, and that have not arrived yet.
     pub(super) credited_piece_count: u32,
     /// Whether pieces have arrived since the last report to the home.
     pub(super) has_unreported_pieces: bool,
@@ -40,9 +41,13 @@ pub(super) struct Run {
     pub(super) measured_since: Instant,
     /// The value of `next_piece` at `measured_since`.
     pub(super) measured_from_piece: u32,
-    /// When the run last received bytes, started, or was kept from reading because it has no lease.
-    /// While the response is `Preparing`, this time is also renewed whenever the caller reports
-    /// that it still awaits the headers. `silence_timeout` counts from this time.
+    /// The time from which `silence_timeout` counts. It is the latest of these events:
+    ///
+    /// - The run has started, or has received bytes.
+    /// - The run was kept from reading, because it has no lease. The upstream is not to blame for
+    ///   that wait.
+    /// - While the response is `Preparing`, this crate's caller has reported that it still awaits
+    ///   the headers.
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,
@@ -56,7 +61,7 @@ pub(super) enum RunPurpose {
     /// It is a second request for the rest of the slow run with this ID, and takes over the slow
     /// run's lease once its own bytes arrive.
     Hedge(RunId),
-    /// It fetches the last pieces of a long run (`tail`).
+    /// It fetches the last pieces of a file, while another run covers the whole file (`tail`).
     Tail,
 }
 
@@ -65,7 +70,7 @@ pub(super) enum RunPurpose {
 pub(super) enum ResponseState {
     /// No bytes have arrived.
     Awaited,
-    /// The upstream is taking unusually long to start.
+    /// No bytes have arrived, and the upstream is taking unusually long to begin its response.
     Preparing,
     /// Bytes have arrived.
     Streaming,
@@ -76,8 +81,8 @@ pub(super) enum ResponseState {
 pub(super) enum ResponseExtent {
     /// The response ends with the run.
     Exact,
-    /// The run has been shortened, because a new home's lease covers only its start. The response
-    /// is longer, and must be stopped at the run's new end.
+    /// The run has been shortened, because a new home's lease covers only the run's first pieces.
+    /// The response is longer, and must be stopped at the run's new end.
     BeyondRun,
     /// The upstream ignores ranges and sends the whole blob.
     WholeBlob,
@@ -95,9 +100,9 @@ impl Run {
         }
     }
 
-    /// Whether the run counts towards the limit on concurrent runs. It stops counting once its last
-    /// few pieces may be read (`credited_piece_count`), so that the next request overlaps with its
-    /// end. A scattered run never counts.
+    /// Whether the run counts towards the limit on concurrent runs. It stops counting once at most
+    /// `READ_AHEAD_PIECES` are left and all of them are credited, so that the next request overlaps
+    /// with the end of this one. A scattered run never counts.
     pub(super) fn counts_towards_limit(&self) -> bool {
         self.scattered_pieces_left.is_none()
             && self.next_piece + self.credited_piece_count.min(READ_AHEAD_PIECES)
@@ -112,10 +117,12 @@ impl Run {
         speedup::pieces_per_second(self.next_piece - self.pieces.first.0, elapsed)
     }
 
-    /// Returns the number of pieces that are stored and announced together. Such a *batch* has the
-    /// pieces that arrive within `run_batch_time`, but at least `piece_count_min`, before the
-    /// limits of the module `batch` are applied. A client gets no piece until the whole batch has
-    /// arrived, so a run that is new or slow stores single pieces instead.
+    /// Returns the number of pieces that are stored, and offered to neighbours, as one batch.
+    ///
+    /// It is the number that the run delivers within `run_batch_time`, raised to `piece_count_min`,
+    /// and then reduced to the limits of the module `batch`. But it is 1 for a run that is new, or
+    /// delivers less than one piece in that time, because a client gets no piece of a batch until
+    /// the whole batch has arrived.
     pub(super) fn batch_size(
         &self,
         geometry: &Geometry,
@@ -158,8 +165,9 @@ impl Run {
         self.response == ResponseState::Preparing
     }
 
-    /// Whether any piece after the credited ones is wanted. A whole-blob run continues while any
-    /// piece of the blob is wanted. `unwanted` is `None` if the pull wants the whole blob.
+    /// Whether the pull wants any of the run's pieces after the credited ones. If the response is
+    /// the whole blob, any wanted piece of the blob is enough. `unwanted` is `None` if the pull
+    /// wants every piece.
     pub(super) fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
         let Some(unwanted) = unwanted else {
             return true;

@@ -22,17 +22,18 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The limit on the listed tasks. Beyond it the oldest task that is at most two parts long is
-/// forgotten, or else the oldest of all. The parts and the excerpt of a forgotten task can no
-/// longer be found by its digest.
+/// The limit on the listed tasks. To make room, the oldest small task is forgotten, so that many
+/// small tasks do not displace a large one. A task is *small* if it is at most two parts long. If
+/// no task is small, the oldest of all is forgotten. The parts and the excerpt of a forgotten task
+/// can no longer be found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
 
-/// The tasks with a digest that this node has read in parts or short ranges, oldest first.
+/// The split tasks whose content has a known digest, oldest first.
 pub(super) struct SplitTasks {
     /// Each task with its length in bytes.
     tasks: Mutex<VecDeque<(TaskId, u64)>>,
-    /// Whether a save is waiting for its delay to end. The delay lets one write cover many new
-    /// tasks.
+    /// Whether the module `by_digest` has scheduled a delayed call of `save`. The delay lets one
+    /// write cover many new tasks.
     is_save_scheduled: AtomicBool,
     /// The directory of `FILE`. It is locked during a save, so that saves do not overlap.
     directory: Mutex<PathBuf>,
@@ -116,6 +117,7 @@ mod tests {
         for number in 1..=SPLIT_TASKS_MAX {
             list.insert(task(number), 1, &Sizes::DEFAULT);
         }
+        // Task 1, the oldest small one, has made room for the last task.
         let lengths = [0, 1, 2].map(|number| list.length(&task(number)));
         assert_eq!(lengths, [Some(large_length), None, Some(1)]);
     }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{SPAN_QUEUE_MAX, Span, SpanKind, Traces};
 
-/// Further spans go into the next request.
+/// The size of a batch. If the queue has more spans, the rest go into the next request.
 const SPANS_PER_REQUEST_MAX: usize = 512;
 
 /// How long spans collect in the queue before they are sent.
@@ -41,7 +41,7 @@ pub struct TraceResource {
     pub host: String,
     /// The name of its cluster.
     pub cluster: String,
-    /// Its member id, which identifies the process.
+    /// The agent's member ID, which identifies the process, because it changes with each restart.
     pub instance: String,
 }
 
@@ -134,7 +134,8 @@ impl TraceExporter {
             .await
             .map_err(|error| error_chain(&error))?;
         let status = response.status();
-        // Drain the body so that the connection can be reused. A longer body closes it.
+        // Read the body to its end, so that the connection can be reused. If the body exceeds the
+        // limit, the connection is closed instead.
         let _ = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
             .collect()
             .await;
@@ -164,11 +165,13 @@ pub(super) fn encode_export_request(node: &TraceResource, spans: &[Span]) -> Val
     }]})
 }
 
-/// Encodes one span. The numbers are the values of OTLP's enums `SpanKind` and `StatusCode`.
+/// Encodes one span. The numbers for `kind` are the values of OTLP's enum `SpanKind`, and the
+/// status code 2 is OTLP's `STATUS_CODE_ERROR`.
 fn encode_span(span: &Span) -> Value {
     let operation = &span.operation;
     let started_at = span.ended_at.checked_sub(operation.duration);
-    // The root span covers the whole pull, and is the parent of all other spans.
+    // Each trace describes one pull. Its root span covers the whole pull, and is the parent of all
+    // its other spans.
     let root_id = hex(&span.ids.root_span);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),

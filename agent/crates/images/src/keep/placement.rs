@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use darter_exchange::gossip::Member;
 use darter_tracker::Role;
 
-/// Ranks seeds first. Among the seeds, and again among the other members, the order spreads over
-/// zones: no zone's second member comes before another zone's first. A zone's seeds count as its
-/// first members.
+/// Returns the members, best first. All seeds come before all other members. Within each of these
+/// two groups, the first member of every zone comes first, then the second of every zone, and so
+/// on. A zone's seeds count as its first members. For example, if there is only one seed, the order
+/// is that seed, the first members of the other zones, and then the second member of each zone.
 ///
-/// The rank depends on the member's address (`peer_address`), because a member's ID changes with
-/// each restart. All images of a repository get the same ranking of nodes, because they share
-/// layers.
+/// The hash that orders the members uses their addresses (`peer_address`) and not their IDs,
+/// because an ID changes with each restart. All images of a repository get the same ranking of
+/// nodes, because those images share layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let rendezvous_hash = |member: &Member| {

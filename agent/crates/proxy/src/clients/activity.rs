@@ -21,13 +21,12 @@ struct ActivityState {
     last_io_at: Instant,
     /// Since when writes to the socket have been blocked.
     writes_stalled_since: Option<Instant>,
-    /// The HTTP/2 responses, one per stream.
-    streams: ResponseCounts,
-    /// Since when all of those responses have been blocked by the flow control of their streams.
+    http2_responses: ResponseCounts,
+    /// Since when all open HTTP/2 responses have been blocked by the flow control of their streams.
     streams_stalled_since: Option<Instant>,
-    /// The number of running requests and tunnels. It is `None` before the first one, so that a new
-    /// connection does not count as being between requests.
-    uses: Option<usize>,
+    /// The number of running requests and tunnels. It is `None` before the first one, so that
+    /// `between_requests_since` does not take a new connection for an idle keep-alive connection.
+    request_and_tunnel_count: Option<usize>,
     /// Whether the connection must end in a way that the client cannot mistake for the regular end
     /// of a response.
     is_aborted: bool,
@@ -46,9 +45,9 @@ impl Activity {
         let state = ActivityState {
             last_io_at: Instant::now(),
             writes_stalled_since: None,
-            streams: ResponseCounts::default(),
+            http2_responses: ResponseCounts::default(),
             streams_stalled_since: None,
-            uses: None,
+            request_and_tunnel_count: None,
             is_aborted: false,
         };
         Self {
@@ -56,8 +55,9 @@ impl Activity {
         }
     }
 
-    /// Returns the time of the last read, write or end of a request. The result is never `None`.
-    /// It is an `Option` so that this function can be the value of
+    /// Returns when the connection was last read or written, or when a request or tunnel last
+    /// ended, whichever is later. The result is never `None`. It is an `Option` so that this
+    /// function can be the value of
     /// [`ConnectionLimits::idle_since`](super::slots::ConnectionLimits::idle_since).
     pub fn last_io_at(&self) -> Option<Instant> {
         Some(lock(&self.state).last_io_at)
@@ -78,7 +78,7 @@ impl Activity {
 
     /// Counts a request or a tunnel, until the result is dropped.
     pub(crate) fn track_request_or_tunnel(&self) -> UseGuard {
-        *lock(&self.state).uses.get_or_insert(0) += 1;
+        *lock(&self.state).request_and_tunnel_count.get_or_insert(0) += 1;
         UseGuard {
             activity: self.clone(),
         }
@@ -88,16 +88,18 @@ impl Activity {
     /// has ended, and the client has read the whole response.
     pub(crate) fn between_requests_since(&self) -> Option<Instant> {
         let state = *lock(&self.state);
-        (state.uses == Some(0) && self.stalled_since().is_none()).then_some(state.last_io_at)
+        (state.request_and_tunnel_count == Some(0) && self.stalled_since().is_none())
+            .then_some(state.last_io_at)
     }
 
     /// Updates the counts of HTTP/2 responses. The connection is stalled while all open responses
-    /// are unread. No write to the socket blocks then, because HTTP/2's flow control holds the data
-    /// back.
+    /// are unread. The socket does not show such a stall, because HTTP/2's flow control holds the
+    /// data back before a write could block.
     pub(crate) fn update_response_counts(&self, update: impl FnOnce(&mut ResponseCounts)) {
         let mut state = lock(&self.state);
-        update(&mut state.streams);
-        let is_stalled = state.streams.open > 0 && state.streams.unread == state.streams.open;
+        update(&mut state.http2_responses);
+        let ResponseCounts { open, unread } = state.http2_responses;
+        let is_stalled = open > 0 && unread == open;
         let since = state.streams_stalled_since;
         state.streams_stalled_since = is_stalled.then(|| since.unwrap_or_else(Instant::now));
     }
@@ -129,7 +131,7 @@ pub(crate) struct UseGuard {
 impl Drop for UseGuard {
     fn drop(&mut self) {
         let mut state = lock(&self.activity.state);
-        state.uses = state.uses.map(|count| count - 1);
+        state.request_and_tunnel_count = state.request_and_tunnel_count.map(|count| count - 1);
         state.last_io_at = Instant::now();
     }
 }
@@ -142,7 +144,7 @@ pub struct WatchedConnection<I> {
     activity: Activity,
     stall_timeout: Duration,
     /// Created at the first blocked write. If the client has recovered and stalled again by the
-    /// time that it fires, it is reset to the later deadline.
+    /// time that the timer fires, the timer is reset to the later deadline.
     stall_timer: Option<Pin<Box<Sleep>>>,
     /// Runs before an aborted connection is closed.
     on_abort: fn(&I),

@@ -30,11 +30,13 @@ const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// for a registry that is storing a pushed layer.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A local client may tunnel to these ports only if the configuration names the host. They are the
-/// ports of remote shells, mail, plain HTTP (which needs no tunnel) and Kubernetes control (etcd,
-/// API server, kubelet). Registries rarely use them, and the agent runs as a different user from
-/// its clients, so a tunnel could bypass per-user firewall rules. Local clients can reach all other
-/// ports directly anyway.
+/// A trusted client, which is one known to be on this machine, may tunnel to hosts that the
+/// configuration does not name, because it can usually reach them directly anyway. These ports are
+/// the exception. They are the ports of remote shells, mail, plain HTTP (which needs no tunnel) and
+/// Kubernetes control (etcd, API server, kubelet). Registries rarely use them.
+///
+/// A firewall may close these ports to the client's Unix user. The agent runs as another user, so
+/// its tunnel could get around such a rule.
 pub(super) const RESTRICTED_PORTS: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 10250];
 
 /// Returns the target of a CONNECT.
@@ -62,12 +64,12 @@ pub(super) async fn dial(
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
-/// Once `stop` is cancelled, the idle timeout is `SHUTDOWN_IDLE_TIMEOUT`. `guard` counts the bytes
-/// from the server for the metrics. Returns the total number of bytes in both directions.
+/// Once `stop` is cancelled, the idle timeout is `SHUTDOWN_IDLE_TIMEOUT`. `metrics` counts only the
+/// bytes from the server. Returns the total number of bytes in both directions.
 pub(super) async fn relay(
     client: impl Io,
     server: UpstreamStream,
-    guard: &TunnelCounters,
+    metrics: &TunnelCounters,
     stop: &CancellationToken,
 ) -> u64 {
     let total_bytes = AtomicU64::new(0);
@@ -79,7 +81,7 @@ pub(super) async fn relay(
     let mut client = InspectReader::new(client, record_activity);
     let mut server = InspectReader::new(server, |bytes: &[u8]| {
         record_activity(bytes);
-        guard.record_received(bytes.len() as u64);
+        metrics.record_received(bytes.len() as u64);
     });
     tokio::select! {
         result = copy_bidirectional(&mut client, &mut server) => {

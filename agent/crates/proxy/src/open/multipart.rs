@@ -1,8 +1,10 @@
 //! Multi-range responses: `multipart/byteranges` (RFC 9110, 14.6).
 //!
-//! Such requests come from lazy-loading snapshotters, which fetch a layer's files as a container
-//! reads them, and ask for all the ranges of one read at once. A *body part* is the section of the
-//! response for one range, and has nothing to do with the parts of a large file.
+//! Requests for several ranges come from containerd's lazy-loading snapshotters. These fetch a
+//! layer's files only when a container reads them, and ask for all the ranges of one read at once.
+//!
+//! A *body part* is the section of the response for one range, and has nothing to do with the parts
+//! of a large file.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,13 +17,12 @@ use http::{Response, StatusCode};
 use crate::body::{self, ResponseBody};
 use crate::range::ranged_response;
 
-/// Builds the response from `content`, which has the bytes of `ranges` one after the other. The
-/// whole blob has `length` bytes.
+/// Builds the response from `content`, which has the bytes of `ranges` one after the other.
 pub(super) fn response(
     content: ResponseBody,
     mut headers: HeaderMap,
     ranges: Vec<Range<u64>>,
-    length: u64,
+    blob_length: u64,
 ) -> Response<ResponseBody> {
     let content_type = headers
         .get(CONTENT_TYPE)
@@ -36,7 +37,7 @@ pub(super) fn response(
     let mut body_length = trailer.len() as u64;
     for range in ranges {
         let separator = if pending_parts.is_empty() { "" } else { "\r\n" };
-        let content_range = format!("bytes {}-{}/{length}", range.start, range.end - 1);
+        let content_range = format!("bytes {}-{}/{blob_length}", range.start, range.end - 1);
         let head = format!(
             "{separator}--{boundary}\r\nContent-Type: {content_type}\r\n\
              Content-Range: {content_range}\r\n\r\n"

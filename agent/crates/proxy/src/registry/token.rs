@@ -40,11 +40,12 @@ const FORM_BYTES_MAX: usize = 64 * 1024;
 /// The lifetime of a token whose response states none, according to the specification.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
-/// A token with a longer lifetime counts as expired after this time.
+/// The agent treats a token as expired after this time, even if the token service has stated a
+/// longer lifetime.
 const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The most repositories (scopes) for which the agent records who is behind a token. Any beyond
-/// this limit are ignored. A pull needs only one.
+/// The most repositories (scopes) of one token for which the agent records whose credentials the
+/// token stands for. Further repositories are ignored. A pull needs only one.
 const SCOPES_MAX: usize = 8;
 
 /// The parameters of the specification that contain no credentials.
@@ -63,13 +64,15 @@ pub(crate) struct TokenRequest<'a> {
     pub(crate) services: &'a Services,
     pub(crate) state: &'a RegistryState,
     pub(crate) client_request: &'a ClientRequest,
+    /// What the request's URL encodes: the registry, its token service, and the repository of the
+    /// request that got the challenge.
     pub(crate) target: &'a RealmTarget,
 }
 
 /// The parameters of a request for a token, from the query of a GET or the body of a POST.
 struct TokenForm {
     /// The client's request, with the form's password as a Basic `Authorization`. A refresh token
-    /// is stored as a password with an empty user name.
+    /// is stored as a password with an empty user name, so *password* in this file includes it.
     upstream_request: UpstreamRequest,
     /// Whether `upstream_request` contains all credentials of the request. An unknown parameter
     /// could be a further credential.
@@ -77,6 +80,7 @@ struct TokenForm {
     has_refresh_token: bool,
     /// The repositories for which the request asks for the right to pull.
     repository_names: Vec<String>,
+    /// Whether the scopes ask for no right other than `pull`.
     is_pull_only: bool,
 }
 
@@ -99,8 +103,8 @@ impl Adapter for TokenRequest<'_> {
             let form = TokenForm::parse(client_request);
             let reply = match &self.target.realm {
                 Some(realm) => self.fetch_token(client_request, realm, &form).await?,
-                // The agent has generated the challenge itself in an outage, so the realm's URL
-                // does not say where the registry's token service is.
+                // The agent has generated the challenge itself in an outage, so the URL of this
+                // request does not say where the registry's token service is.
                 None => self
                     .substitute_token(&form)
                     .ok_or(Refusal::NoSubstituteToken)?,
@@ -127,8 +131,9 @@ impl Adapter for TokenRequest<'_> {
         Box::pin(async move {
             let form = TokenForm::parse(self.client_request);
             let reply = self.substitute_token(&form)?;
-            // The token service is rate-limiting this client. If the cluster would serve the client
-            // no image, a substitute token would only delay its 429.
+            // If the token service is rate-limiting this client, and the cluster would serve the
+            // client no image, a substitute token is useless. The client would get its 429 anyway,
+            // only later.
             if self.client_request.is_rate_limited() && !self.may_get_stale_image(&form).await {
                 return None;
             }
@@ -144,7 +149,8 @@ impl Adapter for TokenRequest<'_> {
             else {
                 return;
             };
-            // After a 400 or 401 to a password by POST, clients such as containerd 2.1.4 try a GET:
+            // A 400 or 401 to a POST with a user name and password is not final, because clients
+            // such as containerd 2.1.4 then repeat the request as a GET:
             // <https://github.com/containerd/containerd/blob/v2.1.4/core/remotes/docker/authorizer.go#L324>
             let is_last_attempt =
                 self.client_request.method == Method::GET || form.has_refresh_token;
@@ -215,9 +221,10 @@ impl TokenRequest<'_> {
             .send_to_realm(client_request.url(), request)
             .await;
         if let (Ok(realm), Err(UpstreamError::Dial(_))) = (Server::from_url(realm), &response) {
-            // The agent cannot connect to the registry's realm. The record that clients get their
-            // tokens through the agent is replaced with one that expires at once. Before the agent
-            // relays the next challenge, it therefore probes whether it can reach that realm.
+            // The agent cannot connect to the registry's token service, so clients may have to go
+            // there directly. `challenges` caches whether clients are sent to the agent's realm
+            // instead. An entry that expires at once clears that cached decision. Before the agent
+            // relays the next challenge, it then probes the token service and decides again.
             let challenges = &self.state.challenges;
             let is_through_agent = false;
             let lifetime = Duration::ZERO;
@@ -241,7 +248,7 @@ impl TokenRequest<'_> {
         Ok(Reply::new(response, ServedFrom::NotSwarmContent))
     }
 
-    /// Records the identity behind the tokens of a response.
+    /// Records whose credentials the tokens in a token service's response stand for.
     fn record_tokens(&self, form: &TokenForm, response: &[u8], requested_at: Instant) {
         let response = serde_json::from_slice::<Value>(response);
         let (Some(identity), Ok(response)) = (self.identity(form), response) else {
@@ -251,8 +258,8 @@ impl TokenRequest<'_> {
             self.services.monitor.record_served(&route_info);
         }
         let registry = &self.target.registry;
-        // The password is stored in sealed form, which is that of a substitute token, so that the
-        // module `password` can test it or sign in with it later.
+        // The password is stored, so that the module `password` can test it or sign in with it
+        // later. It is stored as a substitute token, because such a token is a sealed password.
         if !form.has_refresh_token
             && let Some(password) = form.upstream_request.headers.get(AUTHORIZATION)
             && let Some(sealed) = self
@@ -298,8 +305,8 @@ impl TokenRequest<'_> {
     /// Tests a refused password by requesting a token without any scope, and revokes the password's
     /// grants if it is wrong.
     async fn test_password(&self, form: &TokenForm, identity: OutageIdentity, status: StatusCode) {
-        // If the test has no result, a `Rejected` password counts as wrong, and a `Restricted` one
-        // does not.
+        // If the test has no result, `reason` decides: a `Rejected` password counts as wrong, and
+        // a `Restricted` one does not.
         let reason = match status {
             StatusCode::FORBIDDEN => PasswordTestReason::Restricted,
             _ => PasswordTestReason::Rejected,
@@ -314,8 +321,8 @@ impl TokenRequest<'_> {
         password::revoke_if_wrong(self.services, &whole_registry, identity, reason, test).await;
     }
 
-    /// Returns the registry's token service, with the parameters of the registry's challenge if
-    /// those are known.
+    /// Returns the registry's token service. If the agent remembers a challenge that names this
+    /// service, the URL includes that challenge's parameter `service`.
     fn token_service(&self) -> Option<ProbeTarget> {
         let realm = self.target.realm.as_ref()?;
         let known_service = self.state.challenges.token_service(&self.target.registry);
@@ -347,9 +354,9 @@ impl TokenRequest<'_> {
     fn substitute_token(&self, form: &TokenForm) -> Option<Reply> {
         let password = form.upstream_request.headers.get(AUTHORIZATION);
         let is_basic = password.is_none_or(|value| value.as_bytes().starts_with(b"Basic "));
-        let names_image =
+        let names_repository =
             !form.repository_names.is_empty() || !self.target.repository_name.is_empty();
-        if !(self.identity(form).is_some() && form.is_pull_only && is_basic && names_image) {
+        if !(self.identity(form).is_some() && form.is_pull_only && is_basic && names_repository) {
             return None;
         }
         let token = self
@@ -387,10 +394,12 @@ impl TokenRequest<'_> {
         false
     }
 
-    /// Returns who asks, if the agent can tell.
+    /// Returns the identity that stands for the client's credentials, or `None` if the agent cannot
+    /// be sure that it knows all of those credentials.
     fn identity(&self, form: &TokenForm) -> Option<OutageIdentity> {
-        // A client may have credentials other than `Authorization`, such as a cookie. The realm's
-        // URL has a signature over those of the client that has got the challenge.
+        // A client may have credentials other than `Authorization`, such as a cookie. This request
+        // must have the same ones as the request that got the challenge. The URL of the agent's
+        // realm includes a signature over them for this comparison.
         let is_same_client = self
             .services
             .realm_keys
@@ -399,10 +408,12 @@ impl TokenRequest<'_> {
             .then(|| OutageIdentity::for_token_request(&form.upstream_request))
     }
 
-    /// Returns the repositories that a token is requested for. A server that hosts several
-    /// registries may leave the start of a repository's name out of its challenge's scope. For such
-    /// a scope, or if there is none, the full name from the request that got the challenge is
-    /// added.
+    /// Returns the repositories that a token is requested for.
+    ///
+    /// A server that hosts several registries may leave the start of a repository's name out of its
+    /// challenge's scope: a request for `hub/team/app` gets the scope `team/app`. If a scope is
+    /// abbreviated like this, or no scope names a repository, the result also has the repository of
+    /// the request that got the challenge.
     fn repositories(&self, form: &TokenForm) -> Vec<String> {
         let RealmTarget {
             path_before_v2: prefix,
@@ -410,10 +421,10 @@ impl TokenRequest<'_> {
             repository_name: challenged_name,
             ..
         } = self.target;
-        // `base_path` is the registry's path to which the client's `/v2` is mapped, and is empty if
-        // the client uses the registry's URLs. Its suffix, `?ns=...`, keeps apart the repositories
-        // of two registries that one pull-through cache serves under the same URL. The suffix is
-        // usually empty.
+        // `base_path` is the path that replaces the client's `/v2` in requests to the registry,
+        // such as `/v2/hub`. It is empty if the client uses the registry's own URLs. It may end in
+        // a suffix `?ns=...`, which keeps apart the repositories of two registries that one
+        // pull-through cache serves under the same URL.
         let (base_path, suffix) =
             base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
         let is_abbreviation = |scoped: &String| challenged_name.ends_with(&format!("/{scoped}"));
@@ -423,9 +434,11 @@ impl TokenRequest<'_> {
         }
         let mut repositories = Vec::new();
         for name in names {
-            // A scope may have the registry's name for the repository, or the client's.
+            // A scope may name the repository as the registry knows it (`hub/team/app`), or as the
+            // client has requested it (`team/app`). The second form is relative to `base_path`.
             for path in [format!("{prefix}/v2/{name}"), format!("{base_path}/{name}")] {
-                // Parsing a manifest's path validates the name, and gives it its usual form.
+                // The path of a made-up manifest `x` is parsed to validate the repository's name,
+                // and to get that name in the form that `Repository::name` has.
                 let path = RegistryPath::parse(&format!("{path}/manifests/x"));
                 if let Some(path) = path.filter(RegistryPath::is_manifest) {
                     repositories.push(path.prefixed_repository() + suffix);
@@ -510,13 +523,14 @@ impl TokenForm {
         };
         self.is_pull_only &= actions == "pull";
         let includes_pull = actions.split(',').any(|action| action == "pull");
-        // The comparison is bounded, because a client may send thousands of scopes.
-        let is_known = self
+        // Only the first names are compared, because a client may send thousands of scopes, and
+        // comparing all of them would take quadratic time.
+        let is_duplicate = self
             .repository_names
             .iter()
             .take(SCOPES_MAX)
             .any(|known| known == name);
-        if includes_pull && !is_known {
+        if includes_pull && !is_duplicate {
             self.repository_names.push(name.to_owned());
         }
     }

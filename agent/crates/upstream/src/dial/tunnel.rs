@@ -51,7 +51,7 @@ pub(super) async fn request_tunnel(
         request.extend([b"Proxy-Authorization: ", credentials.as_bytes(), b"\r\n"].concat());
     }
     request.extend(b"\r\n");
-    let request_status_code = async {
+    let send_and_read_status_code = async {
         proxy_connection.write_all(&request).await.ok()?;
         proxy_connection.flush().await.ok()?;
         let mut head = Vec::new();
@@ -67,7 +67,7 @@ pub(super) async fn request_tunnel(
             .is_complete()
             .then_some(response.code?)
     };
-    let code = timeout(ATTEMPT_TIMEOUT, request_status_code)
+    let code = timeout(ATTEMPT_TIMEOUT, send_and_read_status_code)
         .await
         .map_err(|_| TunnelError::Silent)?;
     match code
