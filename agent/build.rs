@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// `git archive` replaces this placeholder with the commit. In a checkout, the text still begins
-/// with `$`.
+/// `git archive` replaces this placeholder with the commit's ID. In a checkout it is not replaced,
+/// and so still begins with `$`.
 const ARCHIVE_COMMIT: &str = "$Format:%H$";
 
 fn main() -> io::Result<()> {
@@ -15,8 +15,8 @@ fn main() -> io::Result<()> {
     if is_native && env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|libc| libc == "musl") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
-    // The variable has no `DARTER_` prefix. Cargo passes it to the programs that it runs, and the
-    // agent would read a variable with that prefix as a setting.
+    // `COMMITS_FILE` must not have the prefix `DARTER_`. Cargo also sets the variable for the
+    // programs that it runs, and the agent would read a variable with that prefix as a setting.
     println!(
         "cargo::rustc-env=COMMITS_FILE={}",
         commits_file()?.display()
@@ -24,9 +24,12 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the file whose last line names the commit. The binary includes that file in
-/// `src/commit.rs`, so a new commit recompiles only the binary. If this script read the commit
-/// itself, it would have to run again, which would recompile the library too.
+/// Returns the file whose last line names the commit. That is git's reflog, unless `DARTER_COMMIT`
+/// or `git archive` has given the commit, or there is no reflog.
+///
+/// `src/commit.rs` includes the file. That module belongs to this package's binary target, so a new
+/// commit recompiles only that target. If this script read the commit itself, it would have to run
+/// again after each commit, which would recompile the package's library too.
 fn commits_file() -> io::Result<PathBuf> {
     println!("cargo::rerun-if-env-changed=DARTER_COMMIT");
     let given_commit = env::var("DARTER_COMMIT")
@@ -55,8 +58,9 @@ fn head_reflog(root: &Path) -> Option<PathBuf> {
         Err(_) => git,
     };
     let log = git.join("logs/HEAD").canonicalize().ok()?;
-    // This script must run again if the repository is removed, and the reflog with it. It watches
-    // `HEAD` for that, which changes with the branch, but not with each commit on a branch.
+    // If `.git` is removed, this script must run again, or the build would fail to include the
+    // reflog. Watching the reflog itself would rerun the script after each commit. So it watches
+    // the file `HEAD`, which does not change with a commit on a branch.
     println!("cargo::rerun-if-changed={}", git.join("HEAD").display());
     Some(log)
 }

@@ -7,10 +7,9 @@
 //! - [`swarm`] tracks the members of one task: their pieces, neighbours and complaints.
 //! - `withholding` detects fetchers that do not pass their pieces on.
 //!
-//! All state is soft: a member that loses its home reports its pieces to the next in *rank*, which
-//! is the order of a task's possible homes that `rendezvous` computes. A *run* is a range of pieces
-//! that one member, its *fetcher*, gets from the upstream with one request. A *complaint* is a
-//! member's message that a peer has failed it. The caller supplies the time and the random seed.
+//! All state is soft: a member that loses its home reports its pieces to the next of the task's
+//! homes, in the order that `rendezvous` computes. A *complaint* is a member's report that a peer
+//! has failed to deliver pieces to it. The caller supplies the time and the random seed.
 
 pub mod introductions;
 pub mod lease;
@@ -43,8 +42,8 @@ pub const TASKS_MAX: usize = 4096;
 
 /// Approximate memory limit for all tasks together ([`Swarm::memory_bytes`]), enough for thirty
 /// layers pulled by ten thousand members. It also bounds the cost of tasks or members that a peer
-/// fabricates. Active tasks are used several times a second, so the fabricated ones are evicted
-/// first.
+/// fabricates. At the limit, the least recently used tasks are evicted. A task that members are
+/// really pulling is used several times a second, so fabricated tasks go first.
 pub const BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// A task that has not been used for this long is dropped when the next task is added. A search
@@ -109,8 +108,8 @@ impl Home {
         self.cluster_size = members.max(1);
     }
 
-    /// Sets the zones. A member moves to its new zone at its next call. Unlisted members have no
-    /// zone.
+    /// Sets the zone of each member. Unlisted members have no zone. Within a task, a member moves
+    /// to its new zone at its next Register or PullPiece.
     pub fn set_zones(&mut self, zones: BTreeMap<NodeId, Zone>) {
         self.zones = zones;
     }
@@ -189,11 +188,11 @@ impl Home {
             &mut self.last_lease_id,
             &mut self.rng,
         );
-        // A member that registers without a piece layout, only to learn the blob's length, leaves
-        // the task without pieces.
+        // The piece count may still be 0, because a member may register without a geometry, only to
+        // learn the blob's length.
         if lacked_geometry && swarm.piece_count() > 0 {
-            // Other members may act as homes of this task too. They are notified immediately,
-            // before much is leased.
+            // Leasing can now begin. Other members may act as homes of this task too, and lease the
+            // same pieces, so they are notified immediately.
             self.next_update_at = None;
         }
         if swarm.memory_bytes() > bytes_before {
@@ -383,8 +382,8 @@ impl Home {
 
     /// Adds a holder that has not registered: this member, or one that a search among all members
     /// has found (`node::search`). If the home knows the member's pieces already, it leaves them as
-    /// they are. A complaint may have made the home strike some of those pieces, and a search must
-    /// not bring them back.
+    /// they are. After a complaint, the home may have removed pieces from its record of the member,
+    /// and a search must not bring them back.
     pub fn learn_holder(&mut self, task: TaskId, holder: &Holder, now: Instant) {
         if !self.tasks.contains_key(&task) {
             self.enforce_task_limit(now);
@@ -416,7 +415,8 @@ impl Home {
         self.tasks.len()
     }
 
-    /// Returns a member's zone and a random key for its order in introductions.
+    /// Returns a member's zone, and a random key. The key is the member's place in the order from
+    /// which `introductions` draws neighbours.
     fn zone_and_sort_key(&mut self, node: NodeId) -> (Zone, u64) {
         (
             self.zones.get(&node).copied().unwrap_or_default(),

@@ -28,15 +28,15 @@ const CLAIM_SEPARATOR: char = '@';
 /// Identifies a task. There are three kinds:
 ///
 /// - A blob's digest. A layer that is in two repositories is thus transferred once.
-/// - A digest and an upstream that claims to have that blob, if that claim alone is not trusted.
-///   This is called a *claimed* blob.
+/// - A digest together with an upstream. This is called a *claimed* blob. It is for an untrusted
+///   upstream, which must not get its clients a cached blob merely by claiming to have it.
 /// - One version of a file with an unknown digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId(Digest);
 
 impl TaskId {
-    /// The task for the blob with this digest. It also restores a task of any kind from the result
-    /// of [`Self::digest`].
+    /// The task for the blob with this digest. This is also the inverse of [`Self::digest`], for
+    /// all three kinds of task.
     #[must_use]
     pub const fn blob(digest: Digest) -> Self {
         Self(digest)

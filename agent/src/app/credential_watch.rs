@@ -10,7 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// The most bytes of a file that are hashed. The agent refuses to load longer files anyway.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// Two changes within this time may leave a file with the same timestamps.
+/// An upper bound on the resolution of a file system's timestamps. A second change within this time
+/// may leave a file's timestamps as they were.
 const TIMESTAMP_STEP_MAX: Duration = Duration::from_secs(5);
 
 /// The hash of each watched file, or `None` for one that is unreadable.
@@ -53,8 +54,8 @@ impl CredentialWatch {
     }
 }
 
-/// Hashes the files on a blocking thread. It works on copies, so that `files` stays intact if the
-/// future is dropped.
+/// Hashes the files on a blocking thread. The thread gets a clone of `files`, so that `files` stays
+/// intact if the future is dropped.
 async fn hash_files(files: &mut Vec<WatchedFile>) -> FileHashes {
     let mut copies = files.clone();
     let now = SystemTime::now();
@@ -163,6 +164,7 @@ mod tests {
         let mut file = WatchedFile { path, cached: None };
         let later = SystemTime::now() + 2 * TIMESTAMP_STEP_MAX;
         let old_hash = file.hash(later).unwrap();
+        // Only the cache has this hash, so getting it back shows that the file was not read.
         let planted_hash = blake3::hash(b"not read");
         file.cached.as_mut().unwrap().1 = planted_hash;
         assert_eq!(file.hash(later), Some(planted_hash));

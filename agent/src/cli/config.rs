@@ -106,7 +106,8 @@ fn full_disk_warning(dir: &Path, min_free: DiskSpace) -> Option<String> {
     })
 }
 
-/// Checks a file for another machine, so without the files and addresses that it refers to.
+/// Checks a file that is meant for another machine. The files and addresses that it refers to are
+/// therefore not checked.
 fn check_offline(file: &Path, show: bool) -> ExitCode {
     match Config::check_offline(file, env_variables()) {
         Ok(OfflineReport {
@@ -159,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_with_problems_has_an_exit_code_of_its_own() {
+    fn a_file_with_problems_gives_exit_code_2() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let show = false;
         // Exit codes are compared by their debug output.
@@ -176,6 +177,7 @@ mod tests {
             check("secret_file: /nowhere"),
             format!("{:?}", ExitCode::from(2))
         );
+        // The file still has the missing `secret_file`, which an offline check does not look for.
         assert_eq!(
             format!("{:?}", check_offline(file.path(), show)),
             format!("{:?}", ExitCode::SUCCESS)
@@ -224,6 +226,7 @@ mod tests {
                 .contains("blobs/sha256.*")
         );
         std::fs::remove_file(&output).unwrap();
+        // An invalid regular expression, a file of Dragonfly v2, and an empty file.
         for refused in [
             "proxies: [{regx: '('}]\n",
             "scheduler: {}\nproxy: {registryMirror: {}}\n",

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 /// Docker Hub's key in docker's credentials file.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 
-/// The timeout for docker's credential helpers. One with a locked keyring may never answer.
+/// The timeout for docker's credential helpers. A helper whose keyring is locked may never answer.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the stored credentials for an image, as an `Authorization` header.
@@ -30,7 +30,8 @@ pub(crate) async fn authorization_for(image: &ImageReference) -> Option<String> 
 }
 
 /// Returns docker's credentials file and podman's (see containers-auth.json(5)), in the order in
-/// which they are searched. `path_in_env` reads an environment variable.
+/// which they are searched. `path_in_env` reads an environment variable. If `DOCKER_CONFIG` is set,
+/// only the file in that directory is searched.
 fn credential_files(path_in_env: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     let path_below_env = |name, path| Some(path_in_env(name)?.join(path));
     if let Some(file) = path_below_env("DOCKER_CONFIG", "config.json") {
@@ -43,7 +44,7 @@ fn credential_files(path_in_env: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBu
         .or(path_below_env("HOME", ".config/containers/auth.json"));
     let docker_file = path_below_env("HOME", ".docker/config.json");
     let files = match path_in_env("REGISTRY_AUTH_FILE") {
-        Some(named) => [Some(named), docker_file, None],
+        Some(podman_file) => [Some(podman_file), docker_file, None],
         None => [docker_file, Some(podman_runtime_file), podman_config_file],
     };
     files.into_iter().flatten().collect()
@@ -56,7 +57,7 @@ pub(crate) fn basic_authorization(user: &str, password: &str) -> String {
 
 /// Returns the keys under which an image's credentials may be stored. podman's keys may include a
 /// *namespace*, which is a prefix of the repository's path, as in `r.example/team`. The keys with a
-/// namespace come first, and the longest of them first of all.
+/// namespace come first, from the longest to the shortest.
 fn lookup_keys(image: &ImageReference) -> Vec<String> {
     let name = image.full_name();
     let host_as_written = image.registry.iter().map(ToString::to_string);
@@ -128,7 +129,8 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
         .ok()?
 }
 
-/// Removes the fields that docker ignores: empty ones, and a user and password beside `auth`.
+/// Removes the fields that docker ignores: empty strings, and `username` and `password` in an entry
+/// that also has the field `auth`.
 fn remove_ignored_fields(config: &mut Value) {
     if let Value::Object(fields) = config {
         fields.retain(|_, value| value != "");

@@ -77,7 +77,8 @@ impl FromStr for PlatformFilter {
 }
 
 /// Fetches the image whose manifest is at `url` through the agent's proxy. Returns the task and the
-/// length of each blob, except those that are too short for the swarm or of unknown length.
+/// length of each blob. The result leaves out blobs that are too short to be shared in the swarm,
+/// or whose upstream reports no length. `on_manifest` gets each fetched manifest and index.
 pub(super) async fn fetch(
     client: &PreheatClient,
     url: &Uri,
@@ -151,9 +152,13 @@ pub(super) async fn fetch(
         .await
 }
 
-/// Returns a sort key that orders the entries of an index as containerd prefers them. A node
-/// unpacks the first entry that suits it, so the order is: an architecture's basic variant, which
-/// all of its CPUs can run, then other variants, then entries without a platform.
+/// Returns a sort key that orders the entries of an index as containerd prefers them. The order
+/// matters because a node unpacks the first entry that suits it. The keys are:
+///
+/// - 0 for an architecture's basic variant, which all of its CPUs can run, such as `amd64/v1` or
+///   `arm64/v8`;
+/// - 1 for any other variant;
+/// - 2 for an entry without a platform.
 fn preference_rank(entry: &ManifestEntry) -> u8 {
     let Some(platform) = &entry.platform else {
         return 2;

@@ -1,4 +1,4 @@
-//! Lets a rollout proceed on a full node.
+//! Lets a rollout proceed on a *full* node, which lacks the resources for a second agent pod.
 //!
 //! With `maxSurge`, the new pod starts beside the old one. The new pod, called the *successor*,
 //! evicts no other pod, because its PriorityClass forbids preemption. So on a full node it stays
@@ -25,7 +25,8 @@ const IDLE_MIN: Duration = Duration::from_secs(30);
 /// The shortest time between two checks. The kubelet needs 15 s to see that a pod is unready.
 const INTERVAL_MIN: Duration = Duration::from_secs(20);
 
-/// Spaces the checks so that a cluster of any size makes at most five a second.
+/// The time between two checks grows by this much per peer. All agents together thus make about
+/// five checks a second at most, however large the cluster is.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
 
 /// Keeps [`AdminState::is_yielding_to_new_pod`] up to date for this agent's pod. Never returns.
@@ -90,14 +91,16 @@ fn should_make_room(own_pod_name: &str, pods: &[Pod], now: SystemTime) -> bool {
         && !is_starting_elsewhere(successor, pods, now)
 }
 
-/// Returns whether another node has begun to run the successor's revision of the DaemonSet, and is
-/// not ready.
+/// Returns whether another node is changing to the successor's revision of the DaemonSet, and its
+/// new pod is not ready yet. *Lost* nodes, whose kubelet does not respond, are ignored.
 ///
 /// A node without an old pod no longer counts towards `maxSurge`, so the controller moves on to the
-/// next node. If full nodes did not wait for each other, a release that crashes would reach all of
-/// them. A stricter rule, to wait until the new revision is ready somewhere, could block the first
-/// node of a rollout for ever: its own pending pod may keep the controller from starting any other
-/// pod.
+/// next node even if the new pod never gets ready. If full nodes did not wait for each other, a
+/// release that crashes would therefore reach all of them.
+///
+/// A stricter rule, to wait until the new revision is ready somewhere, could block the first node
+/// of a rollout for ever. That node's pending pod may use up `maxSurge`, so that the controller
+/// starts the new revision nowhere else.
 fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool {
     let lost_pods = pods.iter().filter(|pod| is_on_lost_node(pod, now));
     let lost_nodes = BTreeSet::from_iter(lost_pods.map(|pod| &pod.node));
@@ -106,7 +109,7 @@ fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool
         .filter(|pod| pod.node != successor.node && !lost_nodes.contains(&pod.node));
     others.any(|pod| {
         if pod.revision != successor.revision {
-            // A terminating old pod is making room, so its node starts the new revision next.
+            // If an old pod is terminating, its node is about to start the new revision.
             return pod.is_terminating;
         }
         match pod.state {

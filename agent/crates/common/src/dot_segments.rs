@@ -16,8 +16,8 @@ pub fn has_dot_segments(path: &str) -> bool {
 /// starts.
 #[must_use]
 pub fn climbs_out(path: &str) -> bool {
-    // Only some servers treat an escaped slash as a separator. So `a%2Fb` descends one level, but
-    // `..%2F..` climbs two.
+    // Only some servers treat an escaped slash as a separator, so each segment is counted in the
+    // way that climbs highest: `a%2Fb` descends only one level, but `..%2F..` climbs two.
     let mut depth = 0;
     for raw_segment in path.split('/') {
         let segments = lenient_segments(raw_segment);
@@ -34,9 +34,9 @@ pub fn climbs_out(path: &str) -> bool {
     false
 }
 
-/// Splits a path as the most lenient servers do. A gateway and the server behind it may both decode
-/// the path. Servers on Windows also split it at backslashes, and Java's servlet containers ignore
-/// the rest of a segment after a semicolon.
+/// Splits a path as the most lenient servers do. The path is decoded twice, because a gateway and
+/// the server behind it may both decode it. Servers on Windows also split it at backslashes, and
+/// Java's servlet containers ignore the rest of a segment after a semicolon.
 fn lenient_segments(path: &str) -> Vec<String> {
     let decoded_once = percent_decode_str(path).decode_utf8_lossy();
     let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();

@@ -61,7 +61,7 @@ pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
 }
 
 /// Splits `blocks` into eight equal slices, and hashes each slice into one of `states`. The blocks
-/// that do not divide evenly are left to the caller.
+/// that remain after the eighth slice, at most seven, are left to the caller.
 #[target_feature(enable = "avx2")]
 pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
     let blocks_per_lane = blocks.len() / LANES;
@@ -78,7 +78,8 @@ pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
     *states = transpose(cast(state_vectors));
 }
 
-/// Turns a state per lane into a vector per word, or back.
+/// Transposes an 8 x 8 matrix of words. This turns eight states into eight vectors, where vector
+/// `i` has word `i` of every state. A second call turns them back.
 fn transpose(states: [State; LANES]) -> [State; LANES] {
     from_fn(|word| states.map(|state| state[word]))
 }

@@ -6,10 +6,10 @@
 //! A piece may have midstates already, from its download or from an earlier client's read. Hashing
 //! it is then skipped if both of these are true:
 //!
-//! - Its part still has the same piece digests as when the client began to read the part. So no
-//!   member has supplied other bytes.
-//! - The bytes that the client gets have the CRC that is stored with the midstates. So the disk has
-//!   not changed them.
+//! - Its part still has the same piece digests as when the client began to read the part. So the
+//!   piece has not been replaced in the meantime by one with other bytes.
+//! - The bytes that the client gets have the CRC that is stored with the midstates. So they have
+//!   not been damaged on disk.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -79,7 +79,8 @@ pub(super) struct FileDigestVerifier {
     expected: Digest,
     /// The state of the hash before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
-    /// The current part in the cache, if all of the client's bytes of that part come from there.
+    /// The part that the client is reading. It is `None` unless all of the client's bytes of that
+    /// part come from the cache.
     cached_part: Option<CachedPart>,
     /// The midstates that hashing has yielded for `cached_part`.
     new_midstates: BTreeMap<PieceIndex, PieceMidstates>,
@@ -152,9 +153,10 @@ impl FileDigestVerifier {
         }
     }
 
-    /// Ends the part, and releases `cached_part`. The client may have got bytes before they were
-    /// stored (see `pull::arriving`). Only now has the store compared all of those with the stored
-    /// pieces, so only now may their midstates be stored.
+    /// Ends the part, releases `cached_part`, and stores the new midstates. They must not be stored
+    /// earlier, because the client may have got bytes straight from the upstream (see
+    /// `pull::arriving`), while the stored piece came from another source. By the end of the part,
+    /// the store has checked that all such bytes equal the stored pieces.
     pub(super) async fn end_part(&mut self) -> Result<(), PullError> {
         let blob_and_version = self
             .cached_part
@@ -169,7 +171,7 @@ impl FileDigestVerifier {
         Ok(())
     }
 
-    /// Returns whether the parts that have ended match the digest.
+    /// Returns whether the file matches its digest. Call this after `end_part` for the last part.
     pub(super) fn matches_expected(self) -> bool {
         self.hasher.matches_or_has_no_digest(&self.expected)
     }

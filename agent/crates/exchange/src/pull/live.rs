@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::waits::Waits;
 
 /// The most pieces that [`PieceHolder::map`] shows, each as one *cell*. The shown pieces are spread
-/// evenly over the blob. A phone screen can display this many cells.
+/// evenly over the blob. This many cells fit on the status page even on a phone's screen.
 const CELLS_MAX: u32 = 128;
 
 /// A pull, in progress or just ended.
@@ -28,7 +28,7 @@ pub struct PullSnapshot {
     pub(super) short_name: String,
     /// The repository with its registry, and with the tag if known.
     pub(super) name: String,
-    /// The length of the task.
+    /// The length of the task's blob.
     pub(super) bytes: u64,
     /// The number of pieces in the task.
     pub(super) pieces: u32,
@@ -59,8 +59,9 @@ pub struct PieceHolder {
     node: String,
     /// The number of pieces that the member has.
     held: u32,
-    /// One letter per displayed piece: `r` if the member has it from the upstream (the registry),
-    /// `m` if from another member, `u` if its origin is unknown, and `-` if the member lacks it.
+    /// One letter per displayed piece: `r` if the member got it from the upstream (the registry),
+    /// `m` if it got it from another member, `u` if this node does not know the piece's fetcher,
+    /// and `-` if the member lacks the piece.
     map: String,
 }
 
@@ -79,7 +80,8 @@ struct PieceLogState {
 }
 
 impl PieceLog {
-    /// Records the arrival of a piece that `fetcher` fetched from the upstream.
+    /// Records that a piece has arrived on this node. `fetcher` is the member that first got it
+    /// from the upstream, which need not be the member that sent it here.
     pub(super) fn record_arrival(&self, piece: PieceIndex, fetcher: NodeId) {
         lock(&self.state).fetchers.entry(piece).or_insert(fetcher);
     }

@@ -25,8 +25,8 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The number of images that a rule keeps per repository: the latest, and four to roll back to. It
-/// is also the limit on the attachments that a rule keeps without their image.
+/// The number of images that a rule keeps per repository: the latest, and four to roll back to. The
+/// same number limits the attachments that a rule keeps although their image is not kept.
 pub(super) const IMAGES_PER_RULE_MAX: usize = 5;
 
 /// The most attachments that a rule keeps per repository.
@@ -98,7 +98,7 @@ impl KeepLedger {
         }
     }
 
-    /// Removes an order, unless another has replaced it.
+    /// Removes `order`, unless the ledger now has a different order for the same image name.
     pub(super) fn remove(&mut self, order: &KeepOrder) {
         if self.orders.get(&order.image.name) == Some(order) {
             self.orders.remove(&order.image.name);
@@ -123,10 +123,10 @@ impl KeepLedger {
             .collect()
     }
 
-    /// Removes the oldest orders from a repository's rule, until they are within the limits. An
-    /// attachment normally stays as long as its image. A few *orphans*, attachments without their
-    /// image, are kept too, because clients check a signature before they pull, so the signature
-    /// arrives first.
+    /// Applies the limits to the orders that a repository's rule has made, by removing the oldest.
+    /// An attachment normally stays as long as its image. A few *orphans*, attachments without
+    /// their image, are kept too. Clients check a signature before they pull its image, so a new
+    /// signature is an orphan at first.
     fn trim_repository(&mut self, repository: &str) {
         let is_in_repository =
             |order: &KeepOrder| order.image.name.qualified_repository() == repository;
@@ -209,14 +209,15 @@ pub(crate) fn is_attachment_name(name: &ImageName, attachment: Digest) -> bool {
 fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     let is_same_image = existing.image.root() == new.image.root();
     if is_same_image && existing.is_by_rule != new.is_by_rule {
-        // A command outranks a rule.
+        // A command outranks a rule, so `new` wins only if it is the command.
         return existing.is_by_rule.then_some(new);
     }
     if !is_same_image || existing.copies != new.copies {
         return (new.image.named_at >= existing.image.named_at).then_some(new);
     }
     existing.image.named_at = existing.image.named_at.max(new.image.named_at);
-    // Nodes with other architectures add other platforms of the same index.
+    // Both orders are for the same index, but nodes of different architectures have different
+    // platforms of it. The merged order has the manifests and blobs of both.
     let added_contents: Vec<_> = new
         .image
         .contents
@@ -238,7 +239,8 @@ mod tests {
     use crate::image::ImageContent;
 
     /// Returns an order from a rule, made at the Unix time `second`. Each of `digest_bytes` stands
-    /// for one manifest or blob, whose digest repeats that byte. The first is the image's root.
+    /// for one manifest or blob, whose digest repeats that byte. The first is the image's root,
+    /// which is the manifest or index that its name points to.
     fn by_rule(name: &str, second: u64, digest_bytes: &[u8]) -> KeepOrder {
         let contents = digest_bytes.iter().map(|byte| ImageContent {
             digest: Digest::Sha256([*byte; 32]),
@@ -331,8 +333,9 @@ mod tests {
         let bytes = std::fs::read(&file).unwrap();
         // An older agent reads the file as plain postcard.
         assert_eq!(postcard::from_bytes(&bytes), Ok(vec![order]));
-        // A file ends in a line with its format's version and a checksum. A file of version 0 lacks
-        // that line, and a truncated file must not be mistaken for one.
+        // A file ends in a line with its format's version and a checksum. Older agents wrote no
+        // such line, and a truncated file must not be mistaken for one of their files. The first
+        // two lengths cut the file within that line, and the third within the orders.
         for length in [bytes.len() - 1, bytes.len() - 25, 3] {
             std::fs::write(&file, &bytes[..length]).unwrap();
             assert_eq!(KeepLedger::read(directory), KeepLedger::default());
@@ -372,12 +375,14 @@ mod tests {
     #[test]
     fn signatures_stay_beside_their_images_and_displace_none() {
         let mut ledger = KeepLedger::default();
+        // The digest of image `number` repeats the byte `number`, and that of its signature repeats
+        // `100 + number`.
         for number in 1..=12 {
             let signature = format!("r/a:sha256-{}.sig", Digest::Sha256([number; 32]).hex());
             for (name, item) in [(signature, 100 + number), (format!("r/a:{number}"), number)] {
                 assert_eq!(ledger.insert(by_rule(&name, number.into(), &[item])), Done);
             }
-            // The first image is still in use.
+            // The first image is still in use, so its order is renewed with a late time.
             assert_eq!(ledger.insert(by_rule("r/a:1", 100, &[1])), Done);
         }
         let kept = kept_digest_bytes(&ledger);

@@ -1,11 +1,12 @@
-//! Tracks which clients may read a repository's blobs. Only such a client's grant for a manifest
-//! also covers the blobs that the manifest lists.
+//! Tracks which clients are known to have access to a repository's blobs. For these clients only, a
+//! grant for a manifest also covers the blobs that the manifest lists.
 //!
 //! A token with the scope `pull` covers both manifests and blobs, and so does anonymous access to a
 //! public repository. With any other credentials, such as a password, a registry authorizes each
 //! request separately. ECR, for example, serves manifests to credentials that may only push. A
-//! client with such other credentials must first be served one byte of a blob. Until then the
-//! grants for its manifests are *deferred*: they cover no blob, neither now nor in an outage.
+//! client with such credentials proves its access to blobs when the registry serves it at least one
+//! byte of a blob. Until then the client's grants for manifests are *deferred*: they cover no blob,
+//! neither now nor in an outage.
 //!
 //! An *identity* (`OutageIdentity`) stands for the clients with the same credentials, whichever
 //! token they currently have.
@@ -33,15 +34,15 @@ pub(crate) struct BlobGrants(LruTable<(Repository, OutageIdentity), BlobAccess, 
 #[derive(Default)]
 struct BlobAccess {
     /// When the identity was last served a byte of a blob. That proves its access for `GRANT_TTL`.
-    /// A token outlives a revocation, so for a read with a token, this is the time at which the
-    /// token was requested.
+    /// For a read with a token, this is instead the time at which the token was requested, because
+    /// a token still works after its owner has lost access.
     read_at: Option<Instant>,
     /// The identity's deferred manifests, newest first, each with the time of its request.
     deferred: Vec<(Digest, Instant)>,
 }
 
 impl BlobGrants {
-    /// Returns whether the client's grants for manifests now cover the blobs that those list.
+    /// Returns whether the client's grant for a manifest now covers the manifest's blobs.
     pub(crate) fn manifest_grants_cover_blobs(
         &self,
         repository: &Repository,

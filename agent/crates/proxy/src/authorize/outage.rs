@@ -4,6 +4,10 @@
 //! Facts identify credentials only by slow, keyed hashes, their *names* (see `grantee_names`).
 //! One set of credentials has one name under each of the cluster's secrets. Because the hash is
 //! slow, a grant or refusal may have to wait in the background until its names are known.
+//!
+//! An *identity* (`OutageIdentity`) stands for the clients with the same credentials, whichever
+//! token they currently have. An *untraced token* is a token whose credentials the agent does not
+//! know. Such a token is an identity of its own.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -58,19 +62,18 @@ const IMAGE_LEVELS: usize = 3;
 /// The rules by which one request is judged in an outage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StaleTerms {
-    /// The policy for this request. It may be stricter than the configured one, because a rate
-    /// limit that the client has provoked must not widen its access.
+    /// The value of `when_registry_down` for this request. It may be stricter than the configured
+    /// one. Otherwise a client could provoke a rate limit, and so get content that `allow` gives to
+    /// everybody in an outage.
     pub(crate) policy: WhenRegistryDown,
-    /// Whether the grants of the node identity count for the client, besides the client's own. The
-    /// *node identity* is the cloud role behind the passwords of the kubelet's credential
-    /// providers.
+    /// Whether the grants of the node identity count for the client, besides the client's own.
     pub(crate) has_node_identity: bool,
 }
 
 /// The decision on whether a client may have a registry's content in an outage.
 pub(crate) enum StaleAccess {
-    /// The client may have the content. The fact is the registry's last description of it. For the
-    /// blob of zero bytes, the fact has no value.
+    /// The client may have the content. The fact is the registry's last description of that
+    /// content. The empty blob needs no fact, so it gets a `Fact` without a value.
     Granted(Fact),
     /// The outage policy (`when_registry_down`) does not give the content to this client.
     Denied,
@@ -85,8 +88,9 @@ pub(crate) struct OutageGrants {
     /// The setting `login_ttl`, if the operator has set it: the greatest age at which a grant to
     /// credentials counts. With zero, only anonymous grants are recorded.
     credentials_ttl: Option<Duration>,
-    /// For each blob or manifest, the manifest that lists it, if the same client has got that
-    /// manifest in an outage. This lets a grant for an image extend to the image's blobs.
+    /// Maps the digest of a blob or manifest to that of its parent. There is an entry only for an
+    /// identity that has got the parent in an outage. This lets a grant for an image extend to the
+    /// image's blobs.
     parents: Expiring<(Repository, OutageIdentity, Digest), Digest>,
     grants_awaiting_hash: BackgroundTasks,
     refusals_awaiting_hash: BackgroundTasks,
@@ -168,11 +172,15 @@ impl OutageGrants {
 
     /// Records that the upstream has served a request that `identity` sent at the time `at`.
     ///
-    /// A `class` names a subset of the repository's content. Without one, the grant is for the
-    /// repository. A class of a hub's files (see `hub::resource`) is granted in addition to the
-    /// repository. The class [`MANIFESTS_ONLY_CLASS`] is granted instead of the repository. If the
-    /// request was for a manifest, `image` is its digest. An identity with credentials, unlike an
-    /// anonymous one or an untraced token, then also gets a lasting grant for that image.
+    /// A `class` names a subset of the repository's content, and decides which grants are recorded:
+    ///
+    /// - Without a class, there is a grant for the repository.
+    /// - With a class of a model hub's files (see `hub::resource`), there is a grant for the
+    ///   repository and another for that class.
+    /// - With [`MANIFESTS_ONLY_CLASS`], there is only a grant for the repository's manifests.
+    ///
+    /// If the request was for a manifest, `image` is its digest. The identity then also gets a
+    /// lasting grant for that image, unless it is anonymous or an untraced token.
     pub(crate) fn record_grant(
         &self,
         repository: &Repository,
@@ -199,8 +207,8 @@ impl OutageGrants {
                     ),
                 ),
             ),
-            // A cloud issues another such password to each node. The mark tells the forecast that a
-            // new node cannot use the grant.
+            // The password is a cloud's temporary token, and each node gets a different one. The
+            // mark tells the forecast that a new node cannot use the grant.
             OutageIdentity::ShortLivedPassword(_) => {
                 FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned())
             }
@@ -209,7 +217,7 @@ impl OutageGrants {
         let facts = self.facts.clone();
         let scope = repository.fact_scope();
         let record = move |names: Vec<GranteeName>| {
-            // A secret is retired once it has been removed from this agent's configuration.
+            // A cluster secret is retired once it has been removed from this agent's configuration.
             for name in names.iter().filter(|name| !name.is_secret_retired) {
                 let grantee = name.in_repository;
                 if class.as_deref() != Some(MANIFESTS_ONLY_CLASS) {
@@ -224,9 +232,10 @@ impl OutageGrants {
                         at,
                     );
                 }
-                // The image's grant has as its value the name that the credentials have for the
-                // registry as a whole. So the grant ends when the registry rejects those
-                // credentials.
+                // Credentials have one name in each repository, and another for the registry as a
+                // whole. If the registry rejects them altogether, that is recorded under the
+                // registry-wide name. The image's grant stores that name as its value, so that a
+                // member which lacks the credentials can still see that the grant has ended.
                 let registry_wide_name = name.at_registry.as_image_grant_value();
                 if let Some((image, registry_wide_name)) = image.zip(registry_wide_name) {
                     let image_access = Subject::image_access(grantee, image);
@@ -250,8 +259,8 @@ impl OutageGrants {
     }
 
     /// Ends the grants of `identity` in a repository, on all nodes. If `repository` is a registry's
-    /// root, which has an empty name, the identity's grants end in all repositories of the
-    /// registry.
+    /// root (`/v2/`), whose repository name is empty, the identity's grants end in all repositories
+    /// of the registry.
     pub(crate) async fn revoke_grants(&self, repository: &Repository, identity: OutageIdentity) {
         if !self.records_grants(repository, identity) {
             return;
@@ -261,7 +270,8 @@ impl OutageGrants {
         let at = WallTime::now();
         let withdraw = move |names: Vec<GranteeName>| {
             for name in names {
-                // For a registry's root, `in_repository` equals `at_registry`.
+                // For a registry's root, `in_repository` equals the registry-wide name
+                // `at_registry`, so this withdrawal applies to every repository.
                 facts.withdraw(&scope, Subject::Access(name.in_repository), at);
             }
         };
@@ -326,8 +336,8 @@ impl OutageGrants {
     }
 
     /// Fetches the relevant facts from the cluster, and decides whether a client may have a
-    /// registry's content with `digest`. `subject` names the fact that the repository has the
-    /// content. It is `None` for the blob of zero bytes, which every repository has.
+    /// registry's content with `digest`. `subject` is the key of the fact which says that the
+    /// repository has the content. It is `None` for the empty blob, which every repository has.
     pub(crate) async fn check_stale_access(
         &self,
         repository: &Repository,
@@ -354,14 +364,14 @@ impl OutageGrants {
             request.credentials.push(node_credentials);
         }
         let parent = |child: &Digest| self.parents.get(&(repository.clone(), identity, *child));
-        // A grant for any manifest or index above the content covers it. A blob is not a manifest,
-        // so its own digest is skipped.
+        // A grant for the content itself, for its parent or for its grandparent covers the content.
+        // Only manifests and indexes have such grants, so a blob's own digest is skipped.
         let lineage = std::iter::successors(Some(digest), parent).take(IMAGE_LEVELS);
         request.covering_image_manifests = lineage.skip(usize::from(is_blob)).collect();
 
-        // The other members are not asked whether the repository has a blob if this node has that
-        // fact, usually from a manifest that lists the blob. They are always asked about any other
-        // content, because another member may have seen it deleted.
+        // This node may already know that the repository has a blob, usually from a manifest that
+        // lists the blob. The other members are then not asked for that fact. They are always asked
+        // about content that is not a blob, because another member may have seen it deleted.
         let is_known_blob =
             |subject: &Subject| is_blob && self.local_fact(repository, subject).value().is_some();
         let to_fetch = subject.iter().filter(|subject| !is_known_blob(subject));

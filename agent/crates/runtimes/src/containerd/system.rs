@@ -13,8 +13,8 @@ use crate::root::FsRoot;
 use crate::running::{self, ContainerdVersion};
 use crate::setup::RuntimeSetup;
 
-/// The default of containerd's setting `config_path`, which lists those directories, in versions
-/// since [`DEFAULT_PATH_SINCE`].
+/// containerd's setting `config_path` lists the directories with `hosts.toml` files. This is its
+/// default since the version [`DEFAULT_PATH_SINCE`].
 const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 
 /// The first version that reads [`DEFAULT_CONFIG_PATH`]:
@@ -60,12 +60,13 @@ pub(super) fn hosts_lookup_and_settings(
 }
 
 /// Returns the directories that containerd `version` reads with these settings. An unknown version
-/// is treated as both an old and a new one, so that the `hosts.toml` files that darter writes work
-/// with either.
+/// is assumed to have the problems of both old and new versions: it may have no default for
+/// `config_path`, and it may mistake a list of directories for one path.
 fn lookup_for_version(
     version: Option<ContainerdVersion>,
     settings: &ContainerdSettings,
 ) -> anyhow::Result<HostsLookup> {
+    // Returns the whole list as one path, if this version fails to split it at the colons.
     let path_if_unsplit = |paths: &str| {
         let is_list_read_as_path =
             paths.contains(':') && version.is_none_or(|version| version >= LIST_AS_PATH_SINCE);

@@ -1,9 +1,10 @@
 //! Finds the members whose TCP port is closed, and reports them to the operator in the metrics,
 //! which the health check `tcp` reads.
 //!
-//! A dial also fails if a member has crashed, stopped or frozen. So its port counts as closed only
-//! if the member then shows that it is alive, usually with QUIC packets, and still accepts no TCP
-//! connection. A *watch* is one call of `report_until_port_opens`.
+//! A failed dial does not prove that the port is closed, because the member may have crashed,
+//! stopped or frozen. The port counts as closed only if the member then shows that it is alive,
+//! usually with QUIC packets, and still accepts no TCP connection. So a failed dial starts a
+//! *watch* of the member, which is one call of `report_until_port_opens`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ pub(super) async fn report_until_port_opens(
     let started_at = Instant::now();
     let initial_packet_count = live_connections.packets_received(peer.id);
     // First wait for a sign of life. A peer that sends nothing is dead, and its port is not the
-    // problem. A live one sends keep-alives, so this checks once per keep-alive interval, and gives
-    // up when a connection would count as dead.
+    // problem. A live one sends keep-alives, so this checks once per keep-alive interval. It gives
+    // up after `silence_timeout`, the time after which a silent connection counts as dead.
     while live_connections.packets_received(peer.id) <= initial_packet_count {
         if started_at.elapsed() > timing.silence_timeout {
             return false;

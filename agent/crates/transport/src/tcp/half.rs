@@ -1,5 +1,6 @@
-//! The two directions of a stream on a connection. Once both are dropped, the connection returns to
-//! its *owner*, which is the pool's tokio task that supervises it (`tasks::supervise`).
+//! The two directions of a stream, its *halves*. A TCP connection carries one stream at a time.
+//! Once both halves are dropped, the connection returns to its *owner*, which is the tokio task
+//! that supervises it for the connection pool (`tasks::supervise`).
 //!
 //! Each half locks the connection for one poll, never across an await. A half registers its tokio
 //! task's waker only for its own direction, so reading and writing have one waker each.
@@ -26,8 +27,8 @@ struct SharedConn {
 
 impl SharedConn {
     fn with<T>(&self, f: impl FnOnce(&mut Conn) -> T) -> Option<T> {
-        // `lock` ignores a mutex that a panic has poisoned. That is safe, because only the TLS
-        // library can panic under this lock, and it then fails again on its next use.
+        // `lock` takes the mutex even if a panic has poisoned it. That is safe, because only the
+        // TLS library can panic under this lock, and that library then also fails on its next use.
         lock(&self.conn).as_mut().map(f)
     }
 
@@ -48,7 +49,7 @@ impl Drop for SharedConn {
             .unwrap_or_else(PoisonError::into_inner)
             .take();
         if let (Some(conn), Some(return_tx)) = (conn, self.return_tx.take()) {
-            // If the owner is gone, the connection is closed.
+            // If the owner is gone, this drops the connection, which closes it.
             let _ = return_tx.send(conn);
         }
     }
@@ -112,9 +113,11 @@ impl CheckedOutConn {
 }
 
 impl TcpSendHalf {
-    /// Sends `buffers`, then ends the direction if `is_last` is set. Bytes that remain in `buffers`
-    /// have not been accepted yet. If `poll_keep_alives` is set, this also processes the peer's
-    /// keep-alives. No other tokio task may then be reading.
+    /// Sends `buffers`, then ends the direction if `is_last` is set. Bytes are removed from
+    /// `buffers` as the connection accepts them, so a cancelled call leaves the unsent ones there.
+    ///
+    /// If `poll_keep_alives` is set, this also reads the peer's keep-alives from the connection. So
+    /// it may be set only if no other tokio task is reading.
     pub(crate) async fn write(
         &mut self,
         buffers: &mut [Bytes],
