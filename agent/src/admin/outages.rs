@@ -9,7 +9,7 @@ use darter_common::metrics::{DownUpstream, OutageLog, StaleReason, StaleResponse
 use darter_common::readable::sanitized;
 use serde::{Deserialize, Serialize};
 
-/// The outages that one node has seen, or after `merged` several nodes.
+/// The outages that one node has seen. `merged` combines the views of several nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct OutagesView {
     /// The upstreams that are down.
@@ -42,8 +42,8 @@ pub(crate) struct StaleResponseView {
     requests: u64,
     /// The time of the latest request (RFC 3339).
     last: String,
-    /// The greatest age that a response had when it was served, counted from the upstream's last
-    /// confirmation. It is `None` for challenges and tokens.
+    /// The greatest age that any of these responses had when it was served. The age counts from the
+    /// last time that the upstream confirmed the response. It is `None` for challenges and tokens.
     oldest_seconds: Option<u64>,
 }
 
@@ -102,7 +102,8 @@ impl OutagesView {
             }
         }
         // A response without an age is a challenge or a token, and so only a step of a sign-in. It
-        // gets no line, because the pull may still have failed.
+        // gets no line: a line would suggest that the client got its image, but the client's later
+        // requests may have failed.
         sums.retain(|sum| sum.oldest_seconds.is_some());
         let down = self.sources_down.iter().map(ToString::to_string);
         down.chain(sums.iter().map(ToString::to_string)).collect()
@@ -164,7 +165,9 @@ mod tests {
     fn a_stale_challenge_or_token_gets_no_line() {
         let metrics = Metrics::default();
         let log = &metrics.outages;
-        for (age, line_count) in [(None, 0), (Some(Duration::ZERO), 1)] {
+        let age_of_challenge_or_token = None;
+        let age_of_content = Some(Duration::ZERO);
+        for (age, line_count) in [(age_of_challenge_or_token, 0), (age_of_content, 1)] {
             let is_upstream_down = true;
             log.record_stale_response(&RequestedItem::default(), is_upstream_down, age);
             assert_eq!(OutagesView::from_log(log).lines().len(), line_count);

@@ -62,7 +62,9 @@ const KEPT_IMAGE_PREFIX: &str = "/api/v1/kept/";
 
 impl AdminState {
     /// Serves on `listener` until `stopping` is cancelled. Meanwhile it runs the background checks
-    /// whose results the admin port reports.
+    /// whose results the admin port reports: the problems that `darter node configure` has found in
+    /// the container runtime's configuration, the reachability of peers, and whether kept images
+    /// are available offline.
     pub async fn run(self: Arc<Self>, listener: TcpListener, stopping: CancellationToken) {
         let serve = |stream, address| self.clone().serve_connection(stream, address);
         let monitor_peers = async {
@@ -142,7 +144,8 @@ impl AdminState {
         }
     }
 
-    /// Removes a task from this node's cache, or from those of all members if the request says so.
+    /// Removes a task from this node's cache, or from those of all members if the query has
+    /// `cluster=true`.
     async fn remove_task(&self, task: &str, request: &Request<Incoming>) -> AdminResponse {
         match (&self.gossip, &self.commander) {
             (Some(gossip), Some(commander)) if is_cluster_wide(request) => {
@@ -178,8 +181,7 @@ impl AdminState {
         }
     }
 
-    /// Stops keeping an image.
-    async fn release_image(&self, image: &str) -> AdminResponse {
+    async fn stop_keeping_image(&self, image: &str) -> AdminResponse {
         match image.parse::<ImageName>() {
             Ok(name) => {
                 self.images.stop_keeping(&name).await;
@@ -199,6 +201,7 @@ impl AdminState {
             bytes_by_peer: traffic.by_peer,
         };
         let mut json = serde_json::json!(totals);
+        // These are the bytes that this node has downloaded from peers only to serve other nodes.
         json["spare_bytes"] = traffic.for_other_nodes.into();
         json["cross_zone_bytes"] = traffic.from_other_zones.into();
         json
@@ -277,7 +280,7 @@ impl AdminState {
             .unwrap_or_default()
     }
 
-    /// Requests the members' names, waiting at most a second.
+    /// Asks the members whose names are still unknown for their names, waiting at most a second.
     pub(super) async fn fetch_member_names(&self) {
         if let Some(member_names) = &self.member_names {
             member_names.fetch_missing().await;
@@ -317,22 +320,24 @@ impl AdminState {
         request: &Request<Incoming>,
         client: AdminClientAddresses,
     ) -> AdminResponse {
-        let (status, word) = if self.readiness.is_set() {
+        let (status, summary) = if self.readiness.is_set() {
             (StatusCode::OK, "ok")
         } else {
             (StatusCode::SERVICE_UNAVAILABLE, "starting")
         };
         if !request.uri().query().is_some_and(is_verbose) {
             // If the Kubernetes node lacks the resources for a second agent pod, the old pod of a
-            // rollout fails this probe on purpose, so that Kubernetes deletes it and the new pod
-            // gets its place.
+            // rollout fails this probe on purpose, so that the DaemonSet controller deletes it as
+            // unready. That frees the resources for the new pod.
             if self.is_yielding_to_new_pod.load(Ordering::Relaxed) {
                 let text = "making room for the new pod\n";
                 return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT_CONTENT_TYPE, text);
             }
-            return reply(status, TEXT_CONTENT_TYPE, format!("{word}\n"));
+            return reply(status, TEXT_CONTENT_TYPE, format!("{summary}\n"));
         }
-        // The report reveals the cluster's members, and the hosts that this node's users contact.
+        // `/readyz` is open to all clients. But the details of the health checks reveal the
+        // cluster's members and the hosts that this node's users contact, so access is checked
+        // here.
         match self
             .access
             .check_even_if_public(request.uri().path(), request.headers(), client)
@@ -350,14 +355,14 @@ impl AdminState {
             }
             Err(refusal) => {
                 let checks = NodeHealth::collect(self).report_without_details();
-                let text = format!("{word}\nfor more: {refusal}\n{checks}");
+                let text = format!("{summary}\nfor more: {refusal}\n{checks}");
                 with_challenge(reply(status, TEXT_CONTENT_TYPE, text), refusal)
             }
         }
     }
 
-    /// Dispatches a request by its path. Apart from `DELETE` below the three prefixes, only `GET`
-    /// and `HEAD` are allowed.
+    /// Dispatches a request by its path. `DELETE` is allowed for a task, a tag and a kept image.
+    /// Otherwise only `GET` and `HEAD` are allowed.
     async fn dispatch(
         &self,
         request: &Request<Incoming>,
@@ -375,7 +380,7 @@ impl AdminState {
             }
             TAG_PREFIX if method == Method::DELETE => return self.forget_tag(path_suffix).await,
             KEPT_IMAGE_PREFIX if method == Method::DELETE => {
-                return self.release_image(path_suffix).await;
+                return self.stop_keeping_image(path_suffix).await;
             }
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
             "/api/v1/hold" => json(&self.query_hold_entries(request.uri().query()).await),

@@ -1,8 +1,9 @@
 //! Socket activation: takes the listeners for clients from systemd, as in sd_listen_fds(3).
 //!
 //! systemd keeps the sockets open while the agent restarts, so new clients wait in the kernel's
-//! queue instead of being refused. A refused connection would fail any pull through `HTTPS_PROXY`,
-//! and a pull that CRI-O or podman has already begun.
+//! queue instead of being refused. A client that uses the agent as its `HTTPS_PROXY` does not turn
+//! to the registry after a refused connection, so its image pull would fail. The same holds for
+//! CRI-O and podman once they have begun to pull an image from a mirror.
 //!
 //! The agent itself binds any listener that systemd has not passed to it.
 
@@ -13,8 +14,8 @@ use std::net::{SocketAddr, TcpListener};
 use listenfd::ListenFd;
 use rustix::net::sockopt::socket_acceptconn;
 
-/// The most passed sockets that are taken. Further ones are ignored. Each registry may have a
-/// mirror port of its own, but a node is not expected to have this many.
+/// The agent takes at most this many sockets from systemd, and ignores further ones. Each registry
+/// may have a mirror port of its own, but a node is not expected to have this many.
 const SOCKETS_MAX: usize = 64;
 
 /// The listeners passed to this process, by address.
@@ -97,11 +98,11 @@ fn validate(listener: TcpListener) -> Result<(SocketAddr, TcpListener), Activati
     if !socket_acceptconn(&listener).map_err(|error| ActivationError::Unusable(error.into()))? {
         return Err(ActivationError::Connected);
     }
-    let passed = listener.local_addr().map_err(ActivationError::Unusable)?;
+    let address = listener.local_addr().map_err(ActivationError::Unusable)?;
     listener
         .set_nonblocking(true)
         .map_err(ActivationError::Unusable)?;
-    Ok((passed, listener))
+    Ok((address, listener))
 }
 
 #[cfg(test)]

@@ -7,18 +7,18 @@ use darter_common::readable::{abbreviated_list, sanitized};
 use darter_images::UnpackState;
 use serde::{Deserialize, Serialize};
 
-/// The response to a request that starts a preheat, and to any request that fails.
+/// The response to a request that starts a preheat, and to any request for `/preheats` that fails.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PreheatReply {
-    /// The preheat's ID, if it runs or has just finished.
+    /// The preheat's ID. It is absent after an error.
     #[serde(rename = "ID", skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The HTTP status. It is absent if the preheat is running.
+    /// The HTTP status of a response that has a `message`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<u16>,
-    /// The reason that the request has failed, or a note that the same preheat has just finished
-    /// and is not repeated.
+    /// The reason that the request has failed, or a note that the same preheat has recently
+    /// succeeded and is not repeated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -52,7 +52,7 @@ pub struct PreheatStatus {
     pub status: PreheatPhase,
     /// The reason of a failure, or empty.
     pub error_msg: String,
-    /// The size of the content, as far as it is known yet.
+    /// The size of the content in bytes, as far as it is known yet.
     #[serde(default)]
     pub bytes: u64,
     /// The bytes that this node has received.
@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn nodes_in_one_state_share_a_line() {
-        let skipped = UnpackState::Skipped("off\x1b".to_owned());
+        let reason_with_control_character = "off\x1b";
+        let skipped = UnpackState::Skipped(reason_with_control_character.to_owned());
         let nodes = [
             ("a", skipped.clone()),
             ("b", UnpackState::Done),

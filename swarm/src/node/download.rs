@@ -29,14 +29,15 @@ impl Node {
         let task = peer_offer.task;
         let Some(pull_index) = self.pull_index(&task) else {
             let stored = view.stored(&task);
-            // Without a pull, no further pieces will be announced, so this offer is final.
+            // Without a pull, this node will get no further pieces, so its `Offer` lists all that
+            // it will ever announce on this session.
             return SessionAnswer::StoredPiecesOnly(Offer {
                 task,
                 geometry: stored.as_ref().map(|blob| blob.geometry),
                 have: stored
                     .map(|blob| blob.stored_pieces)
                     .filter(|have| !have.is_empty()),
-                // Receivers ignore this field.
+                // Receivers ignore this field. It stays for the wire format.
                 home: None,
             });
         };
@@ -101,8 +102,8 @@ impl Node {
         });
     }
 
-    /// Handles the end of a session. `still_serves_pieces` refers to the pieces that the peer has
-    /// offered.
+    /// Handles the end of a session. If `still_serves_pieces` is true, the pieces that the peer has
+    /// announced can still be downloaded from it.
     pub fn handle_session_ended(
         &mut self,
         peer: NodeId,
@@ -116,7 +117,8 @@ impl Node {
     }
 
     /// Handles a neighbour's offer of a turn. The node takes it if a download slot is free and the
-    /// pull wants a piece from that neighbour, and passes it up otherwise.
+    /// pull wants a piece from that neighbour, and passes it up otherwise. `suggested` is the piece
+    /// that the neighbour proposes, so that its peers take different pieces.
     pub fn handle_turn(
         &mut self,
         from: NodeId,
@@ -137,7 +139,8 @@ impl Node {
         let response = if let Some(first) = chosen_piece {
             // The batch may grow by as many pieces as fit within the limit on bytes in flight.
             let extra_pieces = (self.download_slots.free_bytes() / u64::from(piece_bytes)) as u32;
-            // A peer of an earlier release may send no batches, which its ticket shows.
+            // Some earlier releases send only one piece per turn. The number in the ticket, which
+            // identifies the turn, also shows whether the peer can send more.
             let piece_count_max = if ticket.allows_batch() {
                 1 + extra_pieces
             } else {
@@ -211,15 +214,17 @@ impl Node {
         let length = batch::length_in_bytes(&geometry, pieces);
         self.download_slots.record_arrival(length, now);
         self.download_rate.window_bytes_from_peers += u64::from(length);
-        // At the next *pulse*, the node's periodic tick, its other pulls learn that this peer
-        // delivers. If they wait for the same peer, they may merely be queued behind this pull.
+        // At the next *pulse*, the node's periodic tick, the node's other pulls learn that this
+        // peer has delivered pieces. If they are waiting for the same peer, that tells them that
+        // the peer works, and that they may merely be queued behind this pull.
         self.senders_since_pulse.insert((from, *task));
         self.with_pull(pull_index, now, |pull| {
             pull.downloader.handle_pieces(from, pieces, now)
         });
     }
 
-    /// Releases the download slot of the stored batch that starts at `piece`.
+    /// Releases the download slot of the stored batch that starts at `piece`, once the limit on
+    /// download bandwidth allows more.
     pub fn handle_throttle_over(
         &mut self,
         from: NodeId,

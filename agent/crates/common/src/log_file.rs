@@ -15,7 +15,8 @@ const BYTES_MAX: u64 = 40 << 20;
 pub struct LogFile {
     path: PathBuf,
     file: File,
-    /// The file's length when it was opened, plus what this process has written since.
+    /// The file's length when it was opened, plus what this process has written since. A failed
+    /// rotation resets it to zero.
     estimated_length: u64,
 }
 
@@ -41,7 +42,7 @@ impl LogFile {
     fn rotate(&mut self) -> io::Result<()> {
         // If the open file was moved away, another process may have begun a new log at the path.
         // That log must not be renamed.
-        if self.is_in_place() {
+        if self.is_still_at_path() {
             let mut rotated_path = OsString::from(&self.path);
             rotated_path.push(".1");
             fs::rename(&self.path, rotated_path)?;
@@ -51,7 +52,7 @@ impl LogFile {
 
     /// Returns whether the path still refers to the open file. Another process, such as logrotate,
     /// may have moved it.
-    fn is_in_place(&self) -> bool {
+    fn is_still_at_path(&self) -> bool {
         let inode = |file: io::Result<fs::Metadata>| file.map(|file| file.ino()).ok();
         inode(fs::metadata(&self.path)) == inode(self.file.metadata())
     }
@@ -65,7 +66,7 @@ impl LogFile {
 
 impl Write for LogFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if !self.is_in_place() {
+        if !self.is_still_at_path() {
             // If no new file can be created, keep writing to the moved one.
             let _ = self.reopen();
         }

@@ -1,6 +1,6 @@
 //! Documents: small responses that are saved while they stream to a client, so that they can be
-//! served stale during an outage. They are a hub's listings and small files, and a registry's lists
-//! of referrers.
+//! served stale during an outage. They are a model hub's listings and small files, and a registry's
+//! lists of OCI referrers.
 //!
 //! The body becomes a blob in the cache. The caller records the status and the headers as a fact.
 
@@ -25,7 +25,7 @@ use crate::body::{self, ResponseBody};
 use crate::buffers::{BufferBudget, BufferReservation, UNRESERVED_BYTES_MAX};
 use crate::provider::BlobProvider;
 
-/// Limit on a document's length. It allows for the listing of a repository with about 100,000
+/// Limit on a document's length. It allows for a hub's listing of a repository with about 100,000
 /// files.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 8 << 20;
 
@@ -87,8 +87,9 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
 }
 
 /// Returns the same response, and saves its body once that has streamed completely. `record` then
-/// gets the `SavedResponse` and the decoded body. If the body is too long, does not fit into the
-/// `BufferBudget`, or cannot be decoded, `record` gets the body's first bytes as the error.
+/// gets the `SavedResponse` and the decompressed body. If the body is too long, does not fit into
+/// the `BufferBudget`, or cannot be decompressed, nothing is saved. `record` then gets an `Err`
+/// with the body's first bytes, from which the caller may still learn something.
 pub(crate) fn save_while_streaming(
     services: &Services,
     repository: &Repository,
@@ -197,7 +198,7 @@ struct BodyCopy<F> {
     /// the first [`UNRESERVED_BYTES_MAX`] remain in `bytes`.
     is_whole: bool,
     /// The number of bytes still to come, if the length is known. hyper stops polling a body after
-    /// the last of them, so the end of the stream is then never seen.
+    /// the last of them, so the stream never yields `None`, and only this count shows the end.
     remaining_bytes: Option<u64>,
     budget: BufferBudget,
     reservations: Vec<BufferReservation>,
@@ -224,8 +225,8 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
         }
     }
 
-    /// Reserves memory for the bytes copied so far. Returns `false` if they exceed the budget or
-    /// the limit for a document.
+    /// Reserves memory for the bytes copied so far, of which the first [`UNRESERVED_BYTES_MAX`]
+    /// need no reservation. Returns `false` if they exceed the budget or the limit for a document.
     fn reserve(&mut self) -> bool {
         while self.bytes.len()
             > UNRESERVED_BYTES_MAX + self.reservations.len() * RESERVATION_STEP_BYTES

@@ -1,12 +1,12 @@
-//! Records which pieces were accepted on a voucher, and from which member, their *guarantor*. A
-//! *guarantee* is what a voucher says about one piece. A voucher saves the receiver from checking
-//! the signature of each piece's proof. If the blob turns out to be wrong, these records show whom
-//! to blame.
+//! Records which pieces were accepted because of a voucher, and which member has signed that
+//! voucher. That member is the pieces' *guarantor*. A *guarantee* is what a voucher says about one
+//! piece. A voucher saves the receiver from checking the signature of each piece's proof. If the
+//! blob turns out to be wrong, these records show whom to blame.
 //!
 //! A voucher may also cover a piece's midstates, which are the states of the blob's SHA-256 within
-//! that piece. The piece is then checked against those midstates. Its BLAKE3 digest, which is what
-//! a proof signs, is not computed. Such a piece is *unconfirmed* until this node has computed that
-//! digest, and compared it with the one in the proof.
+//! that piece. The receiver then checks the piece only against those midstates, and does not
+//! compute the piece's BLAKE3 digest, which is what a proof signs. Such a piece is *unconfirmed*
+//! until this node has computed that digest, and compared it with the one in the proof.
 
 use std::collections::BTreeMap;
 

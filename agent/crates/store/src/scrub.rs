@@ -19,7 +19,8 @@ use super::state::{BlobState, BlobStatus};
 use super::{least_by_key, publish, verify};
 use crate::context::Store;
 
-/// How often scrubbing, which pauses while any blob is being written, checks whether it may go on.
+/// Scrubbing pauses while any blob is being written. It checks at this interval whether it may go
+/// on.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most blobs that one call of [`Store::scrub`] verifies.
@@ -72,8 +73,8 @@ impl Store {
         }
     }
 
-    /// Returns complete, unused blobs that have not been scrubbed for `interval`, starting with
-    /// those that have waited longest.
+    /// Returns complete blobs that are not in use right now and have not been scrubbed for
+    /// `interval`, starting with those that have waited longest.
     fn due_for_scrub(&self, interval: Duration) -> Vec<Weak<Blob>> {
         let now = clock::now();
         let index = lock(&self.index);
@@ -90,8 +91,9 @@ impl Store {
         due.iter().map(|(_, blob)| Arc::downgrade(blob)).collect()
     }
 
-    /// Returns the unused blobs that have lost pieces and need a repair, each as its task and its
-    /// length in bytes. A blob is returned again only after it has lost another piece.
+    /// Returns the blobs that have lost pieces, need a repair and are not in use right now, each as
+    /// its task and its length in bytes. A blob is returned again only after it has lost another
+    /// piece.
     pub fn take_damaged(&self) -> Vec<(TaskId, u64)> {
         let index = lock(&self.index);
         let damaged = index
@@ -104,8 +106,8 @@ impl Store {
 }
 
 impl Blob {
-    /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact, and
-    /// also `true` if the blob's files cannot be opened.
+    /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact. A
+    /// piece counts as intact if the blob's files cannot be opened.
     async fn scrub_piece(
         self: &Arc<Self>,
         piece: PieceIndex,

@@ -37,15 +37,15 @@ pub enum TargetError {
 pub(super) struct UpstreamTarget {
     /// The absolute URL, with the scheme and port that are actually used.
     pub(super) uri: Uri,
-    /// The server that may get the credentials for this URL.
+    /// The scheme, host and port of `uri`. Credentials for this URL go only to that server.
     pub(super) server: Server,
-    /// Whether the host is configured for plain HTTP.
+    /// Whether the operator has set `insecure_http` for the host.
     pub(super) is_configured_for_http: bool,
     /// The private CA of the registry that has sent the agent to this URL, by a redirect or by
     /// naming its token service. That CA is trusted for this URL's host too.
     pub(super) inherited_ca: Option<PrivateCa>,
-    /// Whether the client's signature covers the request's headers, so that they are sent unchanged
-    /// (see [`VerbatimHeaders`](crate::VerbatimHeaders)).
+    /// Whether the client has signed the request's headers, as for S3, so that they are sent
+    /// unchanged (see [`VerbatimHeaders`](crate::VerbatimHeaders)).
     pub(super) is_verbatim: bool,
 }
 

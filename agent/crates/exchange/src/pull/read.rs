@@ -40,7 +40,8 @@ const CONCURRENT_PLANS_MAX: usize = 32;
 /// to have an excerpt audited.
 const EXCERPT_READ_TIMEOUT: Duration = times::TIMEOUT;
 
-/// The `scanned_bytes` of a range that is not counted as part of a scan (see `open`).
+/// The `scanned_bytes` of a range that is not counted as part of a *scan*, which is a series of
+/// requests for consecutive ranges.
 const NOT_IN_SCAN: Option<u64> = None;
 
 /// Opens the ranges of a request, whose bytes then follow each other in one stream. Most failures
@@ -55,9 +56,9 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     }
     let further_ranges = std::mem::take(&mut request.further_ranges);
     let range = request.range.clone();
-    // A *scan* is a series of requests for consecutive ranges. The plan depends on the length of
-    // the scan that this range continues.
-    let mut scanned_bytes = None;
+    // The plan depends on how many bytes have been requested as consecutive ranges just before this
+    // range.
+    let mut scanned_bytes = NOT_IN_SCAN;
     if further_ranges.is_empty() && !request.is_whole() {
         scanned_bytes = Some(
             pulls
@@ -75,8 +76,8 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     // its disk was too slow. The client's first bytes then came from that discarded copy. If a
     // newly fetched copy matched the digest, that would say nothing about those bytes. So a client
     // that might append this range to its earlier bytes without verifying the result (`may_resume`)
-    // is left to the upstream. Other clients get the rest only if the plan has chosen the blob's
-    // parts as its form.
+    // is left to the upstream. So is any other client, unless the plan reads the range from the
+    // blob's parts, which need less cache space at a time than the whole blob.
     if range.known.is_rest_of_truncated_blob
         && (range.read.intent.may_resume || range.form != Form::Parts)
     {
@@ -136,8 +137,9 @@ async fn open_several(
     let blob_fetch = fetch_ahead(&blob, Form::Whole, &ranges).await;
     let first = open_checked(ranges.remove(0)).await?;
     let further = async move {
-        // The first range may have shown that the upstream ignores ranges. One response must then
-        // bring all the others.
+        // Opening the first range may have shown that the upstream ignores the `Range` header, and
+        // sends only the whole blob. The other ranges are then planned again, so that one download
+        // of the blob brings them all.
         let mut replanned_fetch = None;
         if blob.pulls.reads.upstream_ignores_ranges(blob.request.task) {
             for range in &mut ranges {
@@ -162,8 +164,9 @@ async fn fetch_ahead(
     ranges: &[PlannedRange],
 ) -> Option<impl Send + use<>> {
     let RequestedBlob { pulls, request } = blob;
-    // If the client has sent `no-cache`, pieces that arrive before their range is opened would
-    // count as cached, and be fetched again to compare them with the upstream.
+    // If the client has sent `no-cache`, the cached pieces of a range are fetched again when the
+    // range is opened, to compare them with the upstream. Pieces that were fetched ahead would
+    // count as cached, and so be fetched twice.
     if request.intent.has_sent_no_cache {
         return None;
     }
@@ -183,6 +186,7 @@ async fn fetch_ahead(
         pulls_max: PULLS_MAX,
     };
     let handle = running::join_or_start(pulls, demand).await.ok()?;
+    // This reader reads nothing. The pull fetches the missing ranges for as long as it exists.
     let mut idle_reader = PullReader::pulled(handle.clone(), first_request.range, &missing);
     idle_reader.request_pieces();
     Some((idle_reader, handle.blob.keep_files_open().await))
@@ -214,6 +218,8 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
                 Ok(other.compare_with(bytes))
             }
             Check::WithholdResumedEnd(reread) => {
+                // The check runs after the range's last bytes. It adds no bytes, but its error ends
+                // the stream before the withheld end is released.
                 let check =
                     stream::once(check_earlier_bytes(blob, reread)).map_ok(|()| Bytes::new());
                 Ok(withhold_end(
@@ -263,9 +269,10 @@ impl OtherCopy {
     /// of the bytes that the client has received.
     async fn discard_if_wrong(&self, expected_checksum: u32) {
         if self.client_reads_verified_blob {
-            // This node has the right bytes, so the check needs no upstream. The other copy is the
-            // excerpt. It is enough to read the excerpt's range from peers: at the end of that
-            // pull, the module `audit` checks the excerpt against the digest.
+            // This node has the right bytes, so the check needs no upstream. The client reads the
+            // complete blob, so this copy is the one in the blob's excerpt. It is enough to read
+            // the range of the excerpt from peers: at the end of that pull, the module `audit`
+            // checks the excerpt against the digest.
             let BlobRequest { task, length, .. } = *self.blob.request;
             let pulls = self.blob.pulls.clone();
             let range = self.range.clone();
@@ -279,8 +286,9 @@ impl OtherCopy {
                 .spawn_uncancelled(timeout(EXCERPT_READ_TIMEOUT, read));
             return;
         }
-        // The first pass reads the copy as it is. The second reads it with `no-cache`, which
-        // compares it with the upstream, and has the members discard it if it is wrong.
+        // The first pass reads the copy as it is. If its checksum differs, a second pass reads it
+        // with `no-cache`. Such a read compares the copy with the upstream, and has the members
+        // discard the copy if it is wrong.
         for sends_no_cache in [false, true] {
             let mut blob = self.blob.clone();
             Arc::make_mut(&mut blob.request).intent.has_sent_no_cache = sends_no_cache;

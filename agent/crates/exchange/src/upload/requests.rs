@@ -18,8 +18,9 @@ pub(crate) enum PeerRequest {
     /// A call to this node in its role as a home.
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
     /// A peer opens a session. Its [`Offer`] names the task and lists its pieces. If this node is
-    /// not pulling the task, the response hands the stream back, with this node's own `Offer`. The
-    /// response is `None` if a pull has taken the stream, or if the session is declined.
+    /// not pulling the task, the response hands the stream back, with an `Offer` of the pieces that
+    /// this node has stored. The response is `None` if this node's pull of the task has taken over
+    /// the stream, or if this node declines the session.
     Session(
         NodeId,
         Box<(Offer, PeerStream)>,
@@ -63,7 +64,7 @@ pub(crate) struct QueuedTurn {
 pub(crate) struct UploadPermit {
     /// Receives the pieces to send, once the limit on parallel uploads allows this upload.
     pub(crate) may_start: oneshot::Receiver<PieceRange>,
-    /// Closes when the upload must stop.
+    /// Never receives a value. The node's loop drops the sender when the upload must stop.
     pub(crate) must_stop: oneshot::Receiver<Infallible>,
 }
 

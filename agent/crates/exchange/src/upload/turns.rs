@@ -14,8 +14,9 @@ use super::Uploader;
 use super::requests::{PeerRequest, QueuedTurn};
 use crate::members::with_member_timeout;
 
-/// How many of a stream's latest turns are returned to the node's loop when the stream ends, so
-/// that any unused ones go to other peers. Older turns have been used or have expired.
+/// How many of a stream's latest turns are remembered. When the stream ends, each is reported to
+/// the node's loop as declined. The loop ignores that for a turn that has been used, and gives the
+/// others to other peers. Older turns have been used or have expired.
 const RECENT_TURNS: usize = 5;
 
 /// A stream on which a peer requests turns for one task. The stream is closed if the peer stops
@@ -33,6 +34,7 @@ struct TurnServer<'a> {
 
 impl Uploader {
     /// Serves a stream of requests for turns. When it ends, its unused turns go to other peers.
+    /// `peer_piece_count` is the number of the task's pieces that the peer claims to have.
     pub(super) async fn serve_turns(
         &self,
         peer: NodeId,
@@ -70,11 +72,11 @@ impl TurnServer<'_> {
             let turn = match asked.await.unwrap_or(Err(None)) {
                 Ok(turn) => turn,
                 Err(refusal) => {
-                    // The peer's earlier turns are not returned to the node's loop, so the peer may
-                    // still use them until they expire.
+                    // The refusal ends the stream, but the peer may still use its earlier turns
+                    // until they expire. So they must not be reported as declined.
                     self.recent_turns.clear();
                     // A refusal of `None` means that this node is busy, or that its loop has not
-                    // replied. Any other means that it has nothing of the task.
+                    // replied. Any other refusal means that this node has no piece of the task.
                     let reply = match refusal {
                         Some(_) => TurnReply::NotHeld,
                         None => TurnReply::Busy,
@@ -109,8 +111,8 @@ impl TurnServer<'_> {
         }
     }
 
-    /// Waits for the peer's turn, sending `Queued` as a keepalive. Returns the reply to send, or
-    /// `None` if the peer stops waiting.
+    /// Waits for the peer's turn, sending `TurnReply::Queued` as a keepalive. Returns the reply to
+    /// send, or `None` if the peer stops waiting.
     async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Result<Option<TurnReply>, NetError> {
         let TurnTicket(ticket) = turn.ticket;
         let mut turn_due = std::pin::pin!(wait_until_due(self.uploader, turn));
@@ -122,16 +124,17 @@ impl TurnServer<'_> {
                 biased;
                 // A waiting peer sends nothing, so any input means that it has left.
                 _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
-                suggested = &mut turn_due => {
+                due = &mut turn_due => {
+                    // The node's loop has cancelled the turn.
+                    let Some(suggested) = due else { return Ok(Some(TurnReply::Busy)) };
                     // `Added` wraps a field that earlier releases lack.
-                    let reply = |suggested| TurnReply::Turn { ticket, suggested: Added(suggested) };
-                    return Ok(Some(suggested.map_or(TurnReply::Busy, reply)));
+                    return Ok(Some(TurnReply::Turn { ticket, suggested: Added(suggested) }));
                 }
                 () = sleep(times::PULSE) => {}
             }
             // Any QUIC packet to the peer shows that this node is alive. A keepalive is sent only
-            // if there was none, so one keepalive covers all QUIC streams of that peer. Over TCP,
-            // each stream sends its own.
+            // after `SIGN_OF_LIFE` without such a packet, so one keepalive covers all QUIC streams
+            // of that peer. Over TCP, each stream sends its own keepalives.
             let packet_count = self.transport.quic_packets_sent(self.peer);
             let now = Instant::now();
             // On the first pass, the wait has already lasted one `PULSE`.

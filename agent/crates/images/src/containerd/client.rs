@@ -68,8 +68,8 @@ impl RuntimeClient {
         Ok(first_id.unwrap_or_default().text.into())
     }
 
-    /// Returns the image names of the containers that use a repository whose path ends in `path`,
-    /// such as `team/app`, on any registry.
+    /// Returns the image name of each container whose image is from a repository that ends in
+    /// `path`, such as `team/app`. The registry does not matter.
     pub(crate) async fn container_images(&self, path: &str) -> io::Result<Vec<String>> {
         let filter = format!("image~=\"/{path}[:@]\"");
         let method = "containers.v1.Containers/List";
@@ -81,8 +81,8 @@ impl RuntimeClient {
             .collect())
     }
 
-    /// Returns the leases that have an expiry. The leases of containerd's pulls have one, and the
-    /// leases of pods do not.
+    /// Returns the leases that have an expiry. The leases that containerd creates to pull images
+    /// have an expiry, and those of pods do not.
     pub(crate) async fn expiring_leases(&self) -> io::Result<Vec<RuntimeLease>> {
         let filter = format!("labels.\"{EXPIRE_LABEL}\"");
         let method = "leases.v1.Leases/List";
@@ -374,12 +374,13 @@ struct WriteRequest {
 struct SnapshotRequest {
     #[prost(string, tag = "1")]
     snapshotter: String,
+    /// For `Prepare`, the snapshot's temporary name. Otherwise its final name.
     #[prost(string, tag = "2")]
     name: String,
     /// For `Prepare`, the parent snapshot, which a bottom layer lacks. For `Commit`, the snapshot's
     /// temporary name (its key). Otherwise it is empty.
     #[prost(string, tag = "3")]
-    source: String,
+    parent_or_key: String,
 }
 
 impl SnapshotRequest {
@@ -387,12 +388,13 @@ impl SnapshotRequest {
         Self {
             snapshotter: SNAPSHOTTER.to_owned(),
             name: name.to_owned(),
-            source: parent_or_key.to_owned(),
+            parent_or_key: parent_or_key.to_owned(),
         }
     }
 }
 
-/// The mounts stay encoded, so that they return to containerd with all their fields.
+/// The response to `Prepare`. Its mounts are not decoded, so that `ApplyRequest` sends them back to
+/// containerd with all their fields.
 #[derive(Message)]
 struct MountList {
     #[prost(bytes = "vec", repeated, tag = "1")]
@@ -401,6 +403,7 @@ struct MountList {
 
 #[derive(Message)]
 struct ApplyRequest {
+    /// The layer to extract.
     #[prost(message, optional, tag = "1")]
     diff: Option<DescriptorMessage>,
     #[prost(bytes = "vec", repeated, tag = "2")]

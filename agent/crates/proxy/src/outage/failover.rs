@@ -22,13 +22,13 @@
 //!
 //! `allow` is the value of `when_registry_down` that serves clients without a grant. The *node
 //! identity* is the cloud role behind the node's credential providers. Its grants also serve
-//! clients without a grant of their own, so a request that depends on it takes the same phases as
-//! under `allow`.
+//! clients without a grant of their own. A request that may use those grants therefore takes the
+//! same phases as under `allow`.
 //!
 //! A client's *fallback* is the registry behind a pull-through cache, if the client turns to that
-//! registry by itself when the cache fails. A verdict is *final* if it is `Down` or `Limiting`,
-//! which means that the upstream rate-limits this client. A *branch* is a git branch of a model on
-//! a hub. Like a tag, it can move.
+//! registry by itself when the cache fails. A verdict is *final* if it is `Down` or `Limiting`.
+//! `Limiting` means that the upstream rate-limits this client. A *branch* is a git branch of a
+//! model on a hub. Like a tag, it can move.
 //!
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. The client's
 //! *own* route leads to the server that it has asked for. [`Route`] has the rules for a single
@@ -65,15 +65,16 @@ enum Phase {
     /// Only the policy `allow` or the node identity would serve the client, so it waits for the
     /// members' probes.
     AskingMembers,
-    /// A verdict rests only on silence or on a single failure, so the upstream may be working. That
-    /// matters only if the stale response can be outdated, so the machine looks up its
-    /// [`StaleKind`].
+    /// A verdict rests only on silence or on a single failure, so the upstream may be working.
+    /// Asking it again is worthwhile only if the stale response can be outdated. The machine finds
+    /// that out from the response's [`StaleKind`], and not from any timestamp.
     CheckingAge,
     /// The upstream gets one more chance to say where a tag or branch points now.
     Revalidating,
     /// The stale response is being opened.
     ServingStale,
-    /// There will be no stale response. The client waits for the attempts that are under way.
+    /// There will be no stale response. The client waits for the attempts that are under way. This
+    /// has nothing to do with the drain of a stopping agent.
     Draining,
 }
 
@@ -100,7 +101,9 @@ pub(crate) enum Event {
 pub(crate) enum Action {
     /// Sends the request on this route, in addition to any attempts under way.
     Send(RouteId),
-    /// Asks the monitor (`outage::monitor`) to probe an upstream until it responds.
+    /// Asks the monitor (`outage::monitor`) to probe an upstream until it responds. The `Suspicion`
+    /// names the upstream, and says whether other members must confirm its outage and whether the
+    /// operator is told.
     Probe(Suspicion),
     /// Finds out whether any candidate has a stale response, without serving it.
     LookUpStale(Vec<Candidate>),
@@ -141,7 +144,8 @@ pub(crate) struct Candidate {
 impl Candidate {
     fn new(route: RouteId, verdict: Verdict, configured: WhenRegistryDown) -> Self {
         // A client can provoke a rate limit on itself, so a limit must not give it access to
-        // private content. `Seen` serves only clients that have a grant.
+        // private content. `Allow` is therefore reduced to `Seen`, which serves only clients that
+        // have a grant.
         let policy = match configured {
             WhenRegistryDown::Allow if verdict != Verdict::Down => WhenRegistryDown::Seen,
             configured => configured,
@@ -160,7 +164,8 @@ impl Candidate {
 pub(crate) enum FinalError {
     /// The failure of the last attempt that has ended.
     LastFailure,
-    /// No attempt has ended, but the probes show that waiting is of no use. The error says why.
+    /// No attempt has ended, but the probes show that the route is down, and the client may succeed
+    /// by asking the registry itself. The error says why the route is down.
     Abandoned(Arc<UpstreamError>),
     /// The route [`RouteId::Own`] has no result.
     NotAttempted,
@@ -180,8 +185,8 @@ pub(crate) struct Failover {
 
 impl Failover {
     /// Creates the failover of a request that may also be sent `via` a pull-through cache. That
-    /// route starts first, unless it is a last resort, which is used only if the client's own route
-    /// is unreachable.
+    /// route starts first, unless it has `is_last_resort`. In that case it starts only if the
+    /// client's own route is unreachable.
     pub(crate) fn new(
         own: RouteConfig,
         via: Option<RouteConfig>,
@@ -240,9 +245,9 @@ impl Failover {
             if needs_update {
                 self.update_routes(upstreams, now, &mut actions);
             }
-            // A `Probe` can make an outage depend on the members' confirmation. A decision that
-            // uses the upstreams' status from before the `Probe` could apply `allow` to an outage
-            // that nobody has confirmed.
+            // A `Probe` may demand that other members confirm the outage. The upstream's status
+            // shows that demand only once the driver has carried out the action. A decision before
+            // then could apply `allow` to an outage that no member has confirmed.
             if actions
                 .iter()
                 .any(|action| matches!(action, Action::Probe(_)))
@@ -256,7 +261,7 @@ impl Failover {
             self.enter(next, upstreams, now, &mut actions);
             needs_update = true;
         }
-        if self.phase == Phase::Draining && self.is_drained(upstreams) {
+        if self.phase == Phase::Draining && self.is_waiting_useless(upstreams) {
             actions.push(Action::Fail(self.final_error(upstreams)));
         } else {
             actions.push(Action::Wait(self.deadline(upstreams)));
@@ -290,13 +295,13 @@ impl Failover {
 
             Phase::Retrying if !is_done_waiting() => None,
             Phase::Retrying if self.awaits_members(upstreams, now) => Some(Phase::LookingUpGranted),
-            Phase::Retrying => Some(self.check_age_or_serve(upstreams, now)),
+            Phase::Retrying => Some(self.phase_after_retries(upstreams, now)),
 
             Phase::AskingMembers if self.awaits_members(upstreams, now) => None,
-            Phase::AskingMembers => Some(self.check_age_or_serve(upstreams, now)),
+            Phase::AskingMembers => Some(self.phase_after_retries(upstreams, now)),
 
             Phase::Revalidating if !is_done_waiting() => None,
-            Phase::Revalidating => Some(self.serve_or_drain(upstreams, now)),
+            Phase::Revalidating => Some(self.serving_or_draining_phase(upstreams, now)),
 
             // These phases end with the result of their action.
             Phase::LookingUpStale
@@ -317,24 +322,24 @@ impl Failover {
     ) -> Phase {
         match (self.phase, stale_kind) {
             (Phase::LookingUpStale, Some(_)) => Phase::Retrying,
-            (Phase::LookingUpGranted, Some(_)) => self.check_age_or_serve(upstreams, now),
+            (Phase::LookingUpGranted, Some(_)) => self.phase_after_retries(upstreams, now),
             (Phase::LookingUpGranted, None) => Phase::AskingMembers,
             (Phase::CheckingAge, Some(StaleKind::Content)) => Phase::Revalidating,
-            (Phase::CheckingAge, _) => self.serve_or_drain(upstreams, now),
+            (Phase::CheckingAge, _) => self.serving_or_draining_phase(upstreams, now),
             _ => Phase::Draining,
         }
     }
 
-    fn check_age_or_serve(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
+    fn phase_after_retries(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
         let may_have_recovered = |route: &Route| route.may_have_recovered(upstreams, now);
         if self.have_all_failed(upstreams, now) && self.routes.iter().any(may_have_recovered) {
             Phase::CheckingAge
         } else {
-            self.serve_or_drain(upstreams, now)
+            self.serving_or_draining_phase(upstreams, now)
         }
     }
 
-    fn serve_or_drain(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
+    fn serving_or_draining_phase(&self, upstreams: &impl UpstreamView, now: Instant) -> Phase {
         if self.have_all_failed(upstreams, now) {
             Phase::ServingStale
         } else {
@@ -360,9 +365,9 @@ impl Failover {
             }
             Phase::Retrying => {
                 // An upstream that the operator has not listed may be a typing mistake, so its
-                // outage is shown to the operator only while a request is heading for a stale
-                // response. This request is heading for one from now on, so the routes repeat their
-                // `Probe` actions, which now ask for the outage to be shown.
+                // outage is shown to the operator only once a request may get a stale response in
+                // its place. That is true of this request from this phase on. So the routes repeat
+                // their `Probe` actions, which now ask for the outage to be shown.
                 self.routes.iter_mut().for_each(Route::repeat_suspicion);
             }
             Phase::Revalidating => {
@@ -446,9 +451,10 @@ impl Failover {
             };
             candidates.push(Candidate::new(route.id, verdict, route.config.policy));
         }
-        // A route that has not been started is a candidate only while another route may still
-        // succeed. That is never the case in `ServingStale`, so such a route counts only in
-        // lookups.
+        // A route that has not been started may yet start and fail, so lookups include its stale
+        // response. That response must not be served, though, because the route's upstream has not
+        // been asked. `ServingStale` begins only when all started routes have failed, so the second
+        // condition leaves the route out there.
         if let Some((id, config)) = &self.next_route
             && !self.have_all_failed(upstreams, now)
         {
@@ -464,7 +470,7 @@ impl Failover {
     ///
     /// A route is *exhausted* once an attempt on it has failed. The exception is a pull-through
     /// cache that the client does not know of, whose route is exhausted only once it is down.
-    fn is_drained(&self, upstreams: &impl UpstreamView) -> bool {
+    fn is_waiting_useless(&self, upstreams: &impl UpstreamView) -> bool {
         let is_abandoned = |route: &Route| route.reason_to_abandon(upstreams).is_some();
         self.attempts_under_way == 0
             || self.routes.iter().all(is_abandoned)
@@ -485,8 +491,9 @@ impl Failover {
     }
 
     /// Returns the next time at which a retry is due or a verdict may change. It is the first such
-    /// time after `updated_at`, not after now. [`Event::DecideAgain`] skips the update, so a change
-    /// since then would otherwise be missed.
+    /// time after `updated_at`, and so may have passed already. [`Event::DecideAgain`] does not
+    /// update the verdicts, so counting from the current time would miss a change between
+    /// `updated_at` and now.
     fn deadline(&self, upstreams: &impl UpstreamView) -> Option<Instant> {
         let deadline = |route: &Route| route.deadline(upstreams, self.updated_at);
         self.routes.iter().filter_map(deadline).min()

@@ -1,8 +1,9 @@
-//! Remembers each registry's challenges, and whether the agent can reach the token services that
-//! they name. In an outage, `registry::sign_in` replays those challenges.
+//! Remembers each registry's challenges, and the token services that they name. Clients get their
+//! tokens through the agent if the agent can reach the token service, so that is remembered too. In
+//! an outage, `registry::sign_in` replays those challenges.
 //!
-//! Nothing here is taken from another member, because a client sends its password to the realm that
-//! a challenge names, so a wrong challenge would leak the password.
+//! Nothing here is taken from another member. A client sends its password to the realm that a
+//! challenge names, so a member's forged challenge could steal the password.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -31,7 +32,8 @@ static SCOPE: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r#"(?i)\s*,\s*scope="[^"]*"|\bscope="[^"]*"\s*,?\s*"#).ok());
 
 /// A registry, the path before its `/v2/`, the name of a repository (empty for a request for `/v2/`
-/// itself, the *root*), and the hash of the client's credentials other than `Authorization`.
+/// itself, the *root*), and the hash of the client's credentials. Only requests without
+/// `Authorization` have a key, so those credentials are in other headers, such as a cookie.
 type ChallengeKey = (Server, String, String, CredentialHash);
 
 /// A registry and its token service.
@@ -48,7 +50,8 @@ pub(crate) struct Challenges {
     /// The running probes that decide an entry of `tokens_through_agent`.
     pub(super) realm_probes: SingleFlight<RealmKey, Option<bool>>,
     /// For each registry, the URL at which to request an anonymous token. It comes from the latest
-    /// challenge whose realm no client's header can have chosen.
+    /// challenge whose realm cannot have been influenced by a client's headers (see
+    /// `may_influence_realm`).
     token_urls: LruTable<Server, Uri, ENTRIES_MAX>,
 }
 
@@ -105,17 +108,18 @@ impl Challenges {
         }
     }
 
-    /// Learns a registry's token service from a challenge. If the client's headers may have chosen
-    /// the challenge's realm, the agent probes the registry's `root` itself, and uses the challenge
-    /// that it gets there. Returns `None` if nothing was learned.
+    /// Learns a registry's token service from the challenge among a response's headers. If that
+    /// service is new and the client's headers may have influenced the challenge's realm, the agent
+    /// sends its own probe to `root`, the registry's `/v2/`, and uses the challenge that it gets
+    /// there. Returns `None` if nothing was learned.
     pub(super) async fn learn_token_service(
         &self,
         monitor: &UpstreamMonitor,
         root: Option<ProbeTarget>,
         client_request: &ClientRequest,
-        challenge: &HeaderMap,
+        response_headers: &HeaderMap,
     ) -> Option<()> {
-        let mut url = token::url_without_scope(challenge)?;
+        let mut url = token::url_without_scope(response_headers)?;
         let is_known = self
             .token_urls
             .get(&client_request.contacted_server)
@@ -167,22 +171,22 @@ impl Challenges {
     }
 }
 
-/// Returns whether a request's headers may have chosen the realm of its challenge. The Nexus
-/// registry takes the realm's host from a header that gateways set, and CNCF Distribution 3.0.0
-/// takes the realm's scheme from `X-Forwarded-Proto`:
+/// Returns whether a request's headers may influence which realm the registry names in its
+/// challenge. The Nexus registry takes the realm's host from a header that gateways set, and CNCF
+/// Distribution 3.0.0 takes the realm's scheme from `X-Forwarded-Proto`:
 /// <https://github.com/distribution/distribution/blob/v3.0.0/registry/auth/token/accesscontroller.go#L110>
 fn may_influence_realm(headers: &HeaderMap) -> bool {
-    // Any header that the agent does not know counts as a credential, and so stays in
-    // `other_credentials`.
-    let mut other_credentials = headers.clone();
-    retain_only_credentials(&mut other_credentials);
-    other_credentials.remove(AUTHORIZATION);
-    !other_credentials.is_empty() || headers.contains_key(FORWARDED_SCHEME)
+    // Any header that the agent does not know may influence the realm. `retain_only_credentials`
+    // keeps those headers, because it counts every unknown header as a credential.
+    let mut unknown_or_credential_headers = headers.clone();
+    retain_only_credentials(&mut unknown_or_credential_headers);
+    unknown_or_credential_headers.remove(AUTHORIZATION);
+    !unknown_or_credential_headers.is_empty() || headers.contains_key(FORWARDED_SCHEME)
 }
 
-/// Removes the scope, so that the challenge fits any repository of the registry. Other clients must
-/// not learn this repository's name, and can fill in their own. Returns `None` if the challenge is
-/// unreadable.
+/// Removes the scope, so that the challenge fits any repository of the registry. The challenge may
+/// be replayed to other clients, which must not learn this repository's name. They can add the
+/// scope of their own repository. Returns `None` if the challenge is unreadable.
 fn without_scope(challenge: &HeaderValue) -> Option<HeaderValue> {
     let text = SCOPE.as_ref()?.replace_all(challenge.to_str().ok()?, "");
     HeaderValue::try_from(text.as_ref()).ok()

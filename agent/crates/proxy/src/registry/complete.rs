@@ -2,9 +2,9 @@
 //! configuration says that nodes are to keep the image (`keep`), or to unpack it (`unpack`).
 //!
 //! A runtime does not request a layer that it already has, and some tools do not request the
-//! image's configuration blob. Such an image would never be complete in the cluster. One node
-//! therefore fetches all the image's blobs, with the credentials of the client that has received
-//! the manifest.
+//! image's configuration blob. The cluster would then never have all the blobs of such an image,
+//! and so could neither keep nor unpack it. One node therefore fetches all the image's blobs, with
+//! the credentials of the client that has received the manifest.
 
 use std::time::Duration;
 
@@ -43,15 +43,17 @@ pub(super) fn spawn_missing_blob_downloads(
         let item = RepositoryItem::blob(blob.digest);
         let upstream_request = request.request_for(item)?;
         let mut whole_blob = BlobRequest::whole(task, blob.size, upstream_request);
-        // A read with a committed response outlasts the upstream's failures for as long as the pull
-        // does. That suits this read, because no client waits for response headers. The read also
-        // waits for a slow disk, because the purpose is to store the blob.
+        // If the upstream keeps failing, a read normally gives up in time for its client to get an
+        // error status. This read has no client, so `is_response_committed` makes it wait for as
+        // long as the pull keeps trying. The read also waits for a slow disk, because the purpose
+        // is to store the blob.
         whole_blob.is_response_committed = true;
         whole_blob.intent.waits_for_slow_disk = true;
         Some((item, whole_blob))
     };
     let items_and_requests: Vec<_> = manifest.blobs.iter().filter_map(item_and_request).collect();
-    // The job is claimed at the homes of a made-up tag, so that one node does it for the cluster.
+    // Only the node that claims this job fetches the blobs. `ClusterJob` records the claim as the
+    // result of a made-up tag, `(complete) DIGEST`, at that tag's homes.
     let tag_homes = request.state.tags.homes.clone();
     let blob_service = request.services.blobs.clone();
     let authorizer = request.services.authorizer.clone();
@@ -66,8 +68,8 @@ pub(super) fn spawn_missing_blob_downloads(
             return;
         }
         // Having the bytes is not enough for an image to count as complete. The registry must also
-        // have confirmed that the repository has each blob, so the registry is first asked about
-        // each unconfirmed blob.
+        // have confirmed that the repository has each blob, so `check` first asks the registry
+        // about each blob for which this node has no such fact.
         for (item, blob_request) in &items_and_requests {
             if !authorizer.is_known_to_exist(&repository, *item) {
                 authorizer

@@ -29,8 +29,8 @@ pub(super) struct Attempt {
 pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> PendingAttempt {
     let attempt = async move {
         let mut result = adapters.for_request(&request).describe(&request).await;
-        // A response counts as an outage if it is that of a gateway, such as a load balancer, whose
-        // upstream is gone.
+        // A gateway, such as a load balancer, may respond with a 404 or a 403 when the upstream
+        // behind it is gone. Such a response counts as an outage.
         if let Some(route) = adapters.for_request(&request).route_info() {
             result =
                 gateway::reclassify_as_outage(&adapters.services.monitor, &route, result).await;
@@ -51,10 +51,11 @@ pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: Pendi
         adapters.services.monitor.forget_rate_limits(&route);
     }
     match result {
+        // `learn` updates the grants and the facts, which revokes the grant after a refusal.
         Err(mut failure) => adapters.for_request(&request).learn(&mut failure).await,
         // A small response, such as a hub's listing of files, is saved for outages only while its
-        // body is read (see `crate::documents`), so the body is read and dropped here. The guard
-        // excludes blobs, which may be large.
+        // body is read (see `crate::documents`), so the body is read and dropped here. The test for
+        // `NotSwarmContent` excludes blobs, which may be large.
         Ok(Description::Reply(mut reply)) if reply.served_from == ServedFrom::NotSwarmContent => {
             while let Some(Ok(_)) = reply.response.frame().await {}
         }
