@@ -70,10 +70,9 @@ pub(super) struct Freshness {
 /// Prints the entries, after waiting for them if so asked.
 ///
 /// # Errors
-/// Fails if the agent does not answer or lacks an entry, or if the wait times out. The agent may
-/// fail to answer or lack an entry only because it is being upgraded, so `--wait` tries again in
-/// those cases, unless the pod's ConfigMap lacks the entry too. `--wait` also fails if the
-/// ConfigMap's file is not YAML.
+/// Fails if the agent does not answer or lacks an entry, or if the wait times out. The first two
+/// can also happen briefly during an upgrade, so `--wait` tries again after them. It fails at once
+/// if the pod's ConfigMap lacks the entry, or if the ConfigMap's file is not YAML.
 pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     let started_at = Instant::now();
     let mut next_report_at = started_at + POLL_INTERVAL;
@@ -201,7 +200,7 @@ pub(super) async fn fetch_entries(
 }
 
 /// Says how much space the held folders take on the agent's node. Returns `None` if they take none,
-/// or if the agent does not report it, as an earlier release does not.
+/// or if the agent does not report it. Agents of earlier releases do not.
 pub(super) async fn folder_space_summary(agent: &AdminArgs) -> Option<String> {
     let space = agent.get("/api/v1/folders").await.ok()?;
     Some(sanitized(space["summary"].as_str()?).into_owned())

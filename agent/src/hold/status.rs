@@ -73,7 +73,7 @@ pub(super) struct EntryState {
     pub(super) problem: Option<String>,
     /// A message for the operator on how the entry could take less disk space.
     pub(super) space_saving_advice: Option<String>,
-    /// The end of the last rate limit, before which an attempt would fail.
+    /// When the upstream's latest rate limit ends. An attempt before that time would fail.
     pub(super) rate_limited_until: Option<Instant>,
     /// The progress of the attempt that is running, if there is one.
     pub(super) progress: Option<Arc<PreheatProgress>>,
@@ -87,10 +87,10 @@ pub(super) struct EntryState {
     pub(super) may_be_outdated: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
-    /// Whether the model hub's rate limit has kept the last attempt from learning the newest commit
-    /// of the model's branch.
+    /// Whether the model hub's rate limit has kept the last attempt from its *check*, in which it
+    /// asks for the newest commit of the model's branch.
     pub(super) is_check_rate_limited: bool,
-    /// A notification starts the next attempt early.
+    /// Notifying this starts the entry's next attempt early.
     pub(super) wake: Arc<Notify>,
 }
 
@@ -325,8 +325,8 @@ impl HoldStatus {
     }
 }
 
-/// Identifies the content that an entry names. The entry's name and a model's revision do not
-/// count, so the ID survives a rename or an update.
+/// Identifies the content that an entry names. The ID stays the same if the entry is renamed, or is
+/// changed to another branch, tag or commit of the same model.
 pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
     let content = match entry.parsed_source() {
         Ok(HoldSource::Model(model)) => model.name_without_revision(),

@@ -28,13 +28,13 @@ pub(super) enum RequestKind {
     Pull(TaskId, Option<LeaseId>),
     /// A pull's request to open a session.
     Session(TaskId),
-    /// A call in which this node, as a task's home, sends the task's state to another home of that
-    /// task. A task has several homes while members disagree about which member is its home.
+    /// A call in which this node, as a task's home, sends the task's state to another member that
+    /// may also act as its home. Several members do so while the cluster disagrees about the home.
     HomeUpdate,
     /// A call for whose reply no pull waits: a `ReportError`, or a call of a pull that has ended.
     /// The reply only shows that the home responds.
     UnawaitedCall,
-    /// A call to a home that the code which drives the `Node` sends by itself, outside any pull
-    /// (`Node::track_call_outside_pull`).
+    /// A call that belongs to no pull. The code that drives the `Node` sends it, and the `Node`
+    /// only tracks the reply (`Node::track_call_outside_pull`).
     CallOutsidePull,
 }

@@ -37,7 +37,7 @@ pub struct PullStart {
     pub have: Bitmap,
     /// The pieces that clients read, or `None` for all.
     pub wanted_pieces: Option<Bitmap>,
-    /// Whether to use only the registry, because the blob has failed its digest check before.
+    /// Whether to use only the upstream, because the blob has failed its digest check before.
     pub avoids_peers: bool,
     /// Whether the pull is [scattered](crate::scatter).
     pub is_scattered: bool,
@@ -97,8 +97,9 @@ pub(super) struct ActivePull {
     pub(super) homes_stale_since: Option<Instant>,
     /// The number of packets received so far from each member that owes the pull a response.
     packet_counts: PacketCounts,
-    /// The keys from [`PullStart`]. One of the two selects the controller that limits the pull's
-    /// concurrent runs (`node::upstreams`).
+    /// The two keys from [`PullStart`]. The pull shares a limit on its concurrent runs with all
+    /// pulls of `upstream`. If the upstream rate-limits only the pull's credentials, the pulls of
+    /// `upstream_and_credentials` get a limit of their own (`node::upstreams`).
     pub(super) upstream: UpstreamKey,
     pub(super) upstream_and_credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
@@ -220,7 +221,7 @@ impl Node {
             self.download_slots.release(*bytes);
             self.send(*peer, *task, NodeMessage::CancelBatch(*piece));
         }
-        // A free download slot may have been meant for this pull, which will not use it.
+        // A free download slot may have been offered to this pull, which will not use it now.
         self.download_slots.pass_slot_to_next();
         match (ending, ended.pull.downloader.home()) {
             // A pull with a private home has already left the task's real home.
@@ -234,6 +235,7 @@ impl Node {
             (PullEnding::Incomplete, None) => {}
         }
         for peer in ended.pull.session_peers() {
+            // `serving` says that the peer can still download the pieces that this node offered.
             self.send(peer, *task, NodeMessage::SessionEnded { serving: true });
         }
         let resumed_pulls = self.sync_run_counts_and_resume(now);
@@ -263,14 +265,14 @@ impl Node {
                 lease: None,
                 pieces,
                 release: false,
-                // The default asks for no pause of the upstream.
+                // This leaves the optional field unset, so the home does not pause the upstream.
                 pause: Added::default(),
             };
             (home, Call::ReportPiece(request))
         } else {
-            // The pull has no home, as when it uses only the registry. This node registers now, so
-            // that a home knows that it has the blob. Even an isolated node tries that. The list of
-            // homes is never empty, because it includes this node.
+            // The pull has no home, as when it uses only the upstream. This node registers now,
+            // even if it is isolated, so that a home can name it as a holder. The list of homes is
+            // never empty, because it includes this node.
             let have = Bitmap::full(geometry.pieces());
             let request = RegisterRequest::new(task, Some(geometry), Some(have));
             let homes = self
@@ -297,8 +299,8 @@ impl Node {
                 home.handle_pulse([], now);
             }
             let packet_counts = &mut active.packet_counts;
-            // If this node is itself the pull's home, that home is alive, however long the calls
-            // wait in a queue.
+            // `awaited` has the members that owe the pull a response. This node is among them if it
+            // is the pull's home. It always counts as alive, however long its calls are queued.
             let select_alive = |awaited: Vec<NodeId>| {
                 let this_node = awaited.contains(&self.id).then_some(self.id);
                 let packets_from = |node| view.received(node);

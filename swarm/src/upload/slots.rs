@@ -3,27 +3,31 @@
 //!
 //! On a slow uplink, more concurrent uploads make each one slower. The queue at that link also
 //! delays this node's requests and acknowledgements, which hurts its downloads. In one test in the
-//! lab, two of 16 nodes have a quarter of the upload rate (6 of 25 Mb/s) and round trips of 150 to
-//! 230 ms. With the maximum number of slots, their downloads take 1.24 to 1.44 times the shortest
-//! possible time, and with a single slot 1.12 to 1.13 times.
+//! lab, two of 16 nodes upload at 6 Mb/s instead of 25, and have round trips of 150 to 230 ms. With
+//! the maximum number of slots, their downloads take 1.24 to 1.44 times the shortest possible time,
+//! and with a single slot 1.12 to 1.13 times.
 //!
-//! In a large swarm, members upload about as much as they download. A member that uploads half as
-//! much as it downloads, with all slots busy, has too many slots. If it uploads more than that, but
-//! still clearly less than it downloads, it tries half the slots, and keeps that number unless the
-//! upload rate falls too far. The ratio of the two rates cannot decide alone, because a congested
-//! uplink can cut the download rate to a third. One more slot is tried periodically, because with
-//! few slots the receivers may be the bottleneck. In this module, a *probe* is such a test of fewer
-//! or more slots.
+//! An *evaluation* compares the upload rate with the download rate, and may change the number of
+//! slots. In a large swarm, the two rates are about equal. So a member whose upload rate with all
+//! slots busy is only half its download rate has too many slots, and reduces them at once.
+//!
+//! A higher ratio does not show that the uplink is fast enough: a congested uplink can cut the
+//! download rate to a third, which raises the ratio. So a member whose ratio is higher, but still
+//! below `RATE_RATIO_MIN`, tries half the slots. It keeps that number unless the upload rate falls
+//! too far. One more slot is tried periodically, because with few slots the receivers may be the
+//! bottleneck. In this module, a *probe* is such a test of fewer or more slots.
 
 use std::time::Duration;
 
 use crate::tuning::Tuning;
 
-/// The slowest upload of each evaluation is ignored, since its receiver may have slowed it down.
+/// The number of uploads from which one evaluation computes the upload rate. The slowest of them is
+/// ignored, since its receiver may have slowed it down.
 const UPLOADS_PER_EVALUATION: usize = 8;
 
 /// A member tries fewer slots if its ratio of upload to download is below this. In the lab, members
-/// with symmetric links were above it except for brief moments, and slow ones were at 0.3 to 0.7.
+/// with symmetric links were above it except for brief moments, and members with slow uplinks were
+/// at 0.3 to 0.7.
 const RATE_RATIO_MIN: f64 = 0.7;
 
 /// Limit on evaluations between two probes. The interval doubles after each failed probe.
@@ -112,8 +116,8 @@ impl UploadSlots {
                     (time + *duration, sum + u64::from(*bytes))
                 });
             self.samples.clear();
-            // The upload rate with all slots busy. With idle slots the real rate is lower, which is
-            // harmless.
+            // This estimates the upload rate with all slots busy, as the rate of one upload times
+            // the number of slots. So the uplink does not look slow just because slots are idle.
             let upload_rate =
                 self.current_count as f64 * bytes as f64 / duration.as_secs_f64().max(f64::EPSILON);
             let previous_count = self.current_count;
@@ -211,12 +215,12 @@ mod tests {
 
     #[test]
     fn symmetric_link_uses_all_slots() {
-        for share in [0.9, 1.0, 3.0] {
+        for rate_ratio in [0.9, 1.0, 3.0] {
             let mut slots = UploadSlots::new(&Tuning::DEFAULT);
             assert_eq!(
-                simulate(&mut slots, 500, 40.0 * share, 15.0, 40.0),
+                simulate(&mut slots, 500, 40.0 * rate_ratio, 15.0, 40.0),
                 [Tuning::DEFAULT.uploads; 500],
-                "{share}"
+                "{rate_ratio}"
             );
         }
     }
@@ -232,15 +236,15 @@ mod tests {
             (1.0, 40.0, 1),
         ] {
             let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-            let numbers = simulate(&mut slots, 1000, uplink_rate, 15.0, download_rate);
-            let after_settling = &numbers[50..];
+            let slot_counts = simulate(&mut slots, 1000, uplink_rate, 15.0, download_rate);
+            let after_settling = &slot_counts[50..];
             let pieces_with_expected_slots = after_settling
                 .iter()
                 .filter(|slot_count| **slot_count == expected_slots)
                 .count();
             assert!(
                 pieces_with_expected_slots * 10 >= after_settling.len() * 8,
-                "{uplink_rate}: others are tried rarely: {numbers:?}"
+                "{uplink_rate}: probes must be rare: {slot_counts:?}"
             );
         }
     }
@@ -248,14 +252,14 @@ mod tests {
     #[test]
     fn slow_receivers_keep_all_slots_in_use() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
-        let numbers = simulate(&mut slots, 1000, 100.0, 5.0, 40.0);
-        let pieces_with_all_slots = numbers
+        let slot_counts = simulate(&mut slots, 1000, 100.0, 5.0, 40.0);
+        let pieces_with_all_slots = slot_counts
             .iter()
             .filter(|slot_count| **slot_count == Tuning::DEFAULT.uploads)
             .count();
         assert!(
-            pieces_with_all_slots * 10 >= numbers.len() * 8,
-            "fewer are tried rarely: {numbers:?}"
+            pieces_with_all_slots * 10 >= slot_counts.len() * 8,
+            "probes of fewer slots must be rare: {slot_counts:?}"
         );
     }
 
@@ -264,8 +268,12 @@ mod tests {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         simulate(&mut slots, 500, 10.0, 15.0, 40.0);
         assert!(slots.current_count() <= 2);
-        let numbers = simulate(&mut slots, 250, 40.0, 10.0, 40.0);
-        assert_eq!(numbers[200..], [Tuning::DEFAULT.uploads; 50], "{numbers:?}");
+        let slot_counts = simulate(&mut slots, 250, 40.0, 10.0, 40.0);
+        assert_eq!(
+            slot_counts[200..],
+            [Tuning::DEFAULT.uploads; 50],
+            "{slot_counts:?}"
+        );
     }
 
     #[test]
@@ -296,7 +304,7 @@ mod tests {
         assert_eq!(
             slots.current_count(),
             Tuning::DEFAULT.uploads,
-            "without downloads there is no baseline"
+            "without a download rate, the slots return to the maximum"
         );
     }
 }

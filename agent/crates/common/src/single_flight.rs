@@ -30,7 +30,8 @@ pub enum JoinOutcome<T, R> {
     Private(R),
 }
 
-/// The pending requests. Each has a caller that waits for it, which bounds their number.
+/// The pending requests. There are never more of them than callers, because a request is removed
+/// when its last caller leaves.
 pub struct SingleFlight<K, T> {
     requests: Mutex<HashMap<K, Arc<SharedRequest<T>>>>,
     /// How long a caller waits for another caller's request before it sends its own.
@@ -238,7 +239,7 @@ mod tests {
         assert_eq!(
             started_at.elapsed(),
             Duration::from_secs(2),
-            "one after the first, not one after the other"
+            "the first request takes a second, and all others share the next second"
         );
     }
 
@@ -249,7 +250,7 @@ mod tests {
         let hanging_send = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
         tokio::select! {
             biased;
-            _ = flight.run_or_join("/a", hanging_send) => panic!("it never ends"),
+            _ = flight.run_or_join("/a", hanging_send) => panic!("the first request never ends"),
             response = async {
                 // The second caller gives up after a second, with the response 0. That ends the
                 // outer `select!`, which cancels the first caller's request.
@@ -258,7 +259,7 @@ mod tests {
                     response = second_caller => response,
                     () = tokio::time::sleep(Duration::from_secs(1)) => 0,
                 }
-            } => assert_eq!(response, 0, "it waits for the first"),
+            } => assert_eq!(response, 0, "the second caller waits for the first"),
         }
         assert_eq!(
             request(&flight, "/a", JoinOutcome::Shared(7), &sent_count).await,

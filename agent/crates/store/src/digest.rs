@@ -28,7 +28,7 @@ pub(crate) fn resume_hashing(blob: &Arc<Blob>) {
     }
     let job_blob = Arc::clone(blob);
     // The handle can be dropped, because `context.jobs` tracks the job. The job ends when it has
-    // hashed the stored prefix, or after one piece if the store stops.
+    // hashed the stored prefix. If the store stops, the job ends after the current piece.
     drop(
         blob.context
             .jobs
@@ -53,9 +53,10 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         else {
             return;
         };
-        // All pieces are hashed, so the digest can be compared. A task without a digest always
-        // matches. The check is not final if a piece was dropped meanwhile, or is dropped here.
         let Some(piece) = piece else {
+            // All pieces are hashed, so the digest can be compared. The check is not final if a
+            // piece was dropped meanwhile, or is dropped here. To *publish* a blob is to move its
+            // files from `partial/` to `blobs/`.
             let is_check_final = if hasher.matches_or_has_no_digest(blob.task().digest()) {
                 publish::mark_complete_and_publish(blob, files, generation)
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {
@@ -126,10 +127,11 @@ fn hash_piece(
         let piece_digest = verified.proof().digest;
         let midstates = PieceMidstates::for_blob(states);
         // A new generation means that the piece may have been dropped and fetched again with other
-        // bytes. `is_digest_unconfirmed` means that the piece was checked only against midstates
-        // that a member has signed, and not yet against the piece's digest in its proof. Such a
-        // piece keeps the midstates that it arrived with, because that member has signed only
-        // those.
+        // bytes, so these midstates may not be its own.
+        //
+        // `is_digest_unconfirmed` means that the piece was checked only against the midstates in a
+        // voucher, and not yet against the piece's digest in its proof. Such a piece keeps the
+        // midstates that it arrived with, because the guarantor has signed only those.
         blob.with_state(|state| {
             if state.hash_generation() == generation
                 && !state.guarantees.is_digest_unconfirmed(piece)
@@ -149,5 +151,5 @@ fn first_corrupt_piece(blob: &Blob, files: &BlobFiles) -> Option<PieceIndex> {
     }
     (0..files.geometry.pieces())
         .map(PieceIndex)
-        .find(|piece| check_on_disk(files, *piece, |_| {}).is_err())
+        .find(|piece| check_on_disk(files, *piece, |_chunk| {}).is_err())
 }

@@ -7,11 +7,11 @@
 //! `WriteBuffer`, and they all share one *budget*, which limits their total bytes. A piece that
 //! does not fit goes to its blob's file, so nothing ever waits for memory.
 //!
-//! Only blobs that are stream-only, or about to be, may exceed the budget. The cache does not store
-//! a stream-only blob, because its disk is too slow. The excess is called the *overdraft*. There
+//! Only blobs that are stream-only, or about to be, may exceed the budget. The excess is called the
+//! *overdraft*. The cache does not store a stream-only blob, because the disk is too slow. There
 //! are two kinds of stream-only blobs (see `stream_only`). A *transient* blob frees each piece once
-//! it is read and hashed. A *truncated* blob ends its readers early, and they read the rest from
-//! other tasks, such as the blob's parts.
+//! it is read and hashed. A *truncated* blob takes no further pieces, so its readers get the rest
+//! from other tasks, such as the blob's parts.
 //!
 //! The disk is *behind* while writes wait for it most of the time (see `disk_latency`). Otherwise
 //! it *keeps up*.
@@ -27,11 +27,11 @@ use darter_tracker::{PieceIndex, PieceProof, TaskId};
 
 use super::verify::VerifiedPiece;
 
-/// The part of a container's memory limit that is left to the rest of the agent. The buffer takes
-/// two thirds of the remainder.
+/// How much of a container's memory limit is reserved for the rest of the agent. The budget is at
+/// most two thirds of the remainder.
 const REST_OF_AGENT_BYTES: u64 = 256 << 20;
 
-/// The buffer takes at most the machine's available memory divided by this.
+/// The budget is at most the machine's available memory divided by this.
 const AVAILABLE_MEMORY_DIVISOR: u64 = 8;
 
 /// While the disk keeps up, a piece of a task without a digest is buffered only if the total usage
@@ -60,6 +60,7 @@ impl BufferUsage {
         self.shared.used.load(Ordering::Relaxed)
     }
 
+    /// Returns the budget, without the overdraft.
     pub(super) fn bytes_max(&self) -> u64 {
         self.shared.budget.load(Ordering::Relaxed)
     }
@@ -76,11 +77,11 @@ impl BufferUsage {
     }
 }
 
-/// How full the buffer may be after a piece is added.
+/// How many bytes the buffers of all blobs together may hold after a piece is added.
 #[derive(Clone, Copy)]
 pub(super) enum BufferFillLimit {
-    /// At most half of the budget, for a blob that must stay in the cache and so cannot be dropped
-    /// to make room.
+    /// At most half of the budget, for a blob that must stay in the cache. Such a blob cannot be
+    /// dropped when other blobs need room, so it must not fill the buffer.
     Half,
     /// The blob's normal limit, `WriteBuffer::usual_bytes_max`.
     Usual,
@@ -128,7 +129,8 @@ impl WriteBuffer {
         // A layer leaves the buffer as soon as the container runtime has stored its own copy (see
         // `writeback`). That never happens to a task without a digest, so a large file would fill
         // the buffer and stay there.
-        let usual_bytes_max = match task.content() {
+        let expected_digest = task.content();
+        let usual_bytes_max = match expected_digest {
             Some(_) => budget_bytes,
             None => WITHOUT_DIGEST_BYTES_MAX.min(budget_bytes / 2),
         };

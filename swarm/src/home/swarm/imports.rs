@@ -4,10 +4,10 @@
 //! home does that for one member per zone and piece. That member is the piece's *importer*, and the
 //! holder is its *exporter*.
 //!
-//! While few members have the whole blob, those holders are *spared*: they do not export a piece
-//! that another member has or is about to get, unless the piece was fetched under a lease (see
-//! `exporters`). A zone is *starved* if one of its readers waits for a piece that only they have,
-//! and that they do not export for this reason.
+//! While few members have the whole blob, their uplinks are the bottleneck. So those holders are
+//! *spared*: they do not export a piece that another member has or is about to get (`exporters` has
+//! the details). A zone is *starved* if one of its readers waits for a piece that only the spared
+//! holders have, and that they do not export because another member is about to get it.
 //!
 //! The *caller* is the member whose `PullPiece` call the home is answering. Its *distrusted*
 //! members are those from which it cannot get pieces: those that it has complained about, those
@@ -27,9 +27,10 @@ use super::zones::{Import, ZoneRequest, ZoneState};
 use crate::task::upstream_trial;
 use crate::{batch, import_mark, times};
 
-/// A member may be importing one piece, plus this many for each that has arrived since its last
-/// call. That limit is the member's *window*. It follows the member's rate, so a slow member holds
-/// up few pieces. With half of this value, a member does not fill a link of 25 Gb/s.
+/// A member's *window* is the number of pieces that it may be importing at once: one, plus this
+/// many for each of its imports that has arrived since its last call. The window thus follows the
+/// member's download rate, so the zone waits for only a few pieces from a slow member. With half of
+/// this value, a member does not fill a link of 25 Gb/s.
 const WINDOW_GROWTH: usize = 4;
 
 /// Limit on the pieces that a member is importing. Further pieces wait, or go to other members.
@@ -148,8 +149,8 @@ impl Swarm {
         }
 
         let mut exporters = Exporters::find(self, call, &wanted);
-        // A starved zone may import from the spared holders. The member that should take the piece
-        // from them and pass it on may be slow, or may not want the piece.
+        // A starved zone may import from the spared holders. The member that is expected to get the
+        // piece from them, and then to export it, may be slow or may not want the piece.
         let is_zone_starved = candidates
             .urgent
             .is_some_and(|piece| exporters.has_only_spared_holders(piece));
@@ -200,8 +201,8 @@ impl Swarm {
         sources: &[PieceSource],
         is_zone_starved: bool,
     ) {
-        // An assignment lasts as long as a fetcher may take to pass a piece on before the home
-        // blames it for withholding the piece.
+        // An importer has as much time as a fetcher has to pass a piece on. (After that time, the
+        // home blames a fetcher for withholding the piece.)
         let expires_at = call.now + self.withhold_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;
@@ -239,23 +240,24 @@ impl Swarm {
         let (puller_in_other_zone, _) = self.members.iter().find(|(node, member)| {
             **node != call.from && member.is_pulling(call.now) && !call.distrusted.contains(node)
         })?;
-        // The mark assigns no import, and only names that member.
-        let mark = import_mark::without_pieces(*puller_in_other_zone);
+        // This entry names that member with an empty range of pieces, so it assigns no import.
+        let notice = import_mark::without_pieces(*puller_in_other_zone);
         self.members.get_mut(&call.from)?.knows_of_other_zones = true;
-        Some(mark)
+        Some(notice)
     }
 
-    /// Returns a holder in another zone for a member whose own zone is so slow that the member asks
-    /// for an upstream trial. The response does not mark the holder as an exporter (`import_mark`),
-    /// so the member may download any piece from that holder.
+    /// If the caller's neighbours are so slow that it asks for an upstream trial, returns a holder
+    /// in another zone for it to try first. The response does not mark the holder as an exporter
+    /// (`import_mark`), so the caller may download any piece from that holder.
     pub(super) fn escape_slow_zone(
         &mut self,
         call: &ZoneRequest<'_>,
         rng: &mut impl Rng,
     ) -> Option<PieceSource> {
         let piece = upstream_trial::requested_run(&call.request.lacking)?.first;
-        // If the piece was fetched from the upstream under a lease, slow peers only show that the
-        // upstream or all links are slow.
+        // The caller's zone is not at fault in two cases. If the piece was fetched under a lease,
+        // the peers can only be as fast as the upstream and their links. If the zone lacks the
+        // piece, no neighbour could have sent it.
         if self.fetched_at(piece).is_some() || !call.available_in_zone.contains(piece) {
             return None;
         }

@@ -53,8 +53,9 @@ impl FactStore {
             let request = MemberRequest::SelectFacts(filter.clone());
             let asked_at = WallTime::now();
             let mut stream = members.send(member, request).await?;
-            // Frames may wait in the stream, so only the arrival of the first one shows the offset
-            // between the member's clock and this node's.
+            // All frames carry the same send time, by the member's clock. Later frames may be
+            // delayed behind earlier ones, so only the arrival of the first frame shows the offset
+            // between that clock and this node's.
             let mut first_arrived_at = None;
             while let Some((scope, facts)) = stream
                 .receive::<Option<(Scope, SentFacts)>>()

@@ -4,7 +4,8 @@
 //! push. So a caller can set `by_get`, and the check is then a GET of the first byte instead of a
 //! HEAD.
 //!
-//! A *gateway* is a reverse proxy in front of the upstream.
+//! A *gateway* is a reverse proxy in front of the upstream. The result `MustForward` means that the
+//! swarm must not serve the client, whose own request then goes to the upstream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,13 +71,16 @@ pub(super) async fn item(
     // usually gets a 401 with a challenge. The client needs no body with that 401, so a HEAD that
     // gets one is not repeated as a GET.
     let begins_pull = item.is_manifest && !request.has_authorization();
-    let final_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
-    let followed = match send_check(upstream, request, by_get, final_status).await {
+    let conclusive_head_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
+    let followed = match send_check(upstream, request, by_get, conclusive_head_status).await {
         Ok(followed) => followed,
         Err(error) => return result_of_error(error),
     };
     let successful_head = async || {
-        let result = upstream.request_blob(&Method::HEAD, request, None).await;
+        let extra_headers = None;
+        let result = upstream
+            .request_blob(&Method::HEAD, request, extra_headers)
+            .await;
         result
             .ok()
             .filter(|followed| followed.response.status().is_success())
@@ -84,8 +88,8 @@ pub(super) async fn item(
     let status = followed.response.status();
     if !status.is_success() {
         let access_result = result_of_refusal(followed).await;
-        // The registry may object only to the range. The client's own request is then forwarded,
-        // and gets the real response.
+        // The check asks for the first byte, and perhaps only that `Range` header is refused. The
+        // client's own request is then forwarded, and gets the real response.
         let may_be_about_range = !item.is_manifest
             && (access_result.refuses_only_this_request()
                 || status == StatusCode::FORBIDDEN && successful_head().await.is_some());
@@ -118,8 +122,8 @@ pub(super) async fn item(
 
 /// Checks access to a file with its upstream. If the upstream redirects to a path without a query
 /// on the same server, the result has that path in `Content-Location`. The result also has a header
-/// in which [`destination`] records where any redirects have led, unless they have changed only the
-/// URL's scheme or its signature.
+/// in which [`destination`] records where any redirects have led. That header is left out if they
+/// have changed only the URL's scheme, or the query parameters that sign the URL.
 pub(crate) async fn file(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -129,8 +133,8 @@ pub(crate) async fn file(
     // attempt could lock the account. Any query counts as credentials, since it may hold a token or
     // a signature.
     let has_credentials = request.has_credentials() || request.url.query().is_some();
-    let final_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
-    let followed = match send_check(upstream, request, by_get, final_status).await {
+    let conclusive_head_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
+    let followed = match send_check(upstream, request, by_get, conclusive_head_status).await {
         Ok(followed) => followed,
         Err(error) => return result_of_error(error),
     };
@@ -170,7 +174,7 @@ pub(crate) async fn file(
 }
 
 /// With `by_get`, sends a GET of the first byte. Otherwise sends a HEAD, and follows it with that
-/// GET if the HEAD is not enough. A HEAD that gets `final_status` is enough.
+/// GET if the HEAD is not enough. A HEAD that gets `conclusive_head_status` is enough.
 ///
 /// A HEAD is not always enough:
 /// - Some registries do not support it, or redirect it to a URL that is signed for GET.
@@ -180,19 +184,22 @@ async fn send_check(
     upstream: &Upstream,
     request: &UpstreamRequest,
     by_get: bool,
-    final_status: Option<StatusCode>,
+    conclusive_head_status: Option<StatusCode>,
 ) -> Result<FollowedResponse, UpstreamError> {
     if by_get {
         return upstream.get_range(request, &(0..1)).await;
     }
-    let followed = upstream.request_blob(&Method::HEAD, request, None).await?;
+    let extra_headers = None;
+    let followed = upstream
+        .request_blob(&Method::HEAD, request, extra_headers)
+        .await?;
     let status = followed.response.status();
     // Do not retry when the registry is rate limiting.
     let is_rate_limited = followed.by_requested_server && status == StatusCode::TOO_MANY_REQUESTS;
     let hides_length = status.is_success()
         && followed.blob_length().is_none()
         && list_elements(followed.response.headers(), &ACCEPT_RANGES).any(|unit| unit == "bytes");
-    if (status.is_client_error() && !is_rate_limited && final_status != Some(status))
+    if (status.is_client_error() && !is_rate_limited && conclusive_head_status != Some(status))
         || status == StatusCode::NOT_IMPLEMENTED
         || hides_length
     {
@@ -203,8 +210,8 @@ async fn send_check(
 
 /// Returns whether a successful response is about the item itself. A gateway may refuse an unknown
 /// client with a 200 and a message. So if a response names no digest, a manifest needs a manifest's
-/// media type, and a short blob must have the right hash. A HEAD for a short blob is repeated as a
-/// GET only if its media type is text or JSON.
+/// media type, and a blob of up to `GATEWAY_MESSAGE_BYTES_MAX` must have the right hash. If the
+/// check was a HEAD, such a blob is downloaded and hashed only if its media type is text or JSON.
 async fn is_item_content(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -265,8 +272,8 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
     if let Some(mut redirect) = followed.redirect_for_client()
         && status.is_client_error()
     {
-        // The redirect carries the other registry's status as an extension, and the body of that
-        // registry's refusal.
+        // The redirect gets the body of the other registry's refusal. It also carries that
+        // refusal's status among its `Extensions`, where `Failure::refused_by_upstream` reads it.
         redirect.extensions_mut().insert(status);
         if let UpstreamError::Refused {
             response: refusal, ..
@@ -276,12 +283,13 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
         }
         return AccessResult::Refused(redirect);
     }
+    // A 401 from the target of a redirect is not the requested server's judgement of the client.
     if !followed.by_requested_server && status == StatusCode::UNAUTHORIZED {
         return AccessResult::MustForward;
     }
     match followed.into_error().await {
         UpstreamError::Refused { response, .. } => AccessResult::Refused(*response),
-        // An example is the 416 for an empty blob, which has no first byte.
+        // Some statuses are not refusals, such as the 416 for the first byte of an empty blob.
         error => result_of_error(error),
     }
 }

@@ -14,22 +14,22 @@ use super::file_url::url_at_named_commit;
 const LINKED_ETAG_HEADER: HeaderName = HeaderName::from_static("x-linked-etag");
 const LINKED_SIZE_HEADER: HeaderName = HeaderName::from_static("x-linked-size");
 
-/// The hub's reason for a refusal. huggingface_hub chooses its exception by it.
+/// The hub's reason for a refusal, from which huggingface_hub decides which exception to raise.
 pub(super) const ERROR_CODE_HEADER: HeaderName = HeaderName::from_static("x-error-code");
 
 /// The hub's code for a file or folder that a commit does not have.
 pub(super) const ENTRY_NOT_FOUND_CODE: &str = "EntryNotFound";
 
 /// Headers that point clients to Xet, the hub's own download protocol. Downloads over Xet do not go
-/// through the agent's cache.
+/// through the agent's cache, so the agent removes these headers.
 const XET_HEADERS: [HeaderName; 3] = [
     LINK,
     HeaderName::from_static("x-xet-hash"),
     HeaderName::from_static("x-xet-refresh-route"),
 ];
 
-/// huggingface_hub 2.8.0 refuses to download larger files without Xet (`MAX_HTTP_DOWNLOAD_SIZE`),
-/// so the responses for those files retain the `XET_HEADERS`.
+/// The largest file that huggingface_hub 2.8.0 downloads without Xet (`MAX_HTTP_DOWNLOAD_SIZE`).
+/// The responses for larger files retain the `XET_HEADERS`.
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/constants.py>
 pub(super) const WITHOUT_XET_BYTES_MAX: u64 = 50_000_000_000;
 
@@ -140,7 +140,7 @@ mod tests {
         let commit = "cd".repeat(20);
         let response_headers = |length: &str| -> HeaderMap {
             let etag = format!("\"{sha256}\"");
-            let xet_hash = "another way".to_owned();
+            let xet_hash = "any hash".to_owned();
             let headers = [
                 ("x-linked-etag", &etag),
                 ("x-linked-size", &length.to_owned()),

@@ -24,8 +24,8 @@ const ANY_BLOB: Digest = Digest::Sha256([0; 32]);
 const UNRELATED_URL: &str = "https://host.invalid/";
 
 /// The file name suffixes of software packages. The swarm serves such files to the mirror's clients
-/// without a rule. A package repository's indexes and checksum files bypass the swarm, because they
-/// are small or compressed in transit.
+/// without a rule. The suffixes of a package repository's indexes and checksum files are not
+/// listed, because those files are small, or are sent with a `Content-Encoding`.
 const PACKAGE_SUFFIXES: [&str; 14] = [
     ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2",
     ".tar.gz", ".tgz", ".whl", ".zip",
@@ -46,7 +46,7 @@ pub(crate) struct RuleDecision<'a> {
     /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule,
     /// except for a package that a mirror's client asks for.
     pub(crate) shares_files: bool,
-    /// Whether the operator explicitly excluded the swarm.
+    /// Whether the operator has excluded the swarm explicitly, as with a rule that sets `direct`.
     pub(crate) operator_excludes_swarm: bool,
     /// Whether the scheme becomes https.
     pub(crate) use_https: bool,
@@ -133,8 +133,9 @@ impl Rules {
     }
 
     /// Matches a request of a client that uses the agent as a mirror. `urls` has the URL at the
-    /// server that the client has named, and the URL that the agent contacts. A rule may match
-    /// either. The swarm serves images and packages without a rule. Nothing is rewritten.
+    /// server that the client has named, and the URL that the agent contacts, which may be at a
+    /// pull-through cache. A rule may match either. Images and packages need no rule to be served
+    /// by the swarm. Nothing is rewritten.
     pub(crate) fn decide_mirrored(&self, urls: [&Uri; 2]) -> RuleDecision<'_> {
         let first_match = |texts: &[String]| {
             let matches = |rule: &&RuleConfig| texts.iter().any(|text| rule.regex.is_match(text));
@@ -162,8 +163,8 @@ impl Rules {
         }
     }
 
-    /// Returns the hosts with which the rules replace a URL's host. They count as trusted
-    /// registries, like those that the configuration lists.
+    /// Returns the hosts with which the rules replace a URL's host. These hosts count as trusted
+    /// registries.
     pub(crate) fn redirect_hosts(&self) -> impl Iterator<Item = HostPattern> {
         let hosts = self
             .rules
@@ -234,7 +235,7 @@ mod tests {
             (vec![direct_rule(".")], true),
             (vec![direct_rule("/team/")], false),
             (vec![direct_rule("//cache/")], false),
-            (vec![direct_rule("//r/v2/team/app/blobs")], false),
+            (vec![direct_rule("//registry/v2/team/app/blobs")], false),
             (vec![swarm_rule("/app/"), direct_rule("/team/")], true),
         ] {
             for rest in [&blob, "manifests/1"] {
@@ -244,7 +245,7 @@ mod tests {
                         .unwrap()
                 };
                 let rules = Rules::new(&rules);
-                let decision = rules.decide_mirrored([&url("r"), &url("cache")]);
+                let decision = rules.decide_mirrored([&url("registry"), &url("cache")]);
                 assert_eq!(
                     decision.shares_registry_content, uses_swarm,
                     "{rules:?} {rest}"
@@ -258,7 +259,7 @@ mod tests {
     #[test]
     fn rules_match_as_in_dragonfly_v1() {
         const SWARM: bool = true;
-        const DIRECT: bool = false;
+        const BYPASS: bool = false;
         let blobs_only = [swarm_rule("/blobs/sha256/")];
         let overlapping = [
             with_https(swarm_rule("/a/d")),
@@ -280,54 +281,54 @@ mod tests {
         ];
         // `rewritten_url` is `None` if the URL stays as it is.
         for (rules, url, uses_swarm, rewritten_url) in [
-            // A pattern matches anywhere in the URL. Without a match, the request is direct.
+            // A pattern matches anywhere in the URL. Without a match, the swarm is bypassed.
             (
                 &blobs_only[..],
                 "http://index.docker.io/v2/blobs/sha256/xxx",
                 SWARM,
                 None,
             ),
-            (&blobs_only, "http://index.docker.io/v2/auth", DIRECT, None),
+            (&blobs_only, "http://index.docker.io/v2/auth", BYPASS, None),
             (
                 &blobs_only,
                 "http://h/v2/a/manifests/1?at=/blobs/sha256/",
                 SWARM,
                 None,
             ),
-            (&blobs_only, "http://h/v2/BLOBS/SHA256/", DIRECT, None),
+            (&blobs_only, "http://h/v2/BLOBS/SHA256/", BYPASS, None),
             // The first match wins, and later rules add nothing.
             (&overlapping, "http://h/a", SWARM, None),
-            (&overlapping, "http://h/a/b", DIRECT, None),
+            (&overlapping, "http://h/a/b", BYPASS, None),
             (&overlapping, "http://h/a/c", SWARM, None),
             (&overlapping, "http://h/a/d", SWARM, Some("https://h/a/d")),
             (&overlapping, "http://h/a/e", SWARM, None),
             (&overlapping, "http://h/x/a", SWARM, None),
-            (&overlapping, "http://h/other", DIRECT, None),
+            (&overlapping, "http://h/other", BYPASS, None),
             (&redirecting, "http://h/a/f", SWARM, Some("http://r/a/f")),
-            // Rewrites also apply to direct requests. Scheme, path and query are kept by default.
+            // Rewrites also apply to direct requests. By default, scheme, path and query stay.
             (
                 &assorted,
                 "http://plain.example/v2/",
-                DIRECT,
+                BYPASS,
                 Some("https://plain.example/v2/"),
             ),
-            (&assorted, "http://plainXexample/v2/", DIRECT, None),
+            (&assorted, "http://plainXexample/v2/", BYPASS, None),
             (
                 &assorted,
                 "http://h/?to=http://plain.example/",
-                DIRECT,
+                BYPASS,
                 None,
             ),
             (
                 &assorted,
                 "http://old.example/v2/a?b=c",
-                DIRECT,
+                BYPASS,
                 Some("http://new.example:5000/v2/a?b=c"),
             ),
             (
                 &assorted,
                 "http://old.example:80/v2/a",
-                DIRECT,
+                BYPASS,
                 Some("http://new.example:5000/v2/a"),
             ),
             (
@@ -343,7 +344,7 @@ mod tests {
                 Some("https://new.example/v2/a"),
             ),
             (&assorted, "http://h:8080/file?swarm=yes", SWARM, None),
-            (&assorted, "http://h:8080/file?swarm=yes&more", DIRECT, None),
+            (&assorted, "http://h:8080/file?swarm=yes&more", BYPASS, None),
             (&assorted, "http://h/case", SWARM, None),
         ] {
             let rules = Rules::new(rules);

@@ -1,15 +1,16 @@
 //! Forgets what a registry has refused, deleted or blocked, so that the agent serves it neither
 //! from a cache nor as a stale response.
 //!
-//! A *denial* is any such response of a registry to a read. A refusal ends the client's grants, and
-//! a 404 withdraws a tag or manifest, on all nodes. But some registries also send 404 to hide a
-//! repository, and 403 to block a single image. The agent tells these cases apart by requesting,
-//! with the client's credentials, a *witness*: a blob that the repository is known to have.
+//! A *denial* is a registry's 401, 403, 404, 410, 412 or 451 in response to a read. Normally a 401
+//! or 403 ends the client's grants, and a 404 withdraws a tag or manifest, on all nodes. But some
+//! registries also send 404 to hide a repository, and 403 to block a single image. The agent tells
+//! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
+//! repository is known to have.
 //!
 //! The *principal* is the client, as its credentials identify it. Its *identity* is the one under
 //! which its grants are recorded for outages. There are two anonymous identities, with and without
-//! a token. A refusal of one applies to both, except for a Bearer challenge to a request without
-//! credentials.
+//! a token. A refusal of one applies to both. The exception is a Bearer challenge to a request
+//! without credentials, because the client may still get an anonymous token that works.
 //!
 //! A registry's vulnerability scanner may refuse the GET of a manifest, and still allow its HEAD.
 //! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
@@ -49,7 +50,7 @@ const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most tags that are forgotten after one push. Further tags stay cached until they expire.
 const PUSHED_TAGS_MAX: usize = 256;
 
-/// What a registry's refusal of a read may mean.
+/// What a denial may mean, judging by the response alone.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Denial {
     /// The registry refuses these identities. The list is empty if a 401 says nothing about any
@@ -88,8 +89,8 @@ impl Denial {
         if let Failure::NoUsableResponse(error) = failure
             && matches!(**error, UpstreamError::CredentialsFile { .. })
         {
-            // The password in the operator's `credentials_file` has failed. Anonymous clients also
-            // rely on that password.
+            // The agent's own password at a pull-through cache (`credentials_file`) has failed. The
+            // agent signs in with that password for anonymous clients too, so their grants end.
             let identities = OutageIdentity::ANONYMOUS
                 .into_iter()
                 .chain([principal.identity]);
@@ -103,7 +104,8 @@ impl Denial {
             Resource::Blob(digest) => !is_known(digest),
             _ => false,
         };
-        // A push begins with a HEAD of each blob, and a 404 for a new blob is expected.
+        // A push begins with a HEAD of each blob, and a 404 for a new blob is expected. Anonymous
+        // clients are assumed not to push.
         let is_before_push =
             is_new_blob && !client_request.is_get() && !principal.identity.is_anonymous();
         match failure.upstream_refusal_status()?.as_u16() {
@@ -130,8 +132,9 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     // This is `None` while it is unknown whether the client may read the repository.
     let mut has_access = may_read_witness(request).await;
     let mut refused_digest = None;
-    // After a refused GET, a successful HEAD names the image behind a tag. It also shows that the
-    // client has access, if the request for the witness has given no result.
+    // After a refused GET, a HEAD of the same URL may succeed. It is sent for two purposes: to
+    // learn the digest behind a tag, and to learn whether the client has access if the request for
+    // the witness has not shown that.
     let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
     if is_refused_get(request, &denial)
         && needs_head
@@ -150,7 +153,7 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
         // witness does not show that the client has lost its access.
         (Denial::Blocked, Some(false)) => had_access().await,
         // A client that never had access may get a 404 for anything, which says nothing about the
-        // item.
+        // item. Under `when_registry_down: deny`, earlier access is not known, so any 404 counts.
         (Denial::Missing, None) => !request.repository.allows_stale() || had_access().await,
         // The repository is hidden from this client, or was deleted. Either way, ending the
         // client's grants is enough, except under `when_registry_down: allow`, which serves clients
@@ -173,7 +176,7 @@ pub(super) async fn forget_denied_grant_or_item(request: &RegistryRequest<'_>, d
     if !is_about_item {
         return;
     }
-    // A registry may be known under several schemes and hosts. These are the same request under
+    // A registry may be known under several schemes and hosts. `aliases` has this request once for
     // each of those names.
     let aliases = request.at_each_registry_alias();
     match (retest(request, refused_digest).await, request.tag()) {
@@ -282,8 +285,8 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
     let is_now_private = identities.contains(&OutageIdentity::AnonymousToken)
         || (was_public && identities.contains(&OutageIdentity::NoCredentials));
     if is_now_private && request.repository.allows_stale() {
-        // Members of an earlier release (commit 13a7c7a) record that a repository is public as a
-        // tag with an empty name. The home of that tag must forget the tag too.
+        // To record that a repository is public, members of release 0.2.0 (commit 13a7c7a) store a
+        // tag with an empty name at that tag's home. That record must be removed too.
         let public_marker_tag = TagQuery::for_any_accept_header(&request.repository, "").tag;
         request
             .state
@@ -308,8 +311,8 @@ pub(super) async fn revoke_if_password_rejected(
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
     // registry then refuses. But the token for a right password may lack access too. So the agent
-    // tests the password at the token service. `Restricted` says that the password has only got
-    // less access than expected, so the grants stay if the test has no result.
+    // tests the password at the token service. The reason `Restricted` means that the password has
+    // not been rejected outright, so the grants stay if the test has no result.
     if matches!(
         principal.proof,
         IdentityProof::TokenFetchedThroughAgent { .. }
@@ -356,8 +359,8 @@ async fn may_read_witness(request: &RegistryRequest<'_>) -> Option<bool> {
     let check = check_file(&request.services.upstream, &upstream_request, uses_get);
     match timeout(FOLLOW_UP_TIMEOUT, check).await.ok()? {
         AccessResult::Granted { .. } | AccessResult::UnknownLength { .. } => Some(true),
-        // The registry has deleted the witness. Its error says so, which shows that the client may
-        // see the repository.
+        // The registry has deleted the witness. Its error names the blob as missing, and not the
+        // repository, which shows that the client may see the repository.
         AccessResult::Refused(response) if is_blob_unknown(&response) => Some(true),
         AccessResult::Refused(response) => {
             let refused = request

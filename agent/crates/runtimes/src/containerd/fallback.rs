@@ -2,11 +2,13 @@
 //! `hosts.toml` for each registry, which lists that registry's mirrors. The file *excludes* the
 //! registry if containerd does not resolve tags at the registry even after all mirrors have failed.
 //!
-//! While a pull-through cache is down, the agent normally fails the request for a tag, so that
-//! containerd gets the newest image from the registry. If a `hosts.toml` excludes the registry, the
-//! agent must instead serve the image that the cluster has for the tag, and must not probe the
-//! registry. To tell the agent so, its entry among the file's mirrors makes containerd send a
-//! `Cache-Control` directive with each request.
+//! While a pull-through cache is down, the agent normally fails the request for a tag. containerd
+//! then falls back to the registry, and gets the newest image there. If a `hosts.toml` excludes the
+//! registry, the agent must instead serve the image that the cluster has for the tag, and must not
+//! probe the registry.
+//!
+//! The agent is one of the file's mirrors. To tell it that the registry is excluded, its entry in
+//! the file makes containerd send `Cache-Control: darter-no-fallback` with each request.
 
 use darter_common::cache_control::NO_FALLBACK_DIRECTIVE;
 use toml_edit::{Array, InlineTable, Item, Table, Value, value};

@@ -147,6 +147,7 @@ impl ChecksumVerifier {
 mod tests {
     use super::*;
 
+    // These are the hashes of the bytes `abc`.
     const SHA256: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     const MD5: &str = "900150983cd24fb0d6963f7d28e17f72";
 
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn every_expectation_has_to_be_met() {
+    fn every_expected_checksum_must_match() {
         let sha256 = ExpectedChecksum::parse_digest(SHA256).unwrap();
         let md5 = ExpectedChecksum::parse_md5(MD5).unwrap();
         let mut verifier = ChecksumVerifier::new([sha256, md5]);
