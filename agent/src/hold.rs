@@ -56,14 +56,15 @@ pub(crate) use self::view::{EntryView, collect_entry_views};
 use crate::preheat::PreheatContext;
 
 /// Maintains the entries for as long as the returned future is polled, and removes those that are
-/// no longer listed. Blocking work on the disk is spawned on `disk_jobs`, so that the agent can
-/// wait for it before the agent that replaces it starts. Entries are downloaded in the same way as
+/// no longer listed. Blocking work on the disk is spawned on `disk_jobs`, so that this agent can
+/// wait for that work to end before its successor starts. Entries are downloaded in the same way as
 /// preheats, through `preheat_context`.
 ///
-/// If the list of entries comes from a mounted ConfigMap, the agent deletes no entry's files before
-/// it has read the ConfigMap again. The reason is that this agent may be taking over again from a
-/// failed successor. It then starts with an old list, although the successor may already have
-/// fetched the entries of a newer one.
+/// If the list of entries comes from a mounted ConfigMap, unlisted entries are not removed at the
+/// start, but only once the agent has read the ConfigMap again. The reason is that this agent may
+/// be a retired one that takes over again because its successor has failed. It then starts with its
+/// old list, which would make it delete the entries that the successor has fetched for a newer
+/// list.
 pub fn run(
     config: &Config,
     is_list_from_config_map: bool,
@@ -144,9 +145,9 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
         tracing::info!("the entries of hold have changed");
     }
 
-    let restart = async {
-        // A stopped entry's work on the disk may still be running. That work must not make the
-        // entry's folder visible to pods after the folder was withdrawn from pods because of the
+    let start_new_and_remove_unlisted = async {
+        // A stopped entry's work on the disk may still be running. It has to end first, or it could
+        // make a folder visible to pods again after `start_entries` has hidden that folder for the
         // new list.
         context.finish_disk_work().await;
         let context_on_disk_thread = context.clone();
@@ -156,7 +157,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
         list::remove_unlisted(context).await;
         started.unwrap_or_default()
     };
-    let started = poll_entries_until(running, restart).await;
+    let started = poll_entries_until(running, start_new_and_remove_unlisted).await;
     running.extend(started);
     // The pins of the entries that are gone are removed only now. If an entry was merely renamed,
     // its blobs are pinned under the new name by now, and so are never open to eviction.

@@ -3,7 +3,8 @@
 //!
 //! A *turn* is this node's permission for a peer to download one batch of pieces now. A peer queues
 //! for a task and picks a piece only when its turn comes. By then it knows what it still lacks, and
-//! meanwhile it is free to get any piece from a member that is less busy.
+//! meanwhile it is free to get any piece from a member that is less busy. With the turn, this node
+//! *suggests* a piece that other members probably lack. The peer may choose another.
 //!
 //! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
 //! Ordering by need across all tasks would let an image's last layers, which have barely started,
@@ -30,8 +31,8 @@ use slots::UploadSlots;
 /// requested while one is being sent, so the link never idles for a round trip.
 pub const TURNS_AHEAD: usize = 1;
 
-/// Limit on queued peers per task: all neighbours, plus some that the home has sent to this node as
-/// a holder.
+/// Limit on queued peers per task. It leaves room for all neighbours, and for some further peers to
+/// which the home has named this node as a holder.
 pub const QUEUED_PEERS_PER_TASK_MAX: usize = 64;
 
 /// Limit on the entries of `Uploads::served_pieces`. Exceeding it clears all of them.
@@ -39,8 +40,8 @@ const SERVED_COUNTERS_MAX: usize = 8192;
 
 /// Identifies a peer's request for a turn, until its upload ends.
 ///
-/// Its magnitude also tells the peer which features the uploader supports, since releases with more
-/// features number their tickets from a higher base.
+/// The number also tells the peer which features the uploader supports. Each darter release counts
+/// its tickets up from a *base*, and a release with more features has a higher base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TurnTicket(pub u64);
 
@@ -182,14 +183,15 @@ impl Uploads {
         Some((ticket, self.schedule()))
     }
 
-    /// Records the peer's choice of pieces of at most `piece_bytes` each. `delay` is the time since
-    /// the turn was given. Returns no steps if the peer had no turn or must wait for a slot.
+    /// Records the peer's choice of pieces of at most `piece_bytes` each. `response_time` is the
+    /// time since the turn was given. Returns no steps if the peer had no turn or must wait for a
+    /// slot.
     pub fn take_turn(
         &mut self,
         ticket: TurnTicket,
         pieces: PieceRange,
         piece_bytes: u32,
-        delay: Duration,
+        response_time: Duration,
     ) -> Vec<UploadStep> {
         match self.requests.get_mut(&ticket) {
             Some(request) if request.state == UploadState::TurnGiven => {
@@ -199,7 +201,7 @@ impl Uploads {
                 if let Some(suggestion) = self.suggestions.get_mut(&request.task) {
                     suggestion.record_choice(suggested, pieces);
                 }
-                self.latency.record_response(request.peer, delay);
+                self.latency.record_response(request.peer, response_time);
                 let key = (request.task, request.peer);
                 if self.served_pieces.len() >= SERVED_COUNTERS_MAX
                     && !self.served_pieces.contains_key(&key)
@@ -215,8 +217,9 @@ impl Uploads {
     }
 
     /// Returns the piece to suggest with a turn, for a task that this node is not pulling. The
-    /// stored pieces are suggested in rounds, and a piece leaves the round once a peer has taken or
-    /// skipped it.
+    /// stored pieces are suggested in ascending order, and one pass through them is a *round*. A
+    /// piece leaves the round once a peer has taken it, or has *skipped* it by choosing another
+    /// piece (see `Suggestions::record_choice`).
     pub fn suggest(&mut self, ticket: TurnTicket, stored_pieces: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
         // A peer that has not chosen yet may take a batch that starts at its suggested piece, so no
@@ -225,7 +228,7 @@ impl Uploads {
             .suggestions
             .get(&task)
             .map_or(1, |suggestion| suggestion.batch_size);
-        let claimed = |request: &UploadRequest| {
+        let pieces_in_flight_for = |request: &UploadRequest| {
             let is_undecided = request.state == UploadState::TurnGiven;
             let first = request.piece?;
             let count = if is_undecided { batch_size } else { 1 };
@@ -233,12 +236,12 @@ impl Uploads {
         };
         let in_flight: BTreeSet<PieceIndex> = self
             .requests_for(&task)
-            .filter_map(claimed)
+            .filter_map(pieces_in_flight_for)
             .flatten()
             .collect();
         let suggestion = self.suggestions.entry(task).or_insert_with(|| Suggestions {
             remaining: stored_pieces.clone(),
-            are_all_pieces_taken: false,
+            has_completed_round: false,
             batch_size: 1,
         });
         if suggestion.remaining.is_empty() {
@@ -273,7 +276,7 @@ impl Uploads {
         if follows_suggestion && !suggestion.remaining.contains(piece) {
             return true;
         }
-        suggestion.are_all_pieces_taken
+        suggestion.has_completed_round
             && self
                 .requests_for(&request.task)
                 .any(|other| other.peer != request.peer)
@@ -296,8 +299,9 @@ impl Uploads {
     pub fn record_upload(&mut self, bytes: u32, duration: Duration, download_rate: Option<u64>) {
         let active_count = self.active();
         self.latency.record_upload(duration, active_count);
-        // Subtract one response time, because for that long no bytes of the upload were in transit,
-        // but only the peer's acknowledgement.
+        // `duration` includes the wait for the peer's acknowledgement, in which none of the
+        // upload's bytes were being sent. The time that peers take to respond to a turn is
+        // subtracted as an estimate of that wait.
         self.slots.record_upload(
             bytes,
             duration.saturating_sub(self.latency.response_time()),
@@ -306,7 +310,7 @@ impl Uploads {
         );
     }
 
-    /// The current number of upload slots.
+    /// The current number of upload slots, which is how many uploads may be active at once.
     #[must_use]
     pub fn slots(&self) -> usize {
         self.slots.current_count() + self.extra_slots()
@@ -353,7 +357,7 @@ impl Uploads {
     /// Fills free slots with peers that have chosen a piece, then gives turns.
     fn schedule(&mut self) -> Vec<UploadStep> {
         let mut steps = Vec::new();
-        // The loops below change neither of the next two values.
+        // `slots` and `turns_ahead` are computed once, because the loops below change neither.
         let slots = self.slots();
         let turns_ahead = TURNS_AHEAD + self.latency.extra_turns().min(self.extra_slots());
         while self.active() < slots
@@ -389,8 +393,9 @@ impl Uploads {
         }
     }
 
-    /// Whether `request` is for a blob's first piece that enough other peers are receiving. With
-    /// fewer receivers, each gets the piece sooner and can pass it on.
+    /// Whether `request` must wait, because it is for a blob's first piece and
+    /// `first_piece_uploads_max` other peers are already receiving that piece. With fewer
+    /// receivers, each gets the piece sooner and can pass it on.
     fn is_held_back(&self, request: &UploadRequest) -> bool {
         let is_sending_same_piece = |other: &&UploadRequest| {
             other.state == UploadState::Active && other.piece == request.piece
@@ -404,21 +409,22 @@ impl Uploads {
     }
 
     /// Returns the next of the requests in `state`. The task that has waited longest for a turn
-    /// goes first, and within it the peer with the fewest pieces. A task whose pieces have all been
-    /// served once is delayed by a few turns, since its receivers can spread it.
+    /// goes first, and within it the peer with the fewest pieces. A task that has completed a round
+    /// of suggestions is delayed by a few turns, since other members then have its pieces and can
+    /// spread them.
     fn next_in_state(&self, state: UploadState) -> Option<TurnTicket> {
         let candidates = self
             .requests
             .iter()
             .filter(|(_, request)| request.state == state && !self.is_held_back(request));
         let queue_position = |request: &UploadRequest| {
-            let are_all_pieces_taken = self
+            let has_completed_round = self
                 .suggestions
                 .get(&request.task)
-                .is_some_and(|suggestion| suggestion.are_all_pieces_taken);
-            // `PIECES_SERVED_AHEAD_MAX` serves as a number of turns here: other tasks get that many
-            // first.
-            let penalty = if are_all_pieces_taken {
+                .is_some_and(|suggestion| suggestion.has_completed_round);
+            // Other tasks get `PIECES_SERVED_AHEAD_MAX` turns first. That is the number of pieces
+            // that a waiting peer expects a sender to serve to others at most.
+            let penalty = if has_completed_round {
                 u64::from(PIECES_SERVED_AHEAD_MAX)
             } else {
                 0
@@ -492,8 +498,9 @@ impl UnsharedPieces {
             .suggestion_counts
             .iter()
             .min_by_key(|(_, count)| **count)?;
-        // The peer may take a batch from this piece up to the next multiple of the batch size, so
-        // all those pieces count as suggested.
+        // Batches are aligned (see `crate::batch`): one that starts at this piece ends before the
+        // next multiple of `size`. The peer may take all pieces up to there, so they all count as
+        // suggested.
         let size = self.batch_size.next_power_of_two();
         let end = PieceIndex(piece.0 + size - piece.0 % size);
         for (_, count) in self.suggestion_counts.range_mut(piece..end) {
@@ -509,22 +516,23 @@ struct Suggestions {
     /// Pieces that no peer has taken in the current round. A new round begins when none is left.
     remaining: Bitmap,
     /// Whether a round has ended, so that every piece has been taken or skipped at least once.
-    are_all_pieces_taken: bool,
+    has_completed_round: bool,
     /// The most pieces that a peer has taken on one turn.
     batch_size: u32,
 }
 
 impl Suggestions {
-    /// Removes the pieces of `batch`, and those that the peer has skipped, from the suggested piece
-    /// up to the batch. Other members supply the skipped ones.
+    /// Removes the pieces of `batch` from the round. Also removes the pieces that the peer has
+    /// skipped, because other members supply those. They are the suggested piece, and any between
+    /// it and the start of `batch`.
     fn record_choice(&mut self, suggested: Option<PieceIndex>, batch: PieceRange) {
         for piece in batch.iter() {
             self.remaining.remove(piece);
         }
         self.batch_size = self.batch_size.max(batch.count);
         let chosen = batch.first;
-        // A peer may prefer the blob's first piece although it lacks the suggested one. That choice
-        // skips nothing.
+        // No client can start without the blob's first piece, so a peer may choose that piece even
+        // if it needs the suggested one too. That choice skips nothing.
         if let Some(suggested) = suggested
             && chosen.0 > 0
         {
@@ -533,7 +541,7 @@ impl Suggestions {
                 self.remaining.remove(PieceIndex(skipped));
             }
         }
-        self.are_all_pieces_taken |= self.remaining.is_empty();
+        self.has_completed_round |= self.remaining.is_empty();
     }
 }
 

@@ -15,8 +15,8 @@ pub struct Certificates {
     /// The container runtimes have copies of the CA with which the agent intercepts TLS
     /// (`hijack.cert`). These are the validity periods of the copies that differ from that CA.
     outdated_ca_copies: Vec<CertificateValidity>,
-    /// The cause and the remedy, if the agent's CA may not sign for some hosts whose TLS is to be
-    /// intercepted.
+    /// The cause and the remedy, if the name constraints of the agent's CA exclude some hosts whose
+    /// TLS is to be intercepted.
     unsignable_hosts_problem: Option<String>,
 }
 
@@ -28,7 +28,8 @@ impl Certificates {
         for period in &periods {
             metrics.set_certificate_expiry(&period.setting, period.expires_at_unix_seconds());
         }
-        // Warnings show this text where they would name a key of the configuration.
+        // A warning names the configuration key of its certificate. A copy has no such key, so its
+        // warning shows this text instead.
         let setting = "the runtime's copy of hijack.cert, from `darter node configure`";
         let outdated = possible_ca_copy_paths(config)
             .into_iter()

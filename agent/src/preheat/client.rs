@@ -31,7 +31,7 @@ use super::error::{FetchError, error_summary};
 use super::file_body::{FileBody, is_html_page};
 use super::status::NodeUnpack;
 
-/// A longer error page is not quoted in the error.
+/// The longest body of an error response that a `FetchError` quotes from.
 const ERROR_PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of redirects. A renamed repository needs one.
@@ -58,7 +58,7 @@ pub(crate) struct PreheatProgress {
     pub(crate) node_count: AtomicU64,
     /// The number of nodes that have everything.
     pub(crate) done_node_count: AtomicU64,
-    /// Each node's progress in unpacking.
+    /// Each node's progress in unpacking the image's layers.
     pub(crate) unpack: Mutex<Vec<NodeUnpack>>,
     /// The latest message for the user, such as advice. Errors are reported elsewhere.
     pub(crate) notice: Mutex<Option<String>>,
@@ -122,7 +122,8 @@ impl PreheatClient {
         api_response(&url, response).await
     }
 
-    /// Returns the cluster's copy of a response of the hub's API, if this client may have it.
+    /// Returns the cluster's copy of a response of the hub's API, without asking the hub. The hub
+    /// must have accepted this client's credentials for the repository before.
     pub(super) async fn saved_hub_response(&self, url: &Uri) -> Option<ApiResponse> {
         let saved = self
             .proxy
@@ -130,9 +131,10 @@ impl PreheatClient {
         api_response(url, saved.await?.response).await.ok()
     }
 
-    /// Returns a value that computes the task of each *document* of the hub's repository that `url`
-    /// belongs to. The documents are the repository's listings, descriptions and small files.
-    /// Returns `None` if the cluster does not save them for outages.
+    /// The cluster saves a hub repository's API responses and small files for outages, each as a
+    /// task. These are its *documents*. Returns the `HubDocuments`, which computes their task IDs,
+    /// for the repository that `url` belongs to. Returns `None` if the cluster does not save that
+    /// repository's documents.
     pub(super) fn hub_documents(&self, url: Uri) -> Option<HubDocuments> {
         self.proxy.hub_document_names(url, self.headers.clone())
     }
@@ -218,7 +220,8 @@ impl PreheatClient {
         Ok(())
     }
 
-    /// Requests all of a file. `listed_length` is its length according to a listing, if one has it.
+    /// Requests all of a file. `listed_length` is its length according to a listing, such as the
+    /// hub's list of a model's files, if there is one.
     pub(crate) async fn open_file(
         &self,
         url: &Uri,
@@ -319,7 +322,8 @@ impl PreheatClient {
         Ok(())
     }
 
-    /// Requests a file, and follows the redirects that the proxy leaves to its clients.
+    /// Requests a file, and follows any redirect that the proxy returns instead of following it
+    /// itself.
     async fn get_file(
         &self,
         original_url: &Uri,
@@ -338,6 +342,7 @@ impl PreheatClient {
                     Some(next) => next,
                     None => return Ok(reply),
                 },
+                // If the proxy returns the redirect as a `Failure`, `get` turns it into this error.
                 Err(FetchError::UnusableRedirect { next, .. }) => next,
                 Err(error) => return Err(error),
             };
@@ -350,8 +355,9 @@ impl PreheatClient {
             }
             if Server::from_url(&next) != Server::from_url(&url) {
                 strip_credentials(&mut headers);
-                // The upstream has chosen this server. The `Via` header keeps the proxy from
-                // presenting the node's client certificate to that server.
+                // The upstream has chosen the next server, and not the user, so that server must
+                // not be shown the node's client certificate. The proxy takes a request with a
+                // `Via` header for one from a gateway, and presents no certificate for it.
                 headers.insert(VIA, HeaderValue::from_static("1.1 darter"));
             }
             url = next;
@@ -365,8 +371,8 @@ impl PreheatClient {
         self.send(Method::GET, url, headers).await
     }
 
-    /// Sends a request with the headers as they are. Once an upstream has asked for a token, the
-    /// proxy is told to sign in, for this request and all later ones.
+    /// Sends a request, at first without letting the proxy sign in. Once an upstream has asked for
+    /// a token, the proxy is told to sign in, for this request and all later ones.
     async fn send(
         &self,
         method: Method,

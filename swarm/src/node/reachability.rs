@@ -19,7 +19,8 @@ pub struct Reachability {
 }
 
 impl Reachability {
-    /// Returns the homes for this node, `me`, to try, best first. An isolated node has none.
+    /// Returns the homes of `task` that this node should try, best first. `me` is this node's ID.
+    /// An isolated node has none.
     #[must_use]
     pub fn homes(
         &self,
@@ -43,8 +44,8 @@ impl Reachability {
         view: &dyn NodeView,
         now: Instant,
     ) -> Vec<NodeId> {
-        // A new packet can show that a member which has not answered a call is slow rather than
-        // dead.
+        // `is_silent` compares packet counts: a member that has not answered a call, but has sent a
+        // packet since, may be slow rather than dead.
         let packets_received_from = |node: NodeId| view.received(node);
         let responds = |node: &NodeId| !self.silent.is_silent(*node, packets_received_from, now);
         rendezvous::homes(me, view.ranked(task).into_iter().filter(responds))

@@ -16,8 +16,8 @@ pub(super) struct StalledPieces {
     /// The average time from a request to a peer until its delivery, if known. A batch is timed as
     /// a whole, as if it were one piece.
     piece_time: Option<Duration>,
-    /// When the pull last waited for a peer or a download slot that was busy with another pull of
-    /// this node.
+    /// When the pull last had to wait because another pull of this node was using a peer or a
+    /// *download slot*, a place among the node's concurrent downloads.
     pub(super) waited_for_other_pulls_at: Option<Instant>,
     /// When a batch last waited for this node's disk. For a short while afterwards,
     /// `upstream_trial` does not count the peers as slow.
@@ -32,7 +32,7 @@ impl StalledPieces {
             .is_some_and(|at| now < at + times::TIMEOUT)
     }
 
-    /// Adds the transfer time of a piece to the moving average.
+    /// Adds the transfer time of a piece to the moving average, with a weight of one eighth.
     pub(super) fn record_piece_time(&mut self, duration: Duration) {
         self.piece_time = Some(
             self.piece_time
@@ -43,8 +43,9 @@ impl StalledPieces {
     /// The longest that a reader waits for an offered piece. It grows with the transfer time of a
     /// piece, because members on slow links would blame each other under a fixed timeout.
     pub(super) fn timeout(&self, tuning: &Tuning) -> Duration {
-        // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. `withhold_timeout_min`
-        // is the least time after which a holder is blamed for keeping a reader waiting.
+        // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. However fast the link, a
+        // holder is not blamed for withholding a piece before `withhold_timeout_min`. Until a piece
+        // has been timed, the timeout is twice that minimum.
         let queue_time = self
             .piece_time
             .map_or(tuning.withhold_timeout_min * 2, |average| {

@@ -19,8 +19,8 @@ pub enum Quirk {
     /// A range request of this client cannot silently produce a file that mixes two versions.
     /// Either the client verifies what it downloads, or it seeks in a file and stores nothing.
     NeverMixesFileVersions,
-    /// The client resumes with a closed range (`bytes=A-B`). From other clients, such a range is
-    /// meant to read only some bytes of a file, such as its table of contents.
+    /// The client resumes a download with a closed range (`bytes=A-B`). Other clients use such a
+    /// range only to read some bytes of a file, such as its table of contents.
     ResumesWithClosedRange,
     /// The client follows a redirect by default, and resumes an interrupted download at the
     /// redirect's target.
@@ -28,8 +28,8 @@ pub enum Quirk {
     /// The user may run the client again to resume a download. It then requests the original URL,
     /// whose content may have changed.
     ResumesInLaterProcess,
-    /// The client sends `no-cache` with ordinary downloads, so the directive does not suggest that
-    /// the cached file is damaged. The client verifies checksums of its own.
+    /// The client sends `no-cache` with ordinary downloads. Its `no-cache` is therefore no sign
+    /// that it has found the cached file damaged. The client verifies checksums of its own.
     AlwaysSendsNoCache,
     /// The client is a runtime, which stores the layers that it pulls.
     StoresLayers,
@@ -52,7 +52,8 @@ pub enum Quirk {
     /// Docker Hub in `?ns=` goes to the registry in the setting `registry_mirror.remote`, if the
     /// operator has set it. A pull-through cache for Docker Hub takes precedence.
     TreatsMirrorAsDockerHub,
-    /// The client needs a `Location` header for each blob, and sends no credentials to that URL.
+    /// The client needs a `Location` header in the response for each blob, and sends no credentials
+    /// to that URL.
     NeedsLocationForBlobs,
     /// The client must fetch its tokens at the registry's realm, the URL of the token service that
     /// the registry's challenge names. It cannot use the token service that the agent provides in
@@ -66,8 +67,8 @@ pub enum Quirk {
     IgnoresCertsDForTokens,
     /// The client speaks S3, whether or not it signs its requests.
     SpeaksS3,
-    /// The client closes a connection on which no bytes arrive for a while. It skips interim (1xx)
-    /// responses, so those can keep the connection open.
+    /// The client closes a connection on which no bytes arrive for a while. It ignores interim
+    /// (1xx) responses, so the agent can send those as *heartbeats* to keep the connection open.
     NeedsHeartbeats,
     /// The client gives up on a request after 3 s.
     ShortTimeout,
@@ -129,7 +130,7 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     ("curl/", &[ResumesInLaterProcess]),
     // GNU Wget 1.21 resumes with `--continue`; see wget(1).
     ("Wget/", &[ResumesInLaterProcess, ResumesAtRedirectTarget]),
-    // aria2 downloads a file in several ranges, and can name the last byte of each.
+    // aria2 downloads a file in several ranges, which may be closed (`bytes=A-B`).
     // <https://github.com/aria2/aria2/blob/032c7c28083e/src/HttpRequest.cc>
     ("aria2/", &[ResumesInLaterProcess, ResumesAtRedirectTarget, ResumesWithClosedRange]),
     // FFmpeg's libavformat requests ranges to seek in the file that it plays.
@@ -162,10 +163,11 @@ const S3_CLIENTS: [&str; 2] = ["aws-", "MinIO"];
 /// The programs and libraries that must fetch tokens at their registry's realm. They match anywhere
 /// in a `User-Agent`.
 const REGISTRY_REALM_CLIENTS: [&str; 6] = [
-    // BuildKit 0.20 has its tokens fetched by the command that has started the build.
+    // BuildKit 0.20 does not fetch tokens in its daemon, but in the command that has started the
+    // build, such as `docker build`.
     // <https://github.com/moby/buildkit/blob/v0.20.0/session/auth/authprovider/authprovider.go>
     "buildkit/",
-    // Ollama 0.6 signs the realm's URL.
+    // Ollama 0.6 authenticates with a signature that covers the realm's URL.
     // <https://github.com/ollama/ollama/blob/v0.6.0/server/auth.go>
     "ollama/",
     // regclient 0.8 expects one realm for all repositories of a registry.
@@ -288,8 +290,7 @@ mod tests {
 
     #[test]
     fn a_quirk_follows_from_the_program_and_its_version() {
-        // `name` is the client's `User-Agent`.
-        for (name, quirk, has_quirk) in [
+        for (user_agent, quirk, has_quirk) in [
             ("containerd/v2.2.1", ShufflesLayers, true),
             ("containerd/2.2.1+unknown", ShufflesLayers, true),
             ("containerd/1.6.20~ds1", ShufflesLayers, false),
@@ -328,23 +329,23 @@ mod tests {
             ("aws-sdk-go-v2/1.30", SpeaksS3, true),
             ("aws-sdk-go-v2/1.30", ShortTimeout, false),
         ] {
-            let headers = HeaderMap::from_iter([(USER_AGENT, name.parse().unwrap())]);
+            let headers = HeaderMap::from_iter([(USER_AGENT, user_agent.parse().unwrap())]);
             assert_eq!(
                 Quirks::from_headers(&headers).has(quirk),
                 has_quirk,
-                "{name} {quirk:?}"
+                "{user_agent} {quirk:?}"
             );
         }
     }
 
     #[test]
     fn no_row_is_hidden_by_an_earlier_one() {
-        for (row, (name, _)) in PROGRAMS.iter().enumerate() {
+        for (row, (prefix, _)) in PROGRAMS.iter().enumerate() {
             assert!(
                 !PROGRAMS[..row]
                     .iter()
-                    .any(|(earlier_prefix, _)| name.starts_with(earlier_prefix)),
-                "{name}"
+                    .any(|(earlier_prefix, _)| prefix.starts_with(earlier_prefix)),
+                "{prefix}"
             );
         }
     }

@@ -28,8 +28,8 @@ const KEEPALIVE_INTERVAL: Duration = times::BACKOFF;
 pub enum MemberResponse<T> {
     /// The member sent this reply.
     Replied(T),
-    /// The member closed the stream without a reply. It does so if its release does not know the
-    /// request.
+    /// The member closed the stream without a reply. It does so if it runs a darter release that
+    /// does not know the request.
     Unsupported,
     /// The member did not reply in time, or its connection failed.
     NoResponse,
@@ -89,10 +89,10 @@ pub async fn ask<T: DeserializeOwned>(
     }
 }
 
-/// Runs one request for each of many members, and yields the results as they come.
+/// Runs `requests`, each of which asks one member, and yields the results as they come.
 pub fn ask_many<F: Future>(requests: impl IntoIterator<Item = F>) -> impl Stream<Item = F::Output> {
     // The futures are collected first, because `requests` may contain closures that borrow from the
-    // caller. A stream with those would not be `Send`.
+    // caller. A stream that kept those closures would not be `Send`.
     stream::iter(Vec::from_iter(requests)).buffer_unordered(CONCURRENT_MEMBERS_MAX)
 }
 

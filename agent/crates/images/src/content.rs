@@ -24,8 +24,8 @@ use crate::manifest::{self, ImageManifest};
 const PLATFORM_BYTES_MAX: usize = 64;
 
 /// How long `open_without_upstream` retries a blob that only another node's runtime may have. That
-/// node must *import* the blob, which means hashing it once, before it can share it. This must be
-/// shorter than the 30 s after which containerd gives up on a response's headers.
+/// node must *import* the blob, which means hashing it once, before it can share it. The timeout
+/// must be shorter than the 30 s after which containerd gives up on a response's headers.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The delay between two attempts to open such a blob.
@@ -49,9 +49,10 @@ impl ContentStore {
     /// no platform is or if the image has [`CONTENTS_MAX`] or more manifests and blobs. `root` is
     /// the manifest or index that the image's name points to. It is the first item of the result.
     ///
-    /// Whoever pushes an index can list any digest as any type, and an artifact can list any blob,
-    /// even one of another repository. So an entry of an index or an artifact counts only if
-    /// `is_in_repository` accepts it.
+    /// Whoever pushes an index can list any digest in it, with any media type. Likewise an
+    /// *artifact*, an OCI manifest that is not an image's, can list any blob, even one of another
+    /// repository. So an entry of an index or an artifact counts only if `is_in_repository` accepts
+    /// it.
     pub(crate) async fn contents_of_complete_platforms(
         &self,
         root: ImageContent,
@@ -84,8 +85,8 @@ impl ContentStore {
                 return None;
             }
         }
-        // `manifest_type` is a manifest's type, and `None` for a blob. Only a complete platform has
-        // added blobs.
+        // An item without a `manifest_type` is a blob. The loop adds blobs only for complete
+        // platforms, so any blob shows that there is such a platform.
         contents
             .iter()
             .any(|item| item.manifest_type.is_none())
@@ -103,8 +104,9 @@ impl ContentStore {
         named.take(CONTENTS_MAX).collect()
     }
 
-    /// Returns those entries of a manifest that a client needs in order to pull the image, if this
-    /// node has the manifest under `task`.
+    /// Returns those entries of a manifest that a client needs in order to pull the image, if the
+    /// cache has the manifest under `task`. An index's entries come with the name of their
+    /// platform, and blobs with `None`.
     pub(crate) async fn manifest_entries(
         &self,
         task: TaskId,
@@ -198,8 +200,8 @@ impl ContentStore {
     }
 
     /// Asks the cache to import the manifests and blobs that only the runtime has, ahead of the
-    /// runtime's other blobs, so that peers can get them. Returns `true` if nothing is left to
-    /// import. Content that this node lacks is ignored.
+    /// runtime's other blobs, so that peers can get them. Does not wait for those imports, and
+    /// returns `true` only if none was needed. Content that this node lacks is ignored.
     pub(crate) async fn is_imported_else_request(&self, contents: &[ImageContent]) -> bool {
         let mut is_all_imported = true;
         for item in contents {
@@ -218,9 +220,10 @@ impl ContentStore {
     }
 
     fn is_cached(&self, item: ImageContent) -> bool {
-        // The task ID of a file that is named by its version looks like a digest. A manifest that
-        // lists such an ID must not give access to that file, so the task must really be that of a
-        // blob with this digest.
+        // A file without a digest has a task ID in the form of a SHA-512 digest. A manifest could
+        // list that ID as a blob's digest, and must not gain access to the file that way.
+        // `content()` returns the digest that a task's bytes must have, which is `None` for such a
+        // file.
         item.digest_only_task().content() == Some(item.digest)
             && self.is_complete(item.digest_only_task(), item.length)
     }
@@ -422,7 +425,7 @@ pub(crate) mod tests {
     async fn an_image_lists_only_complete_platforms_in_its_repository() {
         let folder = tempfile::tempdir().unwrap();
         let content = content(folder.path());
-        let file = |digest: Digest| folder.path().join("sha256").join(digest.hex());
+        let runtime_path = |digest: Digest| folder.path().join("sha256").join(digest.hex());
         let put = |value: Value, manifest_type| store(folder.path(), &value, manifest_type);
         let layers = ["amd64", "arm64"].map(|name| put(json!(name), None));
         let [amd, arm] = layers.map(|layer| put(image(layer), Some(ManifestType::OciImage)));
@@ -445,7 +448,7 @@ pub(crate) mod tests {
                 .unwrap(),
             [index, arm, layers[1]]
         );
-        std::fs::remove_file(file(layers[1].digest)).unwrap();
+        std::fs::remove_file(runtime_path(layers[1].digest)).unwrap();
         assert_eq!(
             content
                 .contents_of_complete_platforms(index, |_| true)
@@ -453,7 +456,7 @@ pub(crate) mod tests {
                 .unwrap(),
             [index, amd, layers[0]]
         );
-        std::fs::remove_file(file(layers[0].digest)).unwrap();
+        std::fs::remove_file(runtime_path(layers[0].digest)).unwrap();
         assert_eq!(
             content
                 .contents_of_complete_platforms(index, |_| true)

@@ -12,8 +12,8 @@ use crate::pattern::ImagePattern;
 /// The start of the names of Docker Hub's repositories.
 const DOCKER_HUB_PREFIX: &str = "docker.io/";
 
-/// The key that docker writes for Docker Hub, without its scheme and `/v1/`. It applies to a
-/// repository on Docker Hub only if no other key matches.
+/// The key that docker writes for Docker Hub, without its scheme and `/v1/`. Its password is the
+/// fallback for those repositories on Docker Hub that no other key matches.
 const DOCKER_HUB_KEY: &str = "index.docker.io";
 
 /// A set of passwords, each as the value of a Basic `Authorization` header that is marked as
@@ -37,7 +37,8 @@ impl Keyring {
         }
     }
 
-    /// Adds the passwords of `other`. Under equal keys, they come after those of `self`.
+    /// Adds the passwords of `other`. If both keyrings have the same key, `lookup` returns the
+    /// password of `self` first.
     pub(crate) fn extend(&mut self, other: &Self) {
         self.entries.extend_from_slice(&other.entries);
     }

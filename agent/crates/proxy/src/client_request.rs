@@ -1,4 +1,5 @@
-//! A request, parsed once: who asks, for what, under which name, and which server is contacted.
+//! A request, parsed once: who asks, for what, which server the client has named, and which server
+//! is contacted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,8 +29,8 @@ use crate::outcome::Refusal;
 use crate::range::{self, RangeRequest, RangeSpec};
 use crate::realm::RealmTarget;
 
-/// Headers that make a request conditional. Only the upstream knows all the validators that they
-/// may refer to.
+/// Headers that make a request conditional. Only the upstream knows all the ETags and dates that
+/// they may refer to.
 pub(crate) const CONDITIONAL_HEADERS: [HeaderName; 5] = [
     IF_MATCH,
     IF_NONE_MATCH,
@@ -56,15 +57,17 @@ pub(crate) struct ClientRequest {
     /// The server that the agent contacts. It differs from `named_server` if a pull-through cache
     /// (`via`) or one of the operator's rules applies.
     pub(crate) contacted_server: Server,
-    /// Whether the contacted server is in the configuration. Only then is the server's claim to
-    /// have a blob enough for its clients to get the cluster's copy of that blob.
+    /// Whether the contacted server is in the configuration. Only then does the agent believe the
+    /// server's claim to have a blob, and give the server's clients the cluster's copy of that blob
+    /// without further proof.
     pub(crate) is_upstream_trusted: bool,
     /// Whether the request's path lies below an endpoint's prefix.
     pub(crate) is_at_endpoint: bool,
     /// The request for the same item at the pull-through cache (`via`) in front of the named
     /// registry. Only a client that uses the agent as an HTTP proxy has one.
     pub(crate) pull_through_cache_request: Option<UpstreamRequest>,
-    /// Whether this request to a pull-through cache is made only if the registry is unreachable.
+    /// Whether this is a request to a pull-through cache that is tried only if the registry is
+    /// unreachable. Otherwise the pull-through cache is tried first.
     pub(crate) is_last_resort: bool,
     /// Whether the client gets heartbeats, which are interim responses (`listener::heartbeat`),
     /// while it waits for an S3 store's response.
@@ -80,8 +83,8 @@ pub(crate) struct ClientRequest {
     pub(crate) link_map: Option<LinkMap>,
     /// The value of the setting `when_registry_down` for the upstream.
     pub(crate) outage_policy: WhenRegistryDown,
-    /// The scheme and host at which the client can reach the agent's own token service (`realm`),
-    /// if it can.
+    /// The scheme and host at which the client can reach the *agent's realm*, if it can. That is
+    /// the agent's own token service (the module `realm`), which replaces the registry's.
     pub(crate) realm_origin: Option<String>,
     /// The node identity, if the client is on the node and one of the kubelet's credential
     /// providers matches its repository.
@@ -125,7 +128,7 @@ pub(crate) enum Item {
     File,
     /// A path on this model hub.
     Hub(Arc<Endpoint>),
-    /// A path on this package index, or a package that it links to. There is a `RequiredLink` only
+    /// A path on this package index, or a package that it links to. The `RequiredLink` is set only
     /// for a package, and only if the client is not known to be on this machine.
     Index(Arc<Endpoint>, Option<Box<RequiredLink>>),
     /// Any request to an S3 store.
@@ -142,7 +145,7 @@ pub(crate) enum Item {
 /// machine may reach that server only if the index links to it.
 #[derive(Clone)]
 pub(crate) struct RequiredLink {
-    /// The package's server, as links spell it.
+    /// The package's server, in the form in which the index's links name it.
     pub(crate) server: String,
     /// The request for the index page that should have the link.
     pub(crate) page: UpstreamRequest,
@@ -198,7 +201,7 @@ impl ClientRequest {
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::NeverMixesFileVersions),
             resumes_with_closed_range: self.quirks.has(Quirk::ResumesWithClosedRange),
-            // With `no-cache`, the client gets the upstream's bytes, unless a digest verifies the
+            // If this is set, the client gets the upstream's bytes, unless a digest verifies the
             // cluster's copy.
             has_sent_no_cache: self.cache_control.no_cache && !ignores_no_cache,
             waits_for_slow_disk: self.waits_for_slow_disk,
@@ -207,9 +210,10 @@ impl ClientRequest {
 
     /// Returns whether the client uses the agent as a mirror of a registry.
     pub(crate) fn is_mirrored(&self) -> bool {
-        // A `link_map` shows that the client uses the agent's URLs, as a mirror's client does. The
-        // exception is a request to a pull-through cache for a client of the HTTP proxy, which has
-        // a `link_map` too, but is anonymized.
+        // A `link_map` shows that the client uses the agent's URLs, as a mirror's client does. One
+        // other request has a `link_map` too: the one that the agent sends to a pull-through cache
+        // for a client that uses the agent as an HTTP proxy. That request is anonymized, which
+        // tells the two apart.
         self.registry_resource().is_some() && self.link_map.is_some() && !self.is_anonymized()
     }
 
@@ -279,7 +283,7 @@ impl ClientRequest {
                 };
                 (name, true)
             }
-            // `is_registry_request` is also set for requests to the agent's token service.
+            // A request to the agent's realm counts as a registry request too.
             Item::TokenAtAgentRealm(_) => (String::new(), true),
             _ => (redact(format_args!("{host}{}", self.url().path())), false),
         };
@@ -301,8 +305,9 @@ pub(crate) struct FileHints {
     pub(crate) is_from_darter_get: bool,
     /// The names of the URL's query parameters that do not identify the file, such as a signature.
     pub(crate) filter: Vec<String>,
-    /// Whether the filter is that of the operator's rule (`identify::rules`), and not only the
-    /// client's. If no rule has a filter for the URL, the empty filter counts as the rule's.
+    /// Whether `filter` equals the filter of the operator's rule for the URL (`identify::rules`).
+    /// If no rule has a filter for the URL, the operator's filter is empty. This is `false` if
+    /// `darter get` has sent a different filter.
     pub(crate) is_operator_filter: bool,
     /// A text that distinguishes files that have the same URL.
     pub(crate) identifier: String,
@@ -333,7 +338,7 @@ impl FileHints {
         Ok(hints)
     }
 
-    /// Applies the filter of the matching rule, unless the client has described the file itself.
+    /// Applies the filter of the matching rule, unless the client has sent hints of its own.
     pub(crate) fn apply_operator_filter(&mut self, operator_filter: Option<&str>) {
         let operator_filter = split_filter(operator_filter.unwrap_or_default());
         self.is_operator_filter = !self.is_from_darter_get || self.filter == operator_filter;
@@ -363,7 +368,7 @@ mod tests {
     fn the_header_of_darter_get_is_parsed_and_removed() {
         let hex = "ab".repeat(32);
         let form = format!(
-            "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"
+            "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&unknown=1"
         );
         let mut headers: HeaderMap = [(FILE_REQUEST_HEADER, form.parse().unwrap())]
             .into_iter()

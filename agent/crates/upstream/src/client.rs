@@ -1,6 +1,6 @@
 //! The HTTP client for upstreams (`Upstream`): its settings, and the sending of one request with
-//! its timeout and its single retry. This is the one place where the agent adds a password or a
-//! token of an `Auth` to a request, as a header.
+//! its timeout and its single retry. An `Auth` says whose credentials a request uses. This is the
+//! one place where the agent adds its password or token to the request, as a header.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -84,7 +84,8 @@ pub struct UpstreamSettings {
     /// The hosts to which the agent may connect even at a loopback or link-local address. The hosts
     /// in `policies` are included automatically.
     pub hosts_allowed_local_addresses: BTreeSet<HostPattern>,
-    /// The resolv.conf that names the Kubernetes cluster's DNS, for hosts that are Services.
+    /// The resolv.conf that names the Kubernetes cluster's DNS, which resolves the host names of
+    /// Kubernetes Services.
     pub cluster_resolv_conf: Option<PathBuf>,
 }
 
@@ -97,8 +98,8 @@ impl UpstreamSettings {
             .map(|(host, policy)| (host.clone(), policy.ca_certificates.clone()))
             .collect();
         for (host, extra) in &self.extra_ca_certificates {
-            // `RegistryTls` uses only one entry for a server, and prefers one with a port, so a new
-            // entry with a port must include the CAs of its host's entry without a port.
+            // `RegistryTls` uses only one entry for a server, and prefers `host:port` to `host`. A
+            // new entry for `host:port` hides the one for `host`, and so must include its CAs.
             let any_port = HostPort {
                 port: None,
                 ..host.clone()
@@ -127,9 +128,9 @@ pub struct Upstream {
     pub(crate) credentials_files: Vec<CredentialsFile>,
     pub(crate) accounts: Accounts,
     pub(crate) refused_refresh_listener: OnceLock<Box<RefusalListener>>,
-    /// When an upstream last sent the content of a request, or a redirect to that content, by
-    /// [`UpstreamRequest::url_and_credentials_hash`]. The crate `proxy` adds the times that other
-    /// members have reported.
+    /// When an upstream last granted a request, by sending the content or a redirect to it. The key
+    /// is [`UpstreamRequest::url_and_credentials_hash`]. The crate `proxy` adds the times that
+    /// other members have reported.
     pub last_granted_at: LruTable<blake3::Hash, Instant, GRANT_TIMES_MAX>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -236,9 +237,9 @@ impl Upstream {
     }
 
     /// Forwards a request to its absolute URI, streaming both bodies. Hop-by-hop headers are
-    /// removed in both directions, and `Host` comes from the URI, unless the extension
-    /// [`VerbatimHeaders`] says that the client's signature covers the headers. Nothing else
-    /// changes unless the agent signs in, and redirects are not followed.
+    /// removed in both directions. `Host` comes from the URI, unless the extension
+    /// [`VerbatimHeaders`] says that the client has signed the headers, as S3 clients do. Nothing
+    /// else changes unless the agent signs in, and redirects are not followed.
     ///
     /// The request may have an [`Auth`] as an extension. The agent signs in only for a GET or HEAD
     /// without a body.
@@ -348,9 +349,10 @@ impl Upstream {
         if let Some(authorization) = request.authorization {
             headers.insert(AUTHORIZATION, authorization.expose().clone());
         }
-        // A server may tie credentials to a connection, so requests share a connection only if they
-        // agree in the credentials that could be tied to it.
-        let credentials = if target.is_verbatim {
+        // A server may authenticate a whole connection by the credentials of one request. So
+        // requests share a connection only if they have the same hash of all credentials that a
+        // server could use in that way.
+        let credentials_hash = if target.is_verbatim {
             CredentialHash::of_verbatim_headers(&headers)
         } else {
             purpose.connection_credentials(&target.uri, headers.clone())
@@ -374,7 +376,7 @@ impl Upstream {
         *request.headers_mut() = headers;
         delay_body_until_continue(&mut request);
         let key = PoolKey {
-            credentials,
+            credentials: credentials_hash,
             purpose,
             ca: self.private_ca(target),
             certificate,

@@ -1,6 +1,5 @@
 //! Serves a downloaded blob or file (a *download*) to peers from a file outside the cache, such as
-//! one in a held folder. That is the directory with a model of the `hold` list, which pods mount.
-//! The cache reads from that file, and drops its own copy.
+//! one in a held folder. The cache reads from that file, and drops its own copy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,9 +23,8 @@ pub struct HeldDownload<'a> {
 }
 
 impl Pulls {
-    /// Returns the tasks in which the cache has all of a download: the download's own task, or the
-    /// tasks of the parts into which a large file is split. Returns `None` if any bytes are
-    /// missing.
+    /// If the cache has all of a download, returns the tasks under which it is stored. That is
+    /// either the download's own task, or one task for each part of a large file.
     #[must_use]
     pub fn tasks_if_fully_cached(&self, task: TaskId, length: u64) -> Option<Vec<TaskId>> {
         if self.find_complete(&task).is_some() {
@@ -80,8 +78,9 @@ impl Pulls {
         Ok(())
     }
 
-    /// Uses a file that has been verified to serve those of its tasks that the cache lacks. This
-    /// node signs their pieces, as it would if it had fetched them from the upstream.
+    /// Serves those tasks of a download that the cache lacks from the file, which the caller must
+    /// have verified. This node signs their pieces, as it would if it had fetched them from the
+    /// upstream.
     ///
     /// # Errors
     /// Returns an error if the file's disk or the cache's disk fails, or if a task's length allows

@@ -60,19 +60,20 @@ pub(super) struct PullReader {
     reader: BlobReader,
     /// Set while the reader depends on a pull.
     registration: Option<ReaderRegistration>,
-    /// The time at which the first read *fails early*, without waiting for the pull to give up, if
-    /// no peer offers its piece and the upstream keeps failing. That time is just before the proxy
-    /// has to send the response's headers, so the client can still get the upstream's own status.
-    /// With `None`, reads wait as long as the pull does, even at a rate limit.
+    /// A read *fails early* if it returns an error without waiting for the pull to give up. The
+    /// first read does so at this time, if no peer offers its piece and the upstream keeps failing.
+    /// The time is just before the proxy has to send the response's headers, so the client can
+    /// still get the upstream's own status. With `None`, no read fails early, whatever
+    /// `fails_at_rate_limit` says.
     early_failure_at: Option<Instant>,
-    /// Whether the upstream's rate limit fails the first read even before `early_failure_at`. The
-    /// client then gets the 429.
+    /// Whether the first read fails even before `early_failure_at` if the upstream responds with a
+    /// rate limit. The client then gets the 429.
     fails_at_rate_limit: bool,
     /// Whether every read that starts before `early_failure_at` may fail early, and not only the
     /// first.
     may_every_read_fail_early: bool,
-    /// If this is set, the stream ends early when the cache truncates the blob, which means that a
-    /// slow disk stops it from storing further pieces. The channel then receives the offset.
+    /// If this is set, the stream ends early, without an error, when the cache truncates the blob
+    /// because of a slow disk. The channel then receives the offset at which the stream ends.
     early_end: Option<oneshot::Sender<EarlyEnd>>,
 }
 
@@ -116,8 +117,8 @@ impl PullReader {
         self.early_failure_at = None;
     }
 
-    /// Lets later reads fail early too. Use this if the first read does not begin the client's
-    /// response.
+    /// Lets later reads fail early too. Use this if the client gets no byte until the whole range
+    /// has been read, so that it can still get an error status after the first read.
     pub(super) fn extend_early_failure_to_all_reads(&mut self) {
         self.may_every_read_fail_early = true;
     }
@@ -143,7 +144,8 @@ impl PullReader {
         }
     }
 
-    /// Returns the bytes. The prefetcher counts `layer_request` as open until the stream ends.
+    /// Returns the bytes as a stream. `layer_request` tells the prefetcher that a client is reading
+    /// this blob as a layer of an image. It is dropped when the stream ends.
     pub(super) fn into_stream(self, layer_request: Option<LayerRequestGuard>) -> BlobStream {
         let state = (self, layer_request);
         stream::try_unfold(state, |(mut pull_reader, mut layer_request)| async {
@@ -151,7 +153,8 @@ impl PullReader {
             let Some(bytes) = pull_reader.next().await? else {
                 return Ok(None);
             };
-            // Prefetching waits until the client has a whole piece of each layer that it reads.
+            // No further layer of the image is prefetched until the client has a whole piece of
+            // each layer that it reads.
             if pull_reader.reader.current_piece() != piece_before_read
                 && let Some(layer_request) = &mut layer_request
             {
@@ -213,8 +216,9 @@ impl PullReader {
                     error.or(Some(StoreError::Gone.into()))
                 }
                 bytes => {
-                    // Once a client has bytes, the proxy can no longer forward its request instead.
-                    // The pull considers that before it gives up.
+                    // Once a client has bytes, the proxy can no longer fall back to forwarding the
+                    // client's request to the upstream. The pull takes that into account when it
+                    // decides whether to give up.
                     handle.has_client_received_bytes.store(true, Ordering::Release);
                     return Ok(bytes?);
                 }

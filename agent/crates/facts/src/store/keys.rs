@@ -6,11 +6,13 @@
 //! were away. Such a key only serves to look facts up, and authenticates nobody.
 //!
 //! The file `keys` in the cache directory has the credentials keys, encrypted under each of the
-//! configured secrets, so that the directory alone does not let anybody test a guessed password.
-//! The file also has the node's own key, which no member learns. With that key, the proxy signs
-//! URLs and encrypts tokens, which then stay valid on this node after a rotation.
+//! configured secrets, so that somebody who has only the directory cannot hash a guessed password
+//! and compare it with the facts. The file also has the node's own key, which no member learns.
+//! With that key, the proxy signs URLs and encrypts tokens, which then stay valid on this node
+//! after a rotation.
 //!
-//! During a rotation several secrets are configured. The first of them is the *present* secret.
+//! During a rotation several secrets are configured. The first of them is the *present* secret. A
+//! *former* secret is one that was the present secret earlier.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -93,15 +95,16 @@ impl KeysOutlastingRotation {
         let mut sealed_lists = file.iter().flat_map(|file| &file.credentials_keys);
         let stored = sealed_lists
             .find_map(|sealed| secrets.iter().find_map(|secret| unseal(secret, sealed)));
-        // Only the first secret's key is added. A further secret may be the one that the rotation
-        // is about to introduce. Keys are passed on to other members, and that secret's key must
-        // not reach a member that has only the present secret.
-        let present = secrets.first().map(|secret| UsedCredentialsKey {
+        // Of the configured secrets, only the present one has its key added. Another of them may be
+        // the future secret, which the rotation is about to introduce. Keys are passed on to other
+        // members, and the future secret's key must not reach a member that has only the present
+        // secret.
+        let present_key = secrets.first().map(|secret| UsedCredentialsKey {
             key: credentials_key(secret.expose()),
             used_at: WallTime::now(),
         });
         keys.learn(
-            present
+            present_key
                 .into_iter()
                 .chain(stored.unwrap_or_default())
                 .collect(),
@@ -123,12 +126,13 @@ impl KeysOutlastingRotation {
         keys.iter().map(|used| used.key).collect()
     }
 
-    /// Adds the keys that are new to this node.
+    /// Adds the keys that are new to this node, and forgets the oldest beyond
+    /// `CREDENTIALS_KEYS_MAX`.
     pub fn learn(&self, keys: Vec<UsedCredentialsKey>) {
         self.credentials_keys.send_if_modified(|known_keys| {
             let before = known_keys.clone();
-            // The limit is one higher, because `Self::open` passes the key of the present secret in
-            // addition to a full list of stored keys.
+            // One key more than the maximum is taken, because `Self::open` passes the key of the
+            // present secret in addition to a full list of stored keys.
             for mut candidate in keys.into_iter().take(CREDENTIALS_KEYS_MAX + 1) {
                 if known_keys.iter().all(|known| known.key != candidate.key) {
                     candidate.used_at = candidate.used_at.min(WallTime::now());
@@ -254,13 +258,14 @@ mod tests {
     #[test]
     fn the_newest_keys_are_kept_and_only_a_configured_secret_opens_them() {
         let directory = tempfile::tempdir().unwrap();
-        // Each byte stands for one secret.
+        // Each byte stands for one secret, and the first is the present secret.
         let open = |secrets: &[u8]| {
             let secrets = Vec::from_iter(secrets.iter().map(|byte| Redacted::new(vec![*byte])));
             KeysOutlastingRotation::open(directory.path(), &secrets)
         };
         let own_key = *open(&[0]).own_key();
         assert_eq!(open(&[0, 1]).credentials_keys(), [credentials_key(&[0])]);
+        // Thirteen rotations make fourteen keys, which is one more than `CREDENTIALS_KEYS_MAX`.
         for old in 0..13 {
             open(&[old + 1, old]);
         }

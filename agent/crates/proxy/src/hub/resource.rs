@@ -26,8 +26,8 @@ const KNOWN_PARAMETERS: [&str; 8] = [
 
 /// The endings of the file names of weights, data and their configuration. A *gated* repository
 /// restricts such files to approved users, but shows some others to everybody, such as its model
-/// card and licence. So a read proves access to all files only if the file has one of these
-/// endings.
+/// card and licence. So a client's successful read of one file proves its access to all files only
+/// if that file has one of these endings.
 const GATED_ENDINGS: [&str; 19] = [
     "/config.json",
     ".arrow",
@@ -95,8 +95,9 @@ impl HubItem {
     /// The listing of the whole repository.
     pub(super) const ROOT: Self = Self::Tree(String::new());
 
-    /// Returns the subject of the fact about this item at a revision. The subject's fields are
-    /// separated by spaces, which is unambiguous because no revision's name has a space.
+    /// Returns the subject of the fact about this item at a revision. `query` is the result of
+    /// `canonical_query`. The subject's fields are separated by spaces, which is unambiguous
+    /// because no revision's name has a space.
     pub(super) fn subject(&self, query: &str, revision: &str) -> Subject {
         match self {
             Self::File(path) => Subject::File(format!("{revision} {path}")),
@@ -136,9 +137,10 @@ impl HubResource {
     }
 
     /// Returns how long the hub may be silent before the agent turns to a stale response.
-    /// huggingface_hub waits 10 s for a file, but longer for an API request that resolves a branch
-    /// to its commit. For such a request the agent waits longer too, because the branch may have
-    /// moved since the hub's last response was saved.
+    /// huggingface_hub gives up on a file after 10 s, so the timeout is normally short. That client
+    /// waits longer for an API request that resolves a branch to its commit. The agent then waits
+    /// longer too, because a stale response may name a commit from which the branch has since moved
+    /// on.
     pub(super) fn silence_timeout(&self) -> Duration {
         let response_names_commit =
             matches!(self.item, HubItem::RevisionDescription | HubItem::Refs);
@@ -174,16 +176,17 @@ impl HubResource {
     }
 }
 
-/// Parses `/api/KIND/NAME`, which `/refs`, `/revision/REVISION` or `/tree/REVISION/PATH` may
-/// follow. Returns the `repository_url_path`, the revision and the item of a `HubResource`.
+/// Parses a path such as `/api/models/org/name`, which may continue with `/refs`,
+/// `/revision/REVISION` or `/tree/REVISION/PATH`. The segment after `/api` is the repository's
+/// *kind*. Returns the `repository_url_path`, the revision and the item of a `HubResource`.
 fn parse_api_url<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> {
     let path = hub
         .relative_path(url)
         .filter(|path| paths::is_repository_api_url(hub, url) && !has_dot_segments(path))?;
     let segments: Vec<&str> = path.strip_prefix("/api/")?.split('/').collect();
     let (kind, segments) = segments.split_first()?;
-    // A repository's name has one segment or two, and ends with the path or before the name of an
-    // API operation.
+    // A repository's name has two segments (`org/name`) or one (`gpt2`). After it, either the path
+    // ends or the name of an API operation follows.
     let may_name_end_at = |index: usize| {
         segments
             .get(index)
@@ -205,7 +208,8 @@ fn parse_api_url<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, H
         }
         _ => return None,
     };
-    // The URLs of a model's files have no segment for the kind.
+    // The URLs of a dataset's files begin with `/datasets/org/name`, but those of a model's files
+    // begin with just `/org/name`.
     let kind = if *kind == "models" {
         String::new()
     } else {
@@ -218,9 +222,9 @@ fn parse_api_url<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, H
     ))
 }
 
-/// Sorts the parameters, and drops those that do not change the response's content. Converts
-/// booleans to lower case, because clients spell them both ways. Returns `None` if a parameter is
-/// not among `KNOWN_PARAMETERS`.
+/// Sorts the parameters, and drops those that do not change the response's content: `download`, and
+/// any whose value is false. Converts booleans to lower case, because clients spell them both ways.
+/// Returns `None` if a parameter is not among `KNOWN_PARAMETERS`.
 pub(super) fn canonical_query(query: &str) -> Option<String> {
     let mut parameters = Vec::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -277,12 +281,12 @@ mod tests {
                 (file.repository_url_path, file.revision)
             );
         }
-        for other in [
+        for unsupported_path in [
             "/api/models/org/name/commits/main",
             "/api/models/a/b/tree/main/../..",
             "/api/whoami",
         ] {
-            assert_eq!(parse(other), None, "{other}");
+            assert_eq!(parse(unsupported_path), None, "{unsupported_path}");
         }
     }
 

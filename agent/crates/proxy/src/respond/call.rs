@@ -65,7 +65,7 @@ impl DownloadMetrics {
                     remaining_bytes =
                         remaining_bytes.map(|count| count.saturating_sub(bytes.len() as u64));
                 }
-                // `Cut` means that the body is truncated.
+                // `Cut` means that an error has ended the body early.
                 Some(Err(_)) => self.failure = Some(FileFailure::Cut),
                 None => remaining_bytes = Some(0),
             }
@@ -75,8 +75,8 @@ impl DownloadMetrics {
         body::streamed(chunks, length)
     }
 
-    /// Records a success and its duration, once, when no bytes remain. `None` means that the body's
-    /// length is unknown.
+    /// If no bytes remain, clears `failure` and records the download's duration, but only the first
+    /// time. `remaining_bytes` is `None` if the body's length is unknown.
     fn finish_if_complete(&mut self, remaining_bytes: Option<u64>) {
         if remaining_bytes == Some(0) && self.failure.take().is_some() {
             self.metrics

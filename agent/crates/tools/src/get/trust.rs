@@ -87,8 +87,9 @@ pub(super) fn build_upstream_client(
         AgentChoice::None => None,
     };
     // `Upstream` refuses to connect to its `own_listen_addresses`. Giving it the agent's addresses
-    // there keeps direct requests away from the agent. The list is empty if the user has named the
-    // agent's endpoint `/hf` as the model's hub.
+    // there keeps direct requests away from the agent. There is one exception: the user may
+    // download a model with the agent's endpoint `/hf` as its hub. The agent is then the upstream
+    // and must be reachable, so the list is empty.
     let (agent_addresses, proxies) = if source.is_model_at_agent_endpoint(&options.agent) {
         (Vec::new(), Proxies::none())
     } else {
@@ -101,7 +102,7 @@ pub(super) fn build_upstream_client(
     };
     // `Upstream` refuses loopback and link-local addresses, except for the hosts that its settings
     // allow. The URL's host is allowed, because the user has named it.
-    let url_host: BTreeSet<_> = source
+    let allowed_hosts: BTreeSet<_> = source
         .url
         .host_str()
         .and_then(|host| host.parse().ok())
@@ -109,7 +110,7 @@ pub(super) fn build_upstream_client(
         .collect();
     let settings = UpstreamSettings {
         own_listen_addresses: agent_addresses,
-        hosts_allowed_local_addresses: url_host,
+        hosts_allowed_local_addresses: allowed_hosts,
         ..UpstreamSettings::default()
     };
     Ok(Upstream::with_tls(

@@ -4,8 +4,9 @@
 //! blob has several readers, or neighbours that may depend on this node, it is *truncated* instead:
 //! the cache stores no further pieces, and its readers continue in *parts*, which are large slices
 //! of the blob with tasks of their own. The parts pass through the store's *write buffer*, the
-//! memory in which pieces wait for the disk. A part that has been read makes room there for the
-//! next, and the cluster still fetches each part only once.
+//! memory in which pieces wait for the disk. Once a part has been read, it can be dropped from that
+//! memory to make room for the next. Members share parts like any other task, so the cluster still
+//! fetches each part only once.
 
 use darter_common::clock::{self, WallTime};
 use darter_common::lock::lock;
@@ -29,15 +30,16 @@ impl PullIo {
         }
         // Prefetched blobs that no client has requested may now be dropped to make room.
         pulls.prefetch.release_unread();
-        // `range_support_probe` tests whether the upstream serves ranges, before the blob is
-        // truncated.
+        // An earlier call may have started the probe at the end of this function, which decides
+        // whether the blob is truncated.
         let is_probing = self
             .range_support_probe
             .iter()
             .any(|probe| !probe.is_finished());
         let is_part_or_segment = pull_handle.is_slice_of_file;
-        // A pull without clients, such as a prefetch, goes on storing, unless it has lost a client
-        // to the upstream's refusal.
+        // A pull without clients, such as a prefetch, goes on storing. `clients` drops a client
+        // that the upstream has rejected, but a pull that has had such a client does not count as
+        // one without clients.
         if is_probing || is_part_or_segment || self.clients.is_empty_without_refusal() {
             return;
         }
@@ -46,14 +48,15 @@ impl PullIo {
         let pull_error = None;
         let name = self.snapshot(node, pull_error).name;
         // A reader that continues in parts needs room in the write buffer for its current part and
-        // the next. The size is `None` if the disk keeps up.
+        // the next. The buffer's size is `None` if the disk keeps up, and `None` is less than any
+        // `Some`.
         let two_parts_fit =
             pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
         // A pull tries to truncate its blob only once, so an earlier probe rules it out.
         let may_continue_in_parts = two_parts_fit
             && sizes.is_longer_than_two_parts(length)
             && self.range_support_probe.is_none();
-        // Each part needs requests of its own, so the clients' credentials must not expire.
+        // Each part is requested only later, with a client's credentials, so those must not expire.
         let long_lived_request = self.clients.long_lived_request(WallTime::now().into());
         let request_for_parts = long_lived_request
             .filter(|_| may_continue_in_parts)
@@ -75,8 +78,8 @@ impl PullIo {
             self.span
                 .in_scope(|| record_stream_only(pulls, task, &name));
         } else if let Some(request_for_parts) = request_for_parts {
-            // The parts are other tasks than the blob, so members that have the whole blob do not
-            // serve them. Some member must fetch each part from the upstream. The blob is therefore
+            // Each part is a task of its own, so members that have only the blob's task cannot
+            // serve it. Some member must fetch each part from the upstream. The blob is therefore
             // truncated only if the upstream is up and serves ranges.
             self.range_support_probe = Some(self.spawn(move |pulls, pull_handle| async move {
                 // `fetch_without_slot` does not wait for one of the slots that limit concurrent
@@ -88,9 +91,9 @@ impl PullIo {
                         .fetch_without_slot(&request_for_parts, 0..1, length);
                 let serves_ranges = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if serves_ranges && should_share_parts {
-                    // After a truncation, everything beyond the first missing piece is fetched
-                    // again, so the neighbours get a moment to send this node the pieces that are
-                    // missing between its stored ones.
+                    // The readers leave a truncated blob at its first missing piece, so even the
+                    // stored pieces beyond that gap are fetched again, in parts. This delay gives
+                    // the neighbours a moment to fill the gaps.
                     pull_handle.blob.delay_upstream_writes_briefly().await;
                 }
                 if serves_ranges && pull_handle.blob.truncate() {
