@@ -1,5 +1,6 @@
-//! The update that a source of bootstrap addresses sends to the `SeedCollector` after each query,
-//! and the formatting of a source's errors.
+//! The update that a source of bootstrap addresses sends after each lookup, and the formatting of a
+//! source's errors. The updates go to the `SeedCollector`, which merges the addresses of all
+//! sources.
 //!
 //! This crate calls a bootstrap address a *seed*. A *source* provides such addresses, for example
 //! from a file, DNS or Kubernetes.
@@ -9,14 +10,15 @@ use std::net::SocketAddr;
 
 use crate::index::SourceId;
 
-/// The result of querying a source.
+/// The result of one lookup by a source.
 #[derive(Debug)]
 pub(crate) struct SourceUpdate {
     pub(crate) source: SourceId,
     /// All current addresses of the source. They replace its previous ones.
     pub(crate) seeds: BTreeSet<SocketAddr>,
-    /// Whether all of the source's queries were answered. The first complete update tells the
-    /// `SeedCollector` that start-up need not wait for this source any longer.
+    /// Whether all queries of the lookup were answered. A lookup in DNS, for example, has an A and
+    /// an AAAA query. The first update in which this is true tells the `SeedCollector` that
+    /// start-up need not wait for this source any longer.
     pub(crate) all_queries_answered: bool,
 }
 

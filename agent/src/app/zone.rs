@@ -13,8 +13,8 @@ use darter_discovery::kubernetes;
 use darter_config::Config;
 use darter_exchange::gossip::zone_number;
 
-/// How long startup waits for the zone. The API server is normally faster. A node that learns its
-/// zone later has to join the gossip again with that zone.
+/// How long startup waits for the zone. The API server normally responds sooner. A node that learns
+/// its zone later has to join the gossip again with that zone.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the number that stands for this node's zone in gossip, or 0 for no zone. Stores the
@@ -27,16 +27,16 @@ pub(super) fn look_up_number(
     let kubernetes_node = config.node.kubernetes_node.clone();
     let kubeconfig = config.kubeconfig();
     async move {
-        let label = match (configured_zone, kubernetes_node) {
+        let name = match (configured_zone, kubernetes_node) {
             (None, Some(node_name)) => kubernetes::zone(&node_name, kubeconfig.as_deref()).await,
             (configured_zone, _) => configured_zone,
         };
-        let Some(label) = label else {
+        let Some(name) = name else {
             return 0;
         };
-        let zone = zone_number(&label);
-        tracing::info!(label, zone, "the zone of this node");
-        zone_name.get_or_init(|| label);
+        let zone = zone_number(&name);
+        tracing::info!(label = name, zone, "the zone of this node");
+        zone_name.get_or_init(|| name);
         zone
     }
 }

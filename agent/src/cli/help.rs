@@ -1,7 +1,8 @@
 //! Sorts the commands of `darter --help` into groups, and adds examples.
 //!
-//! clap 4.6 has no headings for subcommands (<https://github.com/clap-rs/clap/issues/1553>), so the
-//! list is part of the help's template. Its descriptions still come from [`super::args`].
+//! clap 4.6 has no headings for subcommands (<https://github.com/clap-rs/clap/issues/1553>), so
+//! this module writes the list of commands into the help's template. The commands' descriptions
+//! come from [`super::args`].
 
 use std::fmt::Write as _;
 

@@ -1,9 +1,11 @@
 //! `darter pod`: the helper commands that Kubernetes containers run from the agent's image, which
 //! has no shell and no other program.
 //!
+//! The submodules:
+//!
 //! - `environment` has the variables that the Helm chart sets in an agent's pod.
 //! - `finish` is the last step of an uninstall.
-//! - `install` imitates the program of that name, for the DaemonSets of earlier releases.
+//! - `install` imitates `install` from coreutils, which the DaemonSets of earlier releases run.
 //! - `provider` copies the kubelet's credential provider into the pod.
 //! - `termination` writes a container's termination message.
 
@@ -87,10 +89,10 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
                     copy_path.display()
                 ));
             }
-            // `darter pod containerd` saves a list of the problems that it has met in the cache
-            // directory. The list of an earlier pod may be outdated, so it is removed. That command
-            // runs in the next init container and saves a new list, unless this pod does not
-            // configure the runtime.
+            // The cache directory may have a list of the problems that `darter pod containerd` has
+            // met in an earlier pod. The list may be outdated, so it is removed. `darter pod
+            // containerd` runs in the next init container and saves a new list, unless this pod
+            // does not configure the runtime.
             let result = set_cache_owner_and_mode(*owner, directory)
                 .and_then(|()| forget_problems(directory));
             if let Err(error) = result {

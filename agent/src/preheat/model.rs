@@ -55,6 +55,7 @@ impl<'a> HubModel<'a> {
         patterns: &'a FilePatterns,
     ) -> Self {
         let hub_url = hub.to_string();
+        // `hub_documents` takes from the URL only which repository is meant. No request is sent.
         let document_tasks = model
             .refs_url(&hub_url)
             .and_then(|url| client.hub_documents(url));
@@ -84,8 +85,8 @@ impl<'a> HubModel<'a> {
     /// Returns the commit that the model's branch or tag points to now, or `None` if the hub names
     /// no commit. `known_file` is the path of a file of an earlier revision of the model.
     ///
-    /// The hub names the commit in its response for any file, even a missing one. It allows more
-    /// requests for files than requests to its API:
+    /// The hub names the commit in its response for any file, even a missing one. This function
+    /// asks for a file first, because the hub's rate limit is higher for files than for its API:
     /// <https://huggingface.co/docs/hub/rate-limits>.
     pub(crate) async fn resolve_commit(
         &self,
@@ -98,8 +99,8 @@ impl<'a> HubModel<'a> {
         let url = self.file_url(None, file)?;
         let response = self.api.client.head(&url).await;
         let status = response.status();
-        // The hub gives the reason for a refusal in `x-error-code`. After a 403 without it, which
-        // may come from a gateway, the commit is still looked for below.
+        // The hub gives the reason for a refusal in `x-error-code`. A 403 without that header may
+        // come from a gateway, so it does not count as a refusal.
         let is_refused = status == StatusCode::UNAUTHORIZED
             || status == StatusCode::FORBIDDEN && response.headers().contains_key("x-error-code");
         if is_refused || status == StatusCode::TOO_MANY_REQUESTS {
@@ -208,8 +209,9 @@ impl<'a> HubModel<'a> {
             .ok_or(RevisionError::InvalidUrl)
     }
 
-    /// Reads the documents that the hub's own clients ask for, and that listing the files has not
-    /// needed. Another server with the hub's API may not have them all, so a failure is no error.
+    /// Reads the documents that the hub's own clients ask for, and that were not needed to list the
+    /// files. The responses are not used here, but reading a document saves it. A hub other than
+    /// the public one may not have all documents, so a failure is no error.
     async fn read_remaining_documents(&self, commit: &str) {
         if self.document_tasks.is_none() {
             return;
@@ -274,11 +276,13 @@ impl<'a> HubModel<'a> {
             // There is no task if the response was too short for the swarm, or had no length. The
             // length then counts as 0, which fails the check against a listed size.
             let length = length.unwrap_or(0);
-            file.verify(Some(length), task.and_then(|task| task.content()))?;
+            let digest = task.and_then(|task| task.content());
+            file.verify(Some(length), digest)?;
             return Ok(cached);
         }
         let mut body = client.open_file(&file.url, file.size).await?;
         let mut bytes = Vec::new();
+        // The first condition bounds the memory if the hub sends more bytes than it has listed.
         while HubDocuments::is_small_file(bytes.len() as u64)
             && let Some(chunk) = body.next_chunk(&progress.received_bytes).await?
         {
@@ -306,8 +310,9 @@ impl<'a> HubModel<'a> {
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         let resolve_revision = || async {
-            self.list_and_authorize(self.resolve_commit(None).await?)
-                .await
+            let known_file = None;
+            let commit = self.resolve_commit(known_file).await?;
+            self.list_and_authorize(commit).await
         };
         let revision = retry_after_rate_limit(resolve_revision, progress).await?;
         *lock(&progress.notice) = self.weight_format_advice(&revision);
@@ -315,9 +320,10 @@ impl<'a> HubModel<'a> {
         self.api
             .client
             .add_to_total(revision.total_known_bytes(), progress)?;
-        // The hub's list of branches and tags (its refs) names the newest commit of `main`. The
-        // proxy saves the list when it is requested. Only a preheat of `main` requests it, because
-        // a preheat of another revision may not bring that commit's files into the cluster.
+        // Requesting the hub's list of branches and tags (its refs) makes the proxy save the list
+        // for outages. The proxy then also records the newest commit of `main`, and resolves `main`
+        // to that commit in an outage. So only a preheat of `main` requests the list. After a
+        // preheat of another revision, the cluster might lack that commit's files.
         if self.model.revision() == "main"
             && let Some(refs) = self.model.refs_url(&self.hub_url)
         {

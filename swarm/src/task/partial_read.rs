@@ -9,8 +9,8 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange};
 
 use super::Downloader;
 
-/// A window moves in steps, of which this many make up its length. Moving it piece by piece would
-/// make runs and batches short.
+/// A window moves by its length divided by this number. Moving it piece by piece would make runs
+/// and batches short.
 const STEPS_PER_WINDOW: u32 = 8;
 
 impl Downloader {
@@ -38,8 +38,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Sets whether the upstream may refuse any request after the next one, for example because a
-    /// token expires. Call this regularly.
+    /// Sets whether the next request may be the last that the upstream accepts, for example because
+    /// a token is about to expire. That changes as time passes, so call this regularly.
     pub fn set_next_request_may_be_last(&mut self, may_be_last: bool, now: Instant) {
         self.readers.next_request_may_be_last = may_be_last;
         self.move_window(now);
@@ -47,7 +47,8 @@ impl Downloader {
 
     /// Moves the window along with the furthest reader. All pieces are wanted instead if the rest
     /// of the blob must come in one response. That is so if the upstream ignores ranges or may
-    /// refuse a later request, unless a neighbour offers the last piece.
+    /// refuse a later request. The window stays even then if a neighbour offers the blob's last
+    /// piece, because the upstream is then not the only source of the rest.
     pub(super) fn move_window(&mut self, now: Instant) {
         let furthest_piece = self
             .readers

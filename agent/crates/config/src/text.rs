@@ -87,16 +87,22 @@ mod tests {
 
     #[test]
     fn the_same_text_is_read_however_it_was_saved() {
-        let windows = TEXT.replace('\n', "\r\n");
+        let crlf_text = TEXT.replace('\n', "\r\n");
         for (how, bytes) in [
             ("UTF-8", TEXT.as_bytes().to_vec()),
-            ("with a mark", format!("\u{feff}{TEXT}").into_bytes()),
-            ("with CRLF", windows.clone().into_bytes()),
-            ("from a web page", TEXT.replace(' ', "\u{a0}").into_bytes()),
+            (
+                "with a byte-order mark",
+                format!("\u{feff}{TEXT}").into_bytes(),
+            ),
+            ("with CRLF", crlf_text.clone().into_bytes()),
+            (
+                "with non-breaking spaces",
+                TEXT.replace(' ', "\u{a0}").into_bytes(),
+            ),
             ("with CR", TEXT.replace('\n', "\r").into_bytes()),
             (
                 "UTF-16LE",
-                encode_utf16(&format!("\u{feff}{windows}"), u16::to_le_bytes),
+                encode_utf16(&format!("\u{feff}{crlf_text}"), u16::to_le_bytes),
             ),
             (
                 "UTF-16BE",

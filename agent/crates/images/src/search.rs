@@ -35,7 +35,8 @@ const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 /// the oldest is evicted, and the next request for it needs a new search.
 const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 
-/// Searches for this node's clients, and runs the surveys of the names whose home this node is.
+/// Searches for images on behalf of this node's clients. Also runs the surveys for each name whose
+/// home is this node.
 pub(crate) struct ImageSearch {
     inventory: Arc<Inventory>,
     members: MemberClient,
@@ -72,8 +73,8 @@ impl ImageSearch {
     }
 
     /// Like [`Self::latest_in_cluster`], for a client that is about to pull the image. This also
-    /// records the image as facts, so that this node can serve it in turn, and remembers the image
-    /// for [`Self::recently_found`].
+    /// records the image as facts, so that this node can serve it too, and remembers the image for
+    /// [`Self::recently_found`].
     pub(crate) async fn find_and_record(&self, name: &ImageName) -> Option<Image> {
         let image = self.latest_in_cluster(name).await?;
         recorded::record_shared_image(&self.inventory.facts, &image);

@@ -17,8 +17,8 @@ use self::heads::{AmbiguousFraming, HEADERS_MAX};
 use crate::outcome::Refusal;
 
 /// Returns whether the connection must close after this request, because its body is chunked or it
-/// asks for an upgrade. Upgrades are not supported, and clients continue without them (RFC 9110,
-/// 7.8).
+/// asks for an upgrade. [`heads`] cannot skip a chunked body, and so could not inspect the next
+/// request. Upgrades are not supported, and clients continue without them (RFC 9110, 7.8).
 ///
 /// The connection also closes after a request with `Expect` and an empty body. hyper sends no
 /// `100 Continue` for such a request, and botocore 1.29.27 then reuses the status of this request's
@@ -74,8 +74,9 @@ pub(crate) fn check_safe_to_forward<B: Body>(request: &Request<B>) -> Result<(),
         .next()
         .is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
     if !is_chunked_or_absent || codings.next().is_some() {
-        // `Transfer-Encoding` is not forwarded, so the upstream would take a body in any other
-        // coding for the plain content.
+        // `Transfer-Encoding` is not forwarded, and hyper decodes only `chunked`. A body in another
+        // coding, such as `gzip`, would thus reach the upstream still encoded, with no header that
+        // says so.
         return Err(Refusal::Malformed(
             "chunked is the only supported transfer coding",
         ));

@@ -17,8 +17,8 @@ use tokio::time::timeout;
 /// <https://github.com/huggingface/huggingface_hub/blob/v0.34.4/src/huggingface_hub/constants.py>
 const HANG_TIME: Duration = Duration::from_secs(7);
 
-/// The extra time that an operation gets when it is first found overdue. The cause may not be the
-/// disk, but that the whole process was suspended.
+/// The extra time that an operation gets when it is first found overdue. The operation may be late
+/// only because the whole process was suspended.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The period over which the waits of writes are added up.
@@ -28,8 +28,9 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// can work off its backlog meanwhile.
 const BEHIND_TIME: Duration = Duration::from_secs(10);
 
-/// The value of [`ReaderWaits::excess`] from which a reader's waits count as excessive. Two seconds
-/// without progress reach it. A disk that nearly keeps up never does.
+/// The value of [`ReaderWaits::excess`] from which a reader's waits count as excessive. A single
+/// wait of two seconds reaches this value. The short waits for a disk that nearly keeps up never
+/// reach it.
 const EXCESS_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The time that the readers of one blob have recently spent waiting for its pieces to be written.
@@ -70,9 +71,16 @@ pub(crate) struct DiskLatency {
     operations: Operations,
 }
 
-/// The disk operations in progress by their sequence number, and so oldest first. Each has its
-/// deadline, and whether it has already been given its [`GRACE`].
-type Operations = Arc<Mutex<BTreeMap<u64, (Instant, bool)>>>;
+/// The disk operations in progress by their sequence number, and so oldest first.
+type Operations = Arc<Mutex<BTreeMap<u64, Deadline>>>;
+
+/// The time from which an operation is overdue.
+#[derive(Debug)]
+struct Deadline {
+    at: Instant,
+    /// Whether the operation has already been given its [`GRACE`].
+    is_extended: bool,
+}
 
 /// The time within one window during which at least one write was waiting.
 #[derive(Debug)]
@@ -134,14 +142,18 @@ impl DiskLatency {
         }
         let mut operations = lock(&self.operations);
         let number = operations.last_key_value().map_or(0, |(last, _)| last + 1);
-        operations.insert(number, (clock::now() + HANG_TIME, false));
+        let deadline = Deadline {
+            at: clock::now() + HANG_TIME,
+            is_extended: false,
+        };
+        operations.insert(number, deadline);
         Some(Operation {
             operations: Arc::clone(&self.operations),
             number,
         })
     }
 
-    /// WriteWaits for `work` and returns its output. Returns `None` as soon as the disk hangs.
+    /// Waits for `work` and returns its output. Returns `None` as soon as the disk hangs.
     pub(crate) async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         loop {
@@ -158,14 +170,14 @@ impl DiskLatency {
     fn time_until_overdue(&self) -> Duration {
         let mut operations = lock(&self.operations);
         let now = clock::now();
-        let Some((deadline, is_extended)) = operations.values_mut().next() else {
+        let Some(deadline) = operations.values_mut().next() else {
             return HANG_TIME;
         };
-        if now >= *deadline && !*is_extended {
-            *deadline = now + GRACE;
-            *is_extended = true;
+        if now >= deadline.at && !deadline.is_extended {
+            deadline.at = now + GRACE;
+            deadline.is_extended = true;
         }
-        deadline.saturating_duration_since(now)
+        deadline.at.saturating_duration_since(now)
     }
 }
 
@@ -181,7 +193,7 @@ mod tests {
 
     #[test]
     fn waits_are_excessive_only_if_they_go_on_for_long_with_short_gaps() {
-        for (count, gap_millis, is_excessive) in [
+        for (wait_count, gap_millis, is_excessive) in [
             (20, 0, true),
             (15, 0, false),
             (60, 20, true),
@@ -189,12 +201,12 @@ mod tests {
         ] {
             let mut waits = ReaderWaits::default();
             let mut now = clock::now();
-            for _ in 0..count {
+            for _ in 0..wait_count {
                 let began = now + Duration::from_millis(gap_millis);
                 now = began + Duration::from_millis(100);
                 waits.record(began, now);
             }
-            assert_eq!(waits.are_excessive(), is_excessive, "{count}");
+            assert_eq!(waits.are_excessive(), is_excessive, "{wait_count}");
         }
     }
 
@@ -223,7 +235,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_suspended_process_does_not_conclude_that_its_disk_hangs() {
         let disk = DiskLatency::default();
-        let _interrupted = disk.begin_operation();
+        let _operation = disk.begin_operation();
+        // The clock jumps, as it does for a process that was suspended.
         tokio::time::advance(10 * HANG_TIME).await;
         assert!(!disk.hangs());
         let finish = tokio::time::sleep(GRACE / 2);

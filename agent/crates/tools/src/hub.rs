@@ -49,7 +49,8 @@ const DISABLE_TOKEN_VARIABLE: &str = "HF_HUB_DISABLE_IMPLICIT_TOKEN";
 /// The path under which an agent mirrors its hub.
 const AGENT_PATH: &str = "/hf";
 
-/// The timeout for an agent to name its hub. The agent contacts no other host for that.
+/// The timeout for an agent to name its hub. It is short, because the agent responds without
+/// contacting another host.
 const HUB_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user's hub and its token.
@@ -60,7 +61,8 @@ pub struct UserHub {
     /// The value of the `Authorization` header for the hub in `endpoint`.
     pub authorization: Option<String>,
     /// Whether the token, if there is one, comes from the file that `hf auth login` has saved, and
-    /// not from a variable. The user has not chosen a saved token for this command.
+    /// not from a variable. Unlike a variable, that file does not show that the user wants this
+    /// command to send the token.
     pub is_saved_token: bool,
 }
 
@@ -149,8 +151,12 @@ impl UserHub {
                 .await
                 .is_some_and(|hub_behind_endpoint| is_same_hub(hub, &hub_behind_endpoint)),
             Some(_) => false,
-            // The agent's hub is unknown, so only `/hf` on loopback is taken to lead to it.
-            None => is_agent_endpoint(endpoint, None),
+            // The agent's hub is unknown. `endpoint` is assumed to lead to that hub only if it is
+            // the `/hf` endpoint of an agent on this machine.
+            None => {
+                let agent_address = None;
+                is_agent_endpoint(endpoint, agent_address)
+            }
         };
         if leads_to_hub {
             return Ok(None);
@@ -329,7 +335,7 @@ mod tests {
         let public = Some("https://huggingface.co/");
         let private = Some("https://hub.test/a");
         // In the last column, `Err` means that the preheat is refused.
-        for (endpoint, hub, is_token_sent) in [
+        for (endpoint, agent_hub, is_token_sent) in [
             (None, public, Ok(true)),
             (None, private, Ok(false)),
             (None, None, Ok(false)),
@@ -345,13 +351,13 @@ mod tests {
                 authorization: Some("Bearer t".to_owned()),
                 is_saved_token: false,
             };
-            let warning = user.prepare_for_preheat(hub).await.map_err(drop);
-            let outcome = warning.map(|warning| (user.authorization.is_some(), warning.is_none()));
-            assert_eq!(
-                outcome,
-                is_token_sent.map(|sent| (sent, sent)),
-                "{endpoint:?} {hub:?}"
-            );
+            let result = user.prepare_for_preheat(agent_hub).await.map_err(drop);
+            let keeps_token = result.map(|warning| {
+                // There is a warning exactly if the token has been dropped.
+                assert_eq!(warning.is_some(), user.authorization.is_none());
+                user.authorization.is_some()
+            });
+            assert_eq!(keeps_token, is_token_sent, "{endpoint:?} {agent_hub:?}");
         }
     }
 }

@@ -96,9 +96,9 @@ pub enum UpstreamError {
     /// servers send. The last chunk is withheld, so that nobody takes the response for complete.
     #[error("the bytes do not match the source's checksum")]
     WrongChecksum,
-    /// The registry ignored the range, sent a different or encoded one, or responded with 416. This
-    /// is also the error if the client has signed its request, as for S3, and the agent needs a
-    /// range other than the signed one.
+    /// The registry ignored the requested range, sent a different range, applied a
+    /// `Content-Encoding`, or responded with 416. This is also the error if the client has signed
+    /// its request, as for S3, and the agent needs a range other than the signed one.
     #[error("the registry does not serve ranges")]
     RangeNotServed,
     /// The registry stopped sending. May be retried.
@@ -216,7 +216,7 @@ pub fn time_until_rate_limit_reset<B>(response: &Response<B>) -> Option<Duration
     requested_pause(response.headers(), SystemTime::now())
 }
 
-/// Returns the pause before a retry.
+/// Returns the pause that a response asks for, or else `DEFAULT_PAUSE`.
 fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
     requested_pause(headers, now).unwrap_or(DEFAULT_PAUSE)
 }
@@ -263,6 +263,7 @@ mod tests {
     #[test]
     fn retry_after_is_seconds_or_a_date() {
         let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
+        // 300 seconds are `PAUSE_MAX`, and 1 second is `DEFAULT_PAUSE`.
         for (text, expected_seconds) in [
             (Some("7"), 7),
             (Some(" 0 "), 0),
@@ -288,6 +289,7 @@ mod tests {
 
     #[test]
     fn an_exhausted_quota_causes_a_pause_until_its_reset() {
+        // 1 second is `DEFAULT_PAUSE`.
         for (text, expected_seconds) in [
             (r#""resolvers";r=0;t=280"#, 280),
             (r#""day";r=5;t=200, "burst"; r=0; t=7"#, 7),

@@ -56,7 +56,8 @@ mod tests {
         UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap()
     }
 
-    /// Returns credentials that differ for each `name`.
+    /// Returns a hash of credentials that differs for each `name`. `with_query` mixes any text into
+    /// the hash.
     fn user(name: &str) -> CredentialHash {
         CredentialHash::anonymous().with_query(Some(name))
     }
@@ -66,6 +67,7 @@ mod tests {
     #[test]
     fn hanging_fetches_block_only_their_user_and_repository() {
         let limits = UpstreamLimits::default();
+        // The result is `None` if the fetch would have to wait for a slot.
         let acquire = |url, name| {
             futures_util::FutureExt::now_or_never(limits.acquire_fetch(&target(url), user(name)))
         };

@@ -26,12 +26,14 @@ struct LeaseRequest<'a> {
     geometry: Geometry,
     caller: NodeId,
     request: &'a PullPieceRequest,
-    /// The members that `caller` cannot get pieces from.
+    /// The members that `caller` cannot get pieces from: itself, those that have failed it, and the
+    /// banned ones.
     distrusted: &'a BTreeSet<NodeId>,
     /// The members that no one can get pieces from.
     banned: BTreeSet<NodeId>,
-    /// The fetcher of each lease that has long waited for a response from another registry than the
-    /// caller's. The caller's registry may work, so these leases must not delay the caller.
+    /// The fetcher of each lease that is *stuck*: it has long waited for a response from a registry
+    /// other than the caller's. The caller's registry may work, so these leases must not delay the
+    /// caller.
     stuck_fetchers: Vec<NodeId>,
     /// The run length that `caller` has asked for, or 0 if it has asked for none.
     requested_piece_count: u32,
@@ -41,10 +43,10 @@ struct LeaseRequest<'a> {
     /// Whether the pull of `caller` is a *partial read*: it wants only the pieces that it lists as
     /// lacking, and not the whole blob.
     is_partial_read: bool,
-    /// Whether `caller` must get the rest of the blob with its next request to the upstream. That
-    /// is so if the upstream ignores ranges, or may refuse a later request, for example because a
-    /// token expires.
-    is_last_request: bool,
+    /// Whether the next request of `caller` to the upstream is its *final request*, which must get
+    /// all the rest of the blob. That is so if the upstream ignores ranges, or may refuse a later
+    /// request, for example because a token expires.
+    is_final_request: bool,
     cluster_size: usize,
     now: Instant,
 }
@@ -69,13 +71,14 @@ impl LeaseRequest<'_> {
 
         // Because it bypasses the limits, an urgent lease is usually a single piece. Otherwise
         // every member with a waiting reader could start a long run. The lease is longer in three
-        // cases: for a partial read, for the last request of a member that has no lease yet, and in
-        // place of a stuck fetcher, which delivers none of its run.
+        // cases: for a partial read, for the final request of a member that has no lease yet, and
+        // in place of a stuck fetcher, which delivers none of its run.
         let replaces_stuck_fetcher = leases.is_leased_excluding(first, self.distrusted)
             && !leases.is_leased_excluding(first, &ignored_fetchers);
-        let is_first_and_last_request = self.is_last_request && !leases.has_lease(self.caller);
+        let is_final_request_without_lease =
+            self.is_final_request && !leases.has_lease(self.caller);
         let needs_several_pieces =
-            replaces_stuck_fetcher || self.is_partial_read || is_first_and_last_request;
+            replaces_stuck_fetcher || self.is_partial_read || is_final_request_without_lease;
         let is_single_piece =
             self.is_deferring || self.banned.contains(&self.caller) || !needs_several_pieces;
         if is_single_piece {
@@ -128,7 +131,7 @@ impl LeaseRequest<'_> {
     /// Returns the first run of pieces that no member has or fetches, if the limits allow another
     /// run.
     fn regular_run(&self) -> Option<PieceRange> {
-        // A partial read is not made to fetch pieces that it does not want.
+        // A regular run could include pieces that a partial read does not want.
         if self.is_partial_read {
             return None;
         }
@@ -160,8 +163,8 @@ impl LeaseRequest<'_> {
         let leases = &self.swarm.leases;
         let (total_max, per_member_max) = self.swarm.runs_max(self.caller);
         // A member that asks for long runs has measured a high latency to the upstream (see the
-        // module `run_length`). For it, the task's limit is one lease higher, so that members which
-        // have not measured the latency cannot crowd it out.
+        // module `run_length`). Such a member may exceed the task's limit by one lease, so that the
+        // members which ask for no long runs cannot take all leases.
         let usual_piece_count = self.usual_piece_count(self.geometry.pieces());
         let total_max = total_max + usize::from(self.requested_piece_count > usual_piece_count);
         let is_task_full = leases.run_count() - self.stuck_fetchers.len() >= total_max
@@ -178,13 +181,13 @@ impl LeaseRequest<'_> {
     /// Returns the length of the longest run to grant. `free_piece_count` is the number of pieces
     /// that have neither a holder nor a lease.
     fn piece_count_max(&self, free_piece_count: u32) -> u32 {
-        // A member's last request covers all that remains, since the upstream may stop accepting
-        // the other members' requests at the same moment.
-        if self.is_last_request {
+        // A final request covers all that remains. No pieces are left for other members to fetch,
+        // because the upstream may stop accepting their requests too.
+        if self.is_final_request {
             return free_piece_count;
         }
-        // If the upstream limits the speed of each connection, long runs must leave pieces for all
-        // the other fetchers.
+        // If several runs are faster than one, the upstream limits the speed of each connection. A
+        // long run must then leave pieces for all the other fetchers.
         let requested_max = if self.swarm.leases.gains_from_more_runs() {
             self.geometry.pieces() / self.swarm.tuning.fetchers_max as u32
         } else {
@@ -204,8 +207,8 @@ impl LeaseRequest<'_> {
         )
     }
 
-    /// Whether the caller lacks `piece`, and neither a holder nor another home of the task (see the
-    /// module `bridge`) can supply it. The `ignored_holders` do not count.
+    /// Whether the caller lacks `piece`, no member outside `ignored_holders` has it, and no other
+    /// home of the task has claimed it for its own members (see the module `bridge`).
     fn is_missing(&self, piece: PieceIndex, ignored_holders: &BTreeSet<NodeId>) -> bool {
         self.geometry.contains(piece)
             && !self.swarm.has_piece(self.caller, piece)
@@ -249,6 +252,7 @@ impl Swarm {
         cluster_size: usize,
     ) -> Option<PieceRange> {
         let geometry = self.geometry?;
+        // The registry is `None` if the caller has not sent this optional field.
         let Added(registry) = request.registry;
         let stuck_fetchers = self.leases.fetchers_stuck_on_other_registry(registry, now);
         let requested_max =
@@ -266,7 +270,7 @@ impl Swarm {
             is_deferring: self.leasing_deferred_until.is_some_and(|until| now < until),
             // A `Mark` is a flag that the member has encoded in its list of lacking pieces.
             is_partial_read: Mark::Only.is_on(&request.lacking),
-            is_last_request: Mark::Last.is_on(&request.lacking),
+            is_final_request: Mark::Last.is_on(&request.lacking),
             cluster_size,
             now,
         };
@@ -318,11 +322,15 @@ impl Swarm {
     /// downloading, each may have several. A sole downloader gets a higher limit, because it opens
     /// another run only if that raises throughput.
     fn runs_max(&self, caller: NodeId) -> (usize, usize) {
-        let total_max = if self.leases.gains_from_more_runs() && self.has_most_pieces(caller) {
+        // `fetchers` is the usual limit on the task's runs, and `fetchers_max` a higher one for an
+        // upstream that limits the speed of each connection.
+        let total_max = if self.leases.gains_from_more_runs() && self.is_keeping_up(caller) {
             self.tuning.fetchers_max
         } else {
             self.tuning.fetchers
         };
+        // A *stall* is a time in which this home's process was frozen. Members may have moved to
+        // another home meanwhile, so after a stall only those that have registered again count.
         let downloaders = self
             .members
             .values()
@@ -336,7 +344,7 @@ impl Swarm {
     /// Whether `node` has most of the pieces that members have fetched from the upstream. If it has
     /// not, the links between members are the bottleneck. More runs would then only add pieces that
     /// a single member has, and that are lost if that member fails.
-    fn has_most_pieces(&self, node: NodeId) -> bool {
+    fn is_keeping_up(&self, node: NodeId) -> bool {
         let stored_pieces = self
             .members
             .get(&node)
@@ -401,8 +409,8 @@ impl Swarm {
             // call often.
             times::PULSE
         } else {
-            // The ordinary interval at which a waiting member polls has the length of
-            // `times::SILENCE`.
+            // This is the ordinary interval at which a waiting member polls. `SILENCE` is used only
+            // for its length.
             times::SILENCE
         };
         // The member asks sooner if the limit on concurrent runs may be about to rise.

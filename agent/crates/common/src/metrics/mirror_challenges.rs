@@ -16,12 +16,13 @@ use crate::lock::lock;
 const HOSTS_MAX: usize = 128;
 
 /// The time in which a client is expected to answer a challenge. If the challenge is still open
-/// after this time, the client counts as rejected, because the agent may never see the refusal of
-/// the client's token request.
+/// after this time, the client counts as rejected. The agent cannot wait to see a refusal, because
+/// the client may have given up, or may have sent its token request directly to the registry.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The *open* challenges, by the host of their registry. A challenge is open from the time that the
-/// agent, as a mirror, relays it, until a client succeeds or the challenge is forgotten.
+/// The *open* challenges, by the host of their registry. A challenge opens when the agent, as a
+/// mirror, relays it. It stays open until it is forgotten, for example because a client's request
+/// has succeeded. Clients are not told apart, so each registry has at most one open challenge.
 #[derive(Debug, Default)]
 pub struct MirrorChallenges(Mutex<BTreeMap<String, OpenChallenge>>);
 
@@ -67,8 +68,8 @@ impl MirrorChallenges {
         lock(&self.0).remove(host);
     }
 
-    /// Returns the registries that have rejected a client, and whose latest challenge is younger
-    /// than `window`. Older challenges are forgotten.
+    /// Returns the registries whose client counts as rejected, and whose latest challenge is
+    /// younger than `window`. Older challenges are forgotten.
     #[must_use]
     pub fn rejecting_hosts(&self, window: Duration) -> Vec<String> {
         let mut hosts = lock(&self.0);

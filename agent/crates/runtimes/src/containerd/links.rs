@@ -1,6 +1,9 @@
-//! Detects registries that share their settings through a symlink. Such registries cannot use the
-//! agent. Their shared settings send the pulls of both to one host, whereas the agent would fetch
-//! each registry's images from that registry itself.
+//! Detects registries that share their containerd settings through a symlink. Such registries
+//! cannot use the agent.
+//!
+//! For example, the directory `a.example` is a link to `b.example`, whose `hosts.toml` sends all
+//! pulls to `b.example`. containerd thus gets the images of `a.example` from `b.example`. The agent
+//! would fetch them from `a.example` itself, and so might serve different images.
 
 use std::path::PathBuf;
 
@@ -12,14 +15,15 @@ use crate::names::same_registry;
 use crate::root::FsRoot;
 
 /// Fails if symlinks lead the settings of `host` and those of another registry to the same
-/// directory. `config_directories` are those that containerd's `config_path` lists. Each has a
-/// subdirectory for each registry.
+/// directory. `config_directories` are the directories that containerd's `config_path` lists. Each
+/// has a subdirectory for each registry.
 pub(super) fn check_no_shared_settings(
     root: &FsRoot,
     config_directories: &[PathBuf],
     host: &HostPort,
 ) -> anyhow::Result<()> {
-    // The *target* of a registry's subdirectory is where its `hosts.toml` really lies.
+    // The *target* of a registry's subdirectory is the directory that has its `hosts.toml`, after
+    // all symlinks are resolved.
     let mut targets_of_host = Vec::new();
     let mut other_entries = Vec::new();
     for config_directory in config_directories {

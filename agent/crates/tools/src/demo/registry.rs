@@ -1,5 +1,6 @@
 //! A small OCI registry that serves the pull side of the distribution API over HTTPS or HTTP, and
-//! counts the blob bytes that it sends. A GET of only the first byte counts as a HEAD.
+//! counts the blob bytes that it sends. An agent checks a client's access to a blob with a HEAD or
+//! with a GET of only the first byte. The counters treat both as checks, and not as downloads.
 //!
 //! The blobs of its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo
 //! runs the registry next to its agents, and tests use [`RegistryOptions`] to imitate real
@@ -9,7 +10,7 @@
 //! (see [`SEND_BUFFER_BYTES`]), so if a client disconnects early, the count is close to what the
 //! client has read. For a complete response the count is exact.
 //!
-//! `route` responds to each request according to its path.
+//! The module `route` responds to each request according to its path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -57,7 +58,8 @@ const CONNECTIONS_MAX: usize = 4096;
 /// The timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The idle timeout between requests. It exceeds that of clients, so that they close first.
+/// The idle timeout between requests. It exceeds the clients' own idle timeouts, so that the client
+/// is the one that closes an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The delay after a failed accept, for example when file descriptors run out.
@@ -172,7 +174,8 @@ impl DemoRegistry {
     }
 
     /// Imitates a rate limit: responds with 429 and `Retry-After` to the next blob GET, and to all
-    /// others within `pause` of it. A GET of only the first byte counts as a HEAD, and is exempt.
+    /// others within `pause` of it. A GET of only the first byte is a check of access, and is
+    /// exempt.
     pub fn throttle(&self, pause: Duration) {
         *lock(&self.state.throttle) = Throttle {
             pause: Some(pause),
@@ -213,7 +216,8 @@ struct RegistryState {
 /// The state of a rate-limit pause.
 #[derive(Debug, Default)]
 struct Throttle {
-    /// The length of the pause, which begins at the first request. `None` means no rate limit.
+    /// The length of the pause, which begins at the first request that gets a 429. `None` means no
+    /// rate limit.
     pause: Option<Duration>,
     throttled_request_times: Vec<Instant>,
 }

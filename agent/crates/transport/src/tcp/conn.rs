@@ -1,4 +1,5 @@
-//! One TCP connection: TLS over the socket, with chunks inside that mark where a stream ends.
+//! One TCP connection: TLS over the socket, and a sequence of chunks inside TLS. The connection
+//! carries one stream at a time, and the chunks mark where each stream ends.
 //!
 //! A chunk header is a little-endian u32. The top three bits are the [`ChunkKind`], and in a data
 //! chunk the other bits are the length. `End` ends one direction of a stream, and is answered with
@@ -7,7 +8,8 @@
 //! connection.
 //!
 //! The connection makes progress only while it is polled: by the stream's sending and receiving
-//! halves (`half`), and by the tokio task that supervises it (`tasks`).
+//! halves (the module `half`), and by the tokio task that supervises the connection (the module
+//! `tasks`).
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -26,7 +28,7 @@ use super::wire::BufferedTcp;
 use crate::error::NetError;
 
 /// The most bytes that TLS encrypts for one write call. The ciphertext and its plaintext fit in the
-/// L2 cache together, and the size covers a 256 KiB piece with its framing.
+/// L2 cache together, and a 256 KiB piece with its framing needs only one call.
 const TLS_WRITE_BYTES_MAX: usize = 260 * 1024;
 
 /// The keep-alive interval while this side reads the peer's data. It is well below the 500 ms of
@@ -213,7 +215,9 @@ impl Conn {
     }
 
     /// Ends the sending direction. If the caller has not passed all its data to `poll_write`, or a
-    /// chunk is half sent, the stream cannot end cleanly and the connection is closed.
+    /// chunk is half sent, the stream cannot end cleanly and the connection is closed. This side's
+    /// further reads and writes then fail with `AbortedByPeer`, as if the peer had aborted the
+    /// stream.
     pub(super) fn end_sending(&mut self, has_passed_all_data: bool) {
         if self.unwritten_chunk_bytes > 0 || (!self.ended_by_this_side && !has_passed_all_data) {
             self.ended_by_this_side = true;
@@ -445,14 +449,14 @@ impl Conn {
         // that half is woken afterwards, and registers again.
         let read_waker = self.read_waker.take();
         let polled = self.poll_control(&mut Context::from_waker(Waker::noop()));
-        // Only a pending poll shows silence. A ready one has stopped reading, for example at unread
-        // data, and keep-alives may be waiting behind that. The peer has sent nothing on this
-        // stream while `last_read_at` is still the stream's start.
-        let silence_max = if self.last_read_at == self.stream_started_at {
+        let is_awaiting_first_byte = self.last_read_at == self.stream_started_at;
+        let silence_max = if is_awaiting_first_byte {
             first_byte_timeout
         } else {
             silence_timeout
         };
+        // Only a pending poll shows silence. A poll that is ready has stopped reading, for example
+        // at unread data, and the peer's keep-alives may be waiting behind that data.
         if polled.is_pending() && self.last_read_at.elapsed() >= silence_max {
             self.abort(NetError::Silent);
         }
@@ -472,7 +476,7 @@ impl Conn {
     }
 
     /// Completes the stream on both sides and discards its remaining data, so that the next stream
-    /// can begin.
+    /// can begin. Fails with `AbortedByPeer` if there is too much to discard (`DISCARD_BYTES_MAX`).
     pub(super) fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         let has_passed_all_data = true;
         self.end_sending(has_passed_all_data);

@@ -1,4 +1,5 @@
-//! The state of prefetching, which the loop in `prefetch` shares with the node's pulls.
+//! The state of prefetching, which the node's pulls share with the *prefetch loop*. That loop,
+//! `run` in the parent module, starts and stops all prefetches.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -18,9 +19,9 @@ pub(crate) struct Prefetcher {
     /// Decides which layers to prefetch. It saves a client's request for one layer as the template
     /// for the URLs and headers of the image's other layers.
     pub(super) planner: Mutex<PrefetchPlanner<ClientIdentity, UpstreamRequest>>,
-    /// Wakes the loop in `prefetch` after a change of the planner.
+    /// Wakes the prefetch loop after a change of the planner.
     pub(super) changed: Notify,
-    /// Whether the loop in `prefetch` has been started.
+    /// Whether the prefetch loop has been started.
     pub(super) is_running: AtomicBool,
     /// Completely prefetched blobs that their clients have not requested yet. These references keep
     /// them from being evicted.
