@@ -1,20 +1,20 @@
 //! The protocol of a hot restart, in which a new agent in another process, the *successor*, takes
-//! over from the running agent. They talk over a Unix socket (`socket`). Each row below has what
-//! one side does, and then the message that it sends.
+//! over from the running agent. They talk over a Unix socket (see the module `socket`). Each row
+//! below has what one side does, and then the message that it sends.
 //!
 //! | successor | running agent |
 //! |---|---|
 //! | checks its configuration: `Ask` | |
 //! | | `Inheritance`, followed by its sockets |
-//! | binds new listeners: `Prepared` | |
+//! | binds the listeners that it needs and has not inherited: `Prepared` | |
 //! | | stops accepting, leaves the cluster, unlocks the cache: `Released` |
 //! | opens the cache and joins: `Started` | |
 //! | | reports the successor to the service manager: `Retired` |
 //! | `Listening`, with its addresses | |
 //!
 //! The *inheritance* is what the successor takes over: the listening sockets, the key that seals
-//! the URLs given to clients, and the back channel, over which retired agents reach the current
-//! agent.
+//! the URLs given to clients, and the *back channel*. That is a socket pair over which retired
+//! agents reach the newest agent, for example to read the rest of a blob from its cache.
 //!
 //! The successor may send `Failed` instead of any of its messages. It accepts no client before the
 //! end of the protocol, so until then it can die without harm. Each message is JSON, preceded by
@@ -148,7 +148,8 @@ impl HotRestart {
         let _ = self.send(&Message::Failed(reason)).await;
     }
 
-    /// Tells the retired agent which listeners are still in use.
+    /// Tells the retired agent which listeners the successor uses. A standby closes the others,
+    /// because nobody would accept their clients.
     pub(super) async fn send_listener_addresses(&mut self, inheritance: &Inheritance) {
         let addresses = inheritance
             .listeners
@@ -220,7 +221,7 @@ impl HotRestart {
         let receive_descriptor = async || {
             fd_passing::receive(&self.stream)
                 .await
-                .map(|(_, descriptor)| descriptor)
+                .map(|(_data_byte, descriptor)| descriptor)
         };
         let mut listeners = Vec::new();
         for listener_info in listener_infos {

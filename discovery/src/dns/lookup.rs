@@ -28,10 +28,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// SRV queries.
 const SRV_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many rounds in a row a name's SRV query may fail while its last records stay in use. After
-/// that, the round goes on to the next SRV name or to the address records. Their results replace
-/// the old records. That is not done sooner, because those results may have a port other than the
-/// gossip port.
+/// How many rounds in a row a name's SRV query may fail while the seeds from its last SRV records
+/// stay in use. After that, a round goes on to the next SRV name or to the A and AAAA records, and
+/// replaces the seeds with what it finds there. It does not do so sooner, because those seeds may
+/// have a port other than the gossip port.
 const SRV_FAILURES_MAX: u32 = 5;
 
 /// The limit on concurrent lookups of SRV targets whose addresses the SRV response did not include.
@@ -68,7 +68,7 @@ pub(super) struct LookupRound {
     /// How long the whole result is valid.
     pub(super) ttl: Duration,
     /// Whether every A and AAAA query was answered. For an unanswered query, `seeds` has the
-    /// addresses of the last round.
+    /// addresses from the previous round.
     pub(super) all_queries_answered: bool,
 }
 
@@ -91,7 +91,7 @@ struct ResolvedTarget {
     port: u16,
     addresses: BTreeSet<IpAddr>,
     ttl: Duration,
-    /// Whether the A and the AAAA query were both answered, if only with a refusal.
+    /// Whether the A and the AAAA query were both answered. A refusal counts as an answer.
     all_queries_answered: bool,
 }
 
@@ -126,10 +126,14 @@ impl DnsClient {
         self.resolver = None;
     }
 
-    /// Runs one round of queries for a name. A failed SRV query fails the round if no later query
-    /// finds addresses. It fails the round at once if the last SRV records stay in use (see
-    /// `SRV_FAILURES_MAX`), or if the name begins with `_`. Such a name has only SRV records, so
-    /// `query.host_name()` is `None`.
+    /// Runs one round of queries for a name.
+    ///
+    /// After a failed SRV query, the round normally goes on, and fails only if no later query finds
+    /// addresses. In two cases it fails at once:
+    ///
+    /// - The seeds from the last SRV records are to stay in use (see `SRV_FAILURES_MAX`).
+    /// - The name begins with `_`. Such a name has no A or AAAA records to go on to, which is why
+    ///   `query.host_name()` is `None`.
     pub(super) async fn resolve(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
         let mut srv_failure = None;
         let round = self
@@ -187,8 +191,9 @@ impl DnsClient {
                     ttl = ttl.min(negative_ttl.unwrap_or(ttl));
                 }
                 LookupResult::Refused => {}
-                // Continue with the A and AAAA records, which are much smaller. The SRV records of
-                // the name without `_gossip._udp.` cover all ports and would be larger still.
+                // Continue with the A and AAAA records, which are much smaller. The SRV query
+                // without `_gossip._udp.` is skipped. A Kubernetes service lists all its named
+                // ports there, so that response would be larger still.
                 LookupResult::TooManyRecords => {
                     has_too_many_srv_records = true;
                     break;
@@ -428,8 +433,8 @@ async fn resolve_addresses(
                 has_usable_response = true;
                 target.ttl = target.ttl.min(negative_ttl.unwrap_or(target.ttl));
             }
-            // A server may serve one family and refuse the other. That query still counts for
-            // `all_queries_answered`.
+            // A server may serve one family and refuse the other. The refused query still counts as
+            // answered, so `all_queries_answered` stays true.
             Ok(LookupResult::Refused) => {}
             // This is an error only if the other address family has no records either.
             Ok(LookupResult::TooManyRecords) => failure = Some(LookupError::TooManyRecords),

@@ -19,16 +19,18 @@ use rand::{Rng, RngExt as _};
 pub const DEGREE: usize = 20;
 
 /// The number of neighbours that a newcomer to a large swarm gets immediately. It gains the rest as
-/// later members are introduced to it. If it got all at once, only the most recent members would
-/// still be below [`DEGREE_MAX`], and so could be introduced to the next newcomer. The graph would
-/// become a chain, and a piece would need many hops to cross it.
+/// later members are introduced to it.
+///
+/// If each newcomer got [`DEGREE`] neighbours at once, the earlier members would soon reach
+/// [`DEGREE_MAX`]. The next newcomer could then be introduced only to the most recent members. The
+/// graph would become a chain, and a piece would need many hops to cross it.
 pub const NEWCOMER_DEGREE: usize = DEGREE / 2;
 
 /// A member with this many neighbours is not introduced further. Otherwise the first member would
 /// be everyone's neighbour.
 pub const DEGREE_MAX: usize = DEGREE + DEGREE / 2;
 
-/// A zone number. 0 means no zone.
+/// A zone's number. The members without a configured zone all have the number 0.
 pub type Zone = u16;
 
 /// The neighbour graph.
@@ -64,7 +66,7 @@ impl Introductions {
         }
     }
 
-    /// Removes a member, which leaves each of its neighbours open.
+    /// Removes a member. Each of its neighbours then has room for another, and so is open.
     pub fn remove(&mut self, node: NodeId) {
         let Some(member) = self.members.get(&node) else {
             return;
@@ -159,7 +161,8 @@ fn choose_randomly(
 ) {
     while chosen.len() < wanted_count {
         // Take the first eligible member at or after a random sort key, wrapping around.
-        let start = (rng.random(), NodeId::from_bytes([0; NodeId::BYTES]));
+        let lowest_id = NodeId::from_bytes([0; NodeId::BYTES]);
+        let start = (rng.random(), lowest_id);
         let mut candidates = open
             .range(start..)
             .chain(open.range(..start))
@@ -211,11 +214,15 @@ mod tests {
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
             let neighbours = graph.neighbours_of(*node, &BTreeSet::new());
             // A member has fewer than `DEGREE` neighbours only if every open member is its
-            // neighbour already.
-            let knows_all = graph.open_by_zone[&0]
+            // neighbour already. Even then, it must have at least 80% of `DEGREE`.
+            let has_all_open_as_neighbours = graph.open_by_zone[&0]
                 .iter()
                 .all(|(_, other)| other == node || neighbours.contains(other));
-            let degree_min = if knows_all { DEGREE * 4 / 5 } else { DEGREE };
+            let degree_min = if has_all_open_as_neighbours {
+                DEGREE * 4 / 5
+            } else {
+                DEGREE
+            };
             assert!(
                 (degree_min..=DEGREE_MAX).contains(&neighbours.len()),
                 "{}",
@@ -275,7 +282,7 @@ mod tests {
             graph
                 .introduce(nodes[2], DEGREE, &excluded, &mut rng)
                 .is_empty(),
-            "it knows the other two"
+            "the newcomer is excluded, and the first two nodes are neighbours of the third already"
         );
         assert!(
             graph

@@ -49,7 +49,7 @@ pub struct DfgetConfig {
 }
 
 impl DfgetConfig {
-    /// Loads this machine's file, and returns it with any notes.
+    /// Reads this machine's `dfget.yml`, and returns its settings and any notes.
     pub fn load() -> (Self, Vec<String>) {
         Self::read(Path::new(YAML_PATH), Path::new(INI_PATH))
     }
@@ -142,7 +142,8 @@ mod tests {
             notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"),
             "{notes:?}"
         );
-        assert!(!DfgetConfig::parse("dfget.yml", "a: [").1.is_empty());
+        let (_, notes_on_invalid_yaml) = DfgetConfig::parse("dfget.yml", "a: [");
+        assert!(!notes_on_invalid_yaml.is_empty());
     }
 
     #[test]
@@ -155,7 +156,8 @@ mod tests {
             (DfgetConfig::default(), Vec::new())
         );
         std::fs::write(&ini, "[node]\naddress=127.0.0.1,10.10.10.1\n").unwrap();
-        assert!(DfgetConfig::read(&yaml, &ini).1[0].contains("supernodes"));
+        let (_, notes) = DfgetConfig::read(&yaml, &ini);
+        assert!(notes[0].contains("supernodes"));
         std::fs::write(&yaml, "localLimit: 1M").unwrap();
         let (config, notes) = DfgetConfig::read(&yaml, &ini);
         assert_eq!((config.file_rate_limit, notes.len()), (Some(1 << 20), 0));

@@ -16,13 +16,13 @@ use crate::plugin::{Plugin, parse_duration};
 /// The size limit for one file. A larger file is an error.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The most providers, and also the most configuration files in a directory. Exceeding either limit
-/// is an error.
+/// The limit on the number of providers, and also on the number of configuration files in a
+/// directory. Exceeding either limit is an error.
 const PROVIDERS_MAX: usize = 64;
 
-/// The accepted versions in an `apiVersion`: that of the file, and that of a provider, which is the
-/// version of the requests that the provider gets. All versions have the same fields, except for
-/// `tokenAttributes`.
+/// The versions that are accepted after the slash of an `apiVersion`. The file has an `apiVersion`
+/// for its own format, and each provider has one for the requests that the provider gets. All
+/// versions have the same fields, except for `tokenAttributes`.
 const API_VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 
 /// Why the configuration is unusable. The operator must fix it. No message quotes a provider's
@@ -69,8 +69,9 @@ struct TokenAttributes {
     require_service_account: bool,
 }
 
-/// Returns the providers that the kubelet runs for a pod without a service account. `bin_dir` has
-/// their programs, the *plugins*. This function blocks on file IO.
+/// Returns the configured providers, except those that require the service account token of the pod
+/// whose image is pulled. `bin_dir` has the providers' programs, the *plugins*. This function
+/// blocks on file IO.
 pub(crate) fn read(config_path: &Path, bin_dir: &Path) -> Result<Vec<Plugin>, ConfigError> {
     let mut names = BTreeSet::new();
     let mut plugins = Vec::new();
@@ -155,7 +156,7 @@ fn parse(text: &str) -> Result<Vec<ProviderEntry>, String> {
         }
     })?;
     if file.kind != "CredentialProviderConfig"
-        || !is_version_of("kubelet.config.k8s.io", &file.api_version)
+        || !is_accepted_version_of("kubelet.config.k8s.io", &file.api_version)
     {
         return Err("it is not a CredentialProviderConfig of kubelet.config.k8s.io/v1".to_owned());
     }
@@ -171,7 +172,7 @@ fn first_yaml_document(text: &str) -> Result<Value, String> {
     first.ok_or_else(|| "it is empty".to_owned())
 }
 
-fn is_version_of(group: &str, api_version: &str) -> bool {
+fn is_accepted_version_of(group: &str, api_version: &str) -> bool {
     let parts = api_version.split_once('/');
     parts.is_some_and(|(named_group, version)| {
         named_group == group && API_VERSIONS.contains(&version)
@@ -183,7 +184,7 @@ fn to_plugin(entry: ProviderEntry, bin_dir: &Path) -> Result<Plugin, &'static st
     if ["", ".", ".."].contains(&entry.name.as_str()) || entry.name.contains(['/', ' ']) {
         return Err("is not the name of a file in bin_dir");
     }
-    if !is_version_of("credentialprovider.kubelet.k8s.io", &entry.api_version) {
+    if !is_accepted_version_of("credentialprovider.kubelet.k8s.io", &entry.api_version) {
         return Err("has an unknown apiVersion");
     }
     let patterns = entry.match_images.iter();

@@ -26,7 +26,8 @@ use crate::realm::RealmKeys;
 /// swarm only if one of the operator's rules (`identify::rules`) matches it.
 const REDIRECTS_MAX: usize = 1024;
 
-/// The protocol of one kind of upstream.
+/// The protocol of one kind of upstream. A value is created for one request, which is *the request*
+/// in the methods below.
 ///
 /// The methods box their futures without `async_trait`. That macro's lifetime bounds would keep the
 /// compiler from caching that these futures are `Send`, and so double this crate's build time.
@@ -62,20 +63,21 @@ pub(crate) trait Adapter: Send + Sync {
         Box::pin(async move {})
     }
 
-    /// Returns a reply that replaces the failure of the request as the client has sent it, or else
-    /// that failure. This is not called if the request that failed was the agent's rewrite of it
-    /// for a pull-through cache.
+    /// Tries to turn a failure into a reply, such as a redirect, and otherwise returns the failure.
+    /// This is called only for a request to the upstream that the client has named, and not for one
+    /// to a pull-through cache.
     fn recover<'a>(&'a self, _: &'a ClientRequest, failure: Failure) -> BoxFuture<'a, Outcome> {
         Box::pin(async move { Err(failure) })
     }
 
-    /// Returns another request to send after this failure. Its outcome replaces the failure only if
-    /// it is a success or a challenge.
+    /// Returns another request to send after this failure, such as one with a new password. Its
+    /// outcome replaces the failure only if that outcome is a success or a challenge.
     fn alternative_request(&self, _: &Failure) -> Option<ClientRequest> {
         None
     }
 
-    /// Adjusts the final outcome to the client's own request. The outcome may stem from another
+    /// Prepares the final outcome for the client, for example by making the agent the realm of a
+    /// challenge. The `ClientRequest` is the client's own, even if the outcome stems from another
     /// request, such as the one to a pull-through cache.
     fn finish<'a>(&'a self, _: &'a ClientRequest, _: &'a mut Outcome) -> BoxFuture<'a, ()> {
         Box::pin(async move {})
@@ -142,8 +144,9 @@ pub(crate) struct Content {
 /// The kinds of [`Content`] that are opened differently.
 pub(crate) enum ContentKind {
     Blob {
-        /// The client, whose next layers may be prefetched. `None` if the URL has a query, because
-        /// the query may contain credentials that `ClientIdentity` does not cover.
+        /// The client, for which the agent may prefetch further layers of the image. `None` if the
+        /// URL has a query, because the query may contain credentials that `ClientIdentity` does
+        /// not cover.
         client: Option<ClientIdentity>,
         /// Whether the registry has confirmed that this client gets the blob. If it has not, wrong
         /// bytes need not mean a damaged blob. They may be a sign-in page, which some registries

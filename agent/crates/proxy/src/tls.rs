@@ -149,8 +149,8 @@ pub(super) fn negotiated_http2<I>(stream: &TlsStream<I>) -> bool {
 /// Seeds the random generator of all TLS connections, including those to members and registries.
 ///
 /// aws-lc gathers entropy from CPU jitter at its first use, which takes about 20 ms of CPU time.
-/// Without this call, the first pull would wait that long twice, once at each end of its first TLS
-/// connection.
+/// Without this call, the first TLS connection between two agents would wait that long twice, once
+/// for each agent, and so delay their first pull.
 pub(super) fn seed_random_generator() {
     // An error is ignored here, because the first handshake would report it.
     let _ = ::aws_lc_rs::rand::fill(&mut [0]);

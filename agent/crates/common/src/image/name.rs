@@ -13,9 +13,16 @@ use serde::{Deserialize, Serialize};
 use crate::host::{DOCKER_HUB_HOSTS, HostPort};
 use crate::registry::{RegistryPath, Resource};
 
-/// Maximum total length of a name's registry, path, and digest or else tag. It leaves room for a
-/// repository of 255 bytes (per the distribution specification), a host and a SHA-512.
+/// The limit on the total length of a name's registry, path and digest. In a name without a digest,
+/// the tag counts instead. The limit leaves room for a repository of 255 bytes (per the
+/// distribution specification), a host and a SHA-512.
 const NAME_BYTES_MAX: usize = 700;
+
+/// `docker.io`, which stands for Docker Hub in image names.
+const DOCKER_HUB_IN_NAMES: &str = DOCKER_HUB_HOSTS[0];
+
+/// `registry-1.docker.io`, which serves Docker Hub's API.
+const DOCKER_HUB_API_HOST: &str = DOCKER_HUB_HOSTS[1];
 
 /// The namespace of Docker Hub's official images.
 const OFFICIAL_NAMESPACE: &str = "library/";
@@ -75,9 +82,9 @@ impl ImageReference {
     pub fn full_name(&self) -> ImageName {
         let registry = match &self.registry {
             Some(registry) => registry.image_name_host(),
-            None => DOCKER_HUB_HOSTS[0].to_owned(),
+            None => DOCKER_HUB_IN_NAMES.to_owned(),
         };
-        let is_official = registry == DOCKER_HUB_HOSTS[0] && !self.path.contains('/');
+        let is_official = registry == DOCKER_HUB_IN_NAMES && !self.path.contains('/');
         let namespace = if is_official { OFFICIAL_NAMESPACE } else { "" };
         ImageName {
             repository: format!("{registry}/{namespace}{}", self.path),
@@ -149,8 +156,8 @@ impl ImageName {
     /// is malformed.
     #[must_use]
     pub fn new(registry: &str, path: &str, reference: &str) -> Option<Self> {
-        let mark = if reference.contains(':') { '@' } else { ':' };
-        let text = format!("{registry}/{path}{mark}{reference}");
+        let separator = if reference.contains(':') { '@' } else { ':' };
+        let text = format!("{registry}/{path}{separator}{reference}");
         let name: Self = text.parse().ok()?;
         // With a `/`, `:` or `@` inside an argument, the text could parse into other parts than the
         // arguments.
@@ -161,7 +168,7 @@ impl ImageName {
     #[must_use]
     pub fn from_registry_path(registry: &str, path: &RegistryPath) -> Option<Self> {
         let reference = match &path.resource {
-            // An image name cannot express a path before `/v2/`.
+            // An image name cannot express a prefix before `/v2/`, as in `/prefix/v2/app/...`.
             _ if !path.prefix.is_empty() => return None,
             Resource::Blob(digest) | Resource::ManifestByDigest(digest) => digest.to_string(),
             Resource::Tag(tag) => tag.clone(),
@@ -215,8 +222,7 @@ impl ImageName {
     #[must_use]
     pub fn manifest_url(&self) -> String {
         let server = match self.registry() {
-            // Docker Hub serves its API under another name than the one in image names.
-            registry if registry == DOCKER_HUB_HOSTS[0] => DOCKER_HUB_HOSTS[1],
+            registry if registry == DOCKER_HUB_IN_NAMES => DOCKER_HUB_API_HOST,
             registry => registry,
         };
         let path = self.repository_path();
@@ -240,8 +246,8 @@ impl FromStr for ImageName {
 
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = if self.digest().is_some() { '@' } else { ':' };
-        write!(f, "{}{mark}{}", self.repository, self.reference)
+        let separator = if self.digest().is_some() { '@' } else { ':' };
+        write!(f, "{}{separator}{}", self.repository, self.reference)
     }
 }
 
@@ -289,11 +295,11 @@ mod tests {
             ("Registry/a", "registry/a:latest"),
             ("[fd00::1]:5000/a:1", "[fd00::1]:5000/a:1"),
             ("r.example/Org/Model:Q4_K", "r.example/Org/Model:Q4_K"),
-            ("a@{}", "docker.io/library/a@{}"),
-            ("r.example:5000/a:1@{}", "r.example:5000/a@{}"),
+            ("a@DIGEST", "docker.io/library/a@DIGEST"),
+            ("r.example:5000/a:1@DIGEST", "r.example:5000/a@DIGEST"),
         ] {
             let [text, name] =
-                [text, name].map(|template| template.replace("{}", &DIGEST.to_string()));
+                [text, name].map(|template| template.replace("DIGEST", &DIGEST.to_string()));
             assert_eq!(parse_and_complete(&text).unwrap().to_string(), name);
             assert_eq!(parse_and_complete(&text), name.parse(), "{text}");
         }
@@ -343,7 +349,8 @@ mod tests {
         ] {
             assert_eq!(text.parse::<ImageName>().unwrap().to_string(), name);
         }
-        // The separators do not count towards the limit.
+        // Only the registry `r`, the path and the tag `1` count towards the limit, and not the
+        // separators.
         let of_length = |bytes: usize| format!("r/{}:1", "a".repeat(bytes - "r1".len()));
         assert!(of_length(NAME_BYTES_MAX).parse::<ImageName>().is_ok());
         for wrong in [

@@ -48,17 +48,18 @@ impl FallbackReason {
 pub enum FallbackToQuicReason {
     /// The member is not listening on its TCP port.
     Closed,
-    /// The member did not respond.
+    /// The attempt to connect timed out, or the member's address is unreachable.
     Silent,
     /// One side had reached its connection limit.
     Full,
-    /// One side rejected the other.
+    /// One side rejected the other's identity.
     Refused,
     /// The connection broke during setup.
     Broken,
     /// TCP was not tried, because an attempt had recently failed for one of the reasons above.
     Remembered,
-    /// The TCP connection was not ready in time. The next stream may use it.
+    /// The TCP connection was still being set up when the stream stopped waiting for it. The next
+    /// stream may use that connection.
     Slow,
 }
 
@@ -93,8 +94,8 @@ pub enum DatagramDropReason {
     Forged,
     /// It was received before, or is so old that this can no longer be ruled out.
     Replayed,
-    /// Too many datagrams were waiting for their sender to be verified, or the sender was new and
-    /// the limit on members was reached.
+    /// Too many datagrams were waiting for their sender to prove that they are not replays. Or
+    /// the sender was new, and the limit on members was reached.
     Full,
 }
 
@@ -124,6 +125,7 @@ pub(super) struct CheckLabel {
     pub(super) check: &'static str,
 }
 
+/// The label of the counters of bytes that are sent to peers and received from them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct TransportLabel {
     pub(super) transport: TransportKind,

@@ -1,10 +1,15 @@
 //! Decides, without IO, where the bytes of one range come from and how they are checked.
 //!
 //! A range is read in the [`Form`] in which this node or another member has it. If nobody has it,
-//! the whole blob's task is used, provided that rounding the range up to that task's pieces adds
-//! few bytes. Long ranges and downloads of the whole blob then share the same pieces. If rounding
-//! adds too much, the blob's *excerpt* is used, which is a second task with the same bytes in small
-//! pieces. [`continuation`] decides where a read goes after an interruption.
+//! the *usual* form is preferred, which is the form of a download of the whole blob: parts for a
+//! large file, and otherwise one task. Long ranges and whole downloads then share the same pieces.
+//! But only whole pieces are fetched. If rounding the range up to them adds too many bytes, the
+//! blob's *excerpt* is used, which is a second task with the same bytes in small pieces.
+//!
+//! A client *resumes* a download when it requests the rest of a file whose start it has from an
+//! earlier response. That start may have been wrong, so such a range gets a further [`Check`].
+//!
+//! [`continuation`] decides where a read goes after an interruption.
 
 pub(super) mod continuation;
 #[cfg(test)]
@@ -71,13 +76,13 @@ pub(super) struct Knowledge {
     /// disk.
     pub(super) is_rest_of_truncated_blob: bool,
     /// The length in bytes of the *scan* that the range continues. A scan is a series of requests
-    /// for consecutive ranges. The field is `None` for a download of the whole blob, for one of
-    /// several ranges of a request, and after a form has failed.
+    /// for consecutive ranges. The field is `None` if the request is for the whole blob or for
+    /// several ranges, and after a form has failed.
     pub(super) scanned_bytes: Option<u64>,
     /// The bytes that the upstream would have to send for the range: first if it is read in the
-    /// *usual* form, which is that of a download of the whole blob
-    /// ([`RangeRead::whole_download_form`]), and second if it is read from the excerpt. The field
-    /// is `None` if the range does not suit an excerpt, or if a form has no valid piece layout.
+    /// usual form ([`RangeRead::whole_download_form`]), and second if it is read from the excerpt.
+    /// The field is `None` if the range does not suit an excerpt, or if a form has no valid piece
+    /// layout.
     pub(super) usual_and_excerpt_upstream_bytes: Option<(u64, u64)>,
     /// The forms in which this node has the range.
     pub(super) local_forms: Vec<Form>,
@@ -303,10 +308,10 @@ impl Planner<'_> {
     fn prefers_excerpt(&self) -> Decided<bool> {
         let Self { read, known, sizes } = self;
         let usual_form = read.whole_download_form(sizes);
-        let has_blob = known.has_whole_blob
+        let has_or_pulls_usual_form = known.has_whole_blob
             || known.is_pulling_whole_blob
             || known.local_forms.contains(&usual_form);
-        if !self.may_use_excerpt() || has_blob {
+        if !self.may_use_excerpt() || has_or_pulls_usual_form {
             return Ok(false);
         }
         if known.local_forms.contains(&Form::Excerpt) {
@@ -398,8 +403,8 @@ impl Planner<'_> {
                 Reread::Always
             }
             Some(Resumption::ShortFinalRange) => Reread::Never,
-            // This may be a read of the last tensor of a large model, which must not fetch the rest
-            // of the model.
+            // The client may not be resuming, but reading only the last tensor of a large model
+            // file. A reread would then download the whole file for nothing.
             Some(Resumption::ClosedRange) if form == Form::Parts => Reread::Never,
             Some(_) if !has_unchecked_digest => Reread::Never,
             Some(_)

@@ -10,9 +10,10 @@
 //! says which tasks it is read from: the whole blob, its parts, or its *excerpt*, a second task
 //! with the same bytes in small pieces.
 //!
-//! A file in parts has one reader for the client's range, and below it one for each part. The
-//! file's digest is computed between the two, in `parts::reader`. The hashing therefore goes on
-//! when a part continues at the successor or at the upstream.
+//! For a file in parts, three readers are nested. The `RangeReader` of the client's range reads
+//! from a `PartsReader`, which opens a further `RangeReader` for each part. The `PartsReader`
+//! computes the file's digest. The hashing therefore goes on when a part's reader turns to the
+//! successor or to the upstream.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -46,10 +47,11 @@ use super::{remainder, segments, uncached};
 pub(super) enum Consumer {
     /// A client. The reader may switch to another form for the rest of its range.
     Client(Box<PlannedRange>),
-    /// The reader of a file in parts. It needs one part, which counts towards this record of the
-    /// whole file's download.
+    /// A `PartsReader`, which needs one part of its file. The `Download` has the byte counts and
+    /// the bandwidth limit that all parts of that file share.
     FileInParts(Arc<Download>),
-    /// A caller that needs exactly this task.
+    /// A caller that needs exactly this task, so that no other form is tried. It reads from peers
+    /// only, or reads a file of unknown length.
     ExactTaskReader,
     /// The agent that this one has replaced in a hot restart. The client is still connected to that
     /// agent.
@@ -135,8 +137,8 @@ impl RangeReader {
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             if self.upstream_comparison.is_some() && self.rest().is_empty() {
-                // The client has the upstream's bytes, so it does not matter whether the cache's
-                // copy passes its own checks.
+                // The cache's stream could still end with the error of a failed check. That does
+                // not concern this client, because `deliver` has sent it the upstream's bytes.
                 return Ok(None);
             }
             let (cause, stage, error) = match self.next_before_deadline().await {
@@ -160,8 +162,8 @@ impl RangeReader {
         }
     }
 
-    /// Waits for the supplier's next chunk. If the deadline comes first, clears it and returns
-    /// `None`.
+    /// Waits for the supplier's next chunk. If `takeover_deadline` comes first, clears that
+    /// deadline and returns `None`. The end of the supplier's stream is `Some(Ok(None))`.
     async fn next_before_deadline(&mut self) -> Option<Result<Option<Bytes>, PullError>> {
         let Some(deadline) = self.takeover_deadline else {
             return Some(self.bytes.try_next().await);
@@ -177,7 +179,8 @@ impl RangeReader {
         None
     }
 
-    /// Advances the position past a supplier's chunk, and returns the bytes to send for it.
+    /// Advances the position past a supplier's chunk, and returns the bytes to send for it. Those
+    /// are the chunk itself or, for `no-cache`, what the comparison with the upstream returns.
     async fn deliver(&mut self, chunk: Bytes) -> Result<Bytes, PullError> {
         let rest = self.rest();
         let upstream_chunk = match &mut self.upstream_comparison {
@@ -211,6 +214,7 @@ impl RangeReader {
     /// Opens `self.read` in the cache, or else wherever [`continuation`] says.
     async fn open_read(&mut self) -> Result<(), PullError> {
         loop {
+            // This comes before the opening, to note which pieces were cached before the request.
             let no_cache_request = self
                 .request_if_responsible()
                 .and_then(|request| NoCacheRequest::prepare(&self.pulls, request));
@@ -265,9 +269,10 @@ impl RangeReader {
                     .await?
             }
             (TaskRead::Blob(request), _) => {
-                let file = self.file_download().cloned();
-                let (bytes, truncation) =
-                    open::find_or_pull(&pulls, *request, file).boxed().await?;
+                let file_download = self.file_download().cloned();
+                let (bytes, truncation) = open::find_or_pull(&pulls, *request, file_download)
+                    .boxed()
+                    .await?;
                 self.truncation = truncation;
                 bytes
             }
@@ -282,7 +287,7 @@ impl RangeReader {
     }
 
     /// Carries out the steps of [`continuation`] until one succeeds. `error` is the failure behind
-    /// `cause`, or `None` if the cause is a truncation or the deadline.
+    /// `cause`, or `None` if the cause is a truncation or `takeover_deadline`.
     async fn recover(
         &mut self,
         cause: Cause,
@@ -291,7 +296,8 @@ impl RangeReader {
     ) -> Result<Recovery, PullError> {
         let mut interruption = self.describe_interruption(cause, stage);
         loop {
-            // A step can take seconds, and the response's headers may go out meanwhile.
+            // A takeover becomes allowed once the response's headers have gone out. That may have
+            // happened during the previous step, which can take seconds.
             interruption.allows_upstream_takeover = self.allows_takeover();
             let step = continuation(&interruption);
             interruption.tried.push(step);
@@ -315,8 +321,8 @@ impl RangeReader {
                 }
                 Continuation::Successor(None) => match self.rest_from_successor().await {
                     Ok(bytes) => Some(bytes),
-                    // The successor's error replaces this agent's, which only says that it is
-                    // stopping.
+                    // The successor's error replaces the earlier error, which only says that this
+                    // agent is stopping.
                     Err(successor_error) => {
                         interruption.cause = Cause::from(&successor_error);
                         error = Some(successor_error);
@@ -354,7 +360,7 @@ impl RangeReader {
                     }
                     rest
                 }
-                // Without a failure, as at the deadline, the current stream is still usable.
+                // Without a failure, as at `takeover_deadline`, the current stream is still usable.
                 Continuation::GiveUp => return error.map_or(Ok(Recovery::Ready), Err),
             };
             if let Some(bytes) = opened {
@@ -437,8 +443,10 @@ impl RangeReader {
 
     fn leave_cache(&mut self, supplier: Supplier) {
         self.supplier = supplier;
-        if let Some(file) = self.file_download() {
-            file.has_used_other_supplier.store(true, Ordering::SeqCst);
+        if let Some(download) = self.file_download() {
+            download
+                .has_used_other_supplier
+                .store(true, Ordering::SeqCst);
         }
     }
 

@@ -82,6 +82,7 @@ pub(crate) struct NodeStep<'a> {
 
 /// The streams and jobs of one pull.
 pub(crate) struct PullIo {
+    /// This pull's entry in the table of running pulls. Dropping it removes the pull from there.
     entry: PullEntry,
     /// The tracing span of the pull's log lines. It has no parent span, because many requests may
     /// share the pull.
@@ -140,6 +141,7 @@ impl PullIo {
             random_seed: rand::random(),
         };
         blob.mark_wanted(start.wanted_pieces.as_ref());
+        // Operators are shown the repository's name without its registry (short) or with it (full).
         let repository_names = client.map(|client| clients::short_and_full_name(&client.request));
         let status = PullStatus::new(repository_names, now);
         if avoids_peers {
@@ -169,6 +171,7 @@ impl PullIo {
         PullInput::Start(Box::new(start), Box::new(pull))
     }
 
+    /// Returns the download's counters of received bytes and waiting times.
     fn byte_account(&self) -> &ByteAccount {
         &self.pull_handle().download.account
     }
@@ -228,6 +231,7 @@ impl PullIo {
                 self.status
                     .short_and_full_repository
                     .get_or_insert_with(|| clients::short_and_full_name(&pull_client.request));
+                // The pull must not end as idle before this client has started to read.
                 self.readers.expect_reader(now);
                 self.add_client(*pull_client, node, now);
             }
@@ -247,10 +251,13 @@ impl PullIo {
                 node.handle_session_declined(request_number, now)
             }
             PullEvent::Unreachable(request_number) => {
-                // A session could not be opened. Only a failed call to a home needs a reason.
+                // A session could not be opened. `handle_unanswered` also handles failed calls to
+                // homes, and only those need a text with the reason.
                 let reason = String::new();
                 node.handle_unanswered(request_number, reason, view, now);
             }
+            // The peer has new pieces. Its session reads no further frame until `_permit` is
+            // dropped.
             PullEvent::Have(peer, pieces, _permit) => node.handle_have(peer, task, &pieces, now),
             PullEvent::SessionEnded(peer, session, peer_still_serves_pieces) => {
                 self.sessions.end(peer, session);
@@ -299,7 +306,8 @@ impl PullIo {
                 });
             }
             PullEvent::RunAwaitsHeaders(run) => {
-                // The probes go to the upstream, with the URLs and headers of the pull's clients.
+                // The upstream has not responded to the run's request yet. The probes show whether
+                // it responds to the URL and headers of another of the pull's clients.
                 self.probe_upstream_per_client(run, node, now);
                 node.with_downloader(task, now, |downloader| {
                     downloader.handle_upstream_preparing(run, now)
@@ -309,10 +317,11 @@ impl PullIo {
             PullEvent::Probed(client, error) => {
                 self.handle_probe_result(&client, error.as_deref(), node, now)
             }
+            // A status page asks for the pull's current state.
             PullEvent::Snapshot(reply) => {
-                let error = None;
+                let final_error = None;
                 // The requester may be gone.
-                drop(reply.send(self.snapshot(node, error)));
+                drop(reply.send(self.snapshot(node, final_error)));
             }
             PullEvent::StoreFailed(error) => self.status.fail(PullError::store(error)),
             // The event only wakes the node's loop, which then checks whether the pull is over (see

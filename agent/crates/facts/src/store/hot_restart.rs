@@ -11,7 +11,7 @@ use crate::fact::{Fact, Scope, Subject};
 const QUEUE_MAX: usize = 1 << 16;
 
 /// A forwarded fact. The two agents may be of different releases, so these fields must not change.
-/// `is_published` says whether the fact is also sent to its homes in the cluster.
+/// `is_published` says whether the successor should also send the fact to the fact's homes.
 #[derive(Serialize, Deserialize)]
 struct LateFact {
     scope: Scope,

@@ -1,9 +1,10 @@
 //! Rewrites the responses of the hub's API that would lead a client away from the agent.
 //!
-//! Each entry of a repository's listing of files has a hint that points to Xet, the hub's
-//! chunk-based protocol, which bypasses the agent. The response to a request that changes something
-//! on the hub names its result by a URL. Clients accept that URL only if it lies below their
-//! `HF_ENDPOINT`, which is the agent.
+//! - In the listing of a repository's files, an entry has a *Xet hint*. That field makes clients
+//!   download the file with Xet, the hub's chunk-based protocol, which bypasses the agent.
+//! - A listing's `Link` header may name another server for the next page.
+//! - The response to a write has the URL of the write's result. Clients accept that URL only if it
+//!   starts with their `HF_ENDPOINT`, which is the agent's URL.
 
 use http::{HeaderMap, Uri};
 use serde_json::Value;
@@ -17,9 +18,9 @@ use crate::rewrite;
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/hf_api.py>
 const XET_HINT: &str = "xetHash";
 
-/// Points the `Link` headers for further pages of the listing at `url` to the server of `url`. If
-/// that server is a proxy for another hub, its links may name the other hub, which would then get
-/// the client's token.
+/// Rewrites the links to a listing's further pages, so that they name the server from which the
+/// listing came. `url` is the listing's URL. If that server is a proxy for another hub, its `Link`
+/// headers may name the other hub, which would then get the client's token.
 pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut HeaderMap) {
     let Some(path) = hub.relative_path(url) else {
         return;
@@ -35,8 +36,8 @@ pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut
     });
 }
 
-/// Rewrites each top-level field of the JSON `object` that has a URL on the hub, so that it points
-/// to the agent. Returns `None` if there is no such field.
+/// Returns the JSON `object` with the agent's URLs in place of the hub's. Only top-level fields are
+/// rewritten. Returns `None` if none of them is a URL on the hub.
 pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) -> Option<Vec<u8>> {
     let to_agent_url = |value: &Value| {
         let url: Uri = value.as_str()?.parse().ok()?;

@@ -17,8 +17,9 @@ use crate::authorize::Repository;
 /// Returns the repositories of an image such as `registry.example.org/team/app:1.2`, each paired
 /// with the image's tag. Returns `None` unless `image` has a registry and a tag, and no digest.
 ///
-/// One image has several, because its registry may be reached over HTTP or HTTPS, under its other
-/// host names, or through a pull-through cache.
+/// A `Repository` includes the server that the agent contacts. So one image has several, because
+/// its registry may be reached over HTTP or HTTPS, under its other host names, or through a
+/// pull-through cache.
 pub(crate) fn repositories_with_tag(
     mirror: &Mirror,
     image: &str,
@@ -30,11 +31,15 @@ pub(crate) fn repositories_with_tag(
     let url: Uri = name.manifest_url().parse().ok()?;
     let host = name.registry();
     let path = url.path();
-    // This is the request that containerd would send to the agent as its mirror.
+    // This is the request that containerd would send to the agent as its mirror, on a port that is
+    // not dedicated to one registry.
     let mirror_uri = format!("{path}?ns={host}").parse().ok();
-    let port_registry = None;
-    let mirrored =
-        mirror_uri.and_then(|uri| mirror.resolve(&uri, Quirks::default(), port_registry).ok());
+    let registry_of_port = None;
+    let mirrored = mirror_uri.and_then(|uri| {
+        mirror
+            .resolve(&uri, Quirks::default(), registry_of_port)
+            .ok()
+    });
     let direct_urls = host_aliases(host)
         .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());

@@ -76,8 +76,8 @@ pub(super) async fn serve<F>(
             }
             // A CONNECT is exempt from `stop`, because its connection becomes the tunnel.
             let is_last_request = forbids_next_request || stop.is_cancelled() && !is_connect;
-            // After a refused `Expect`, the client may never send its body. Its next request would
-            // then be read as that body.
+            // If a request with `Expect: 100-continue` is refused, the client may never send the
+            // body. Its next request would then be read as that body.
             if is_last_request || has_expect && !response.status().is_success() {
                 response
                     .headers_mut()
@@ -98,7 +98,7 @@ pub(super) async fn serve<F>(
     let time_to_close = async {
         stop.cancelled().await;
         // A client that has sent no request yet may be about to, so this also waits for the
-        // connection's first request.
+        // connection's first request. `notified` returns at once if a request has arrived earlier.
         tokio::join!(request_arrived.notified(), sleep(REQUEST_GAP_MAX));
     };
     let result = tokio::select! {
@@ -117,7 +117,8 @@ pub(super) async fn serve<F>(
 /// <https://github.com/hyperium/hyper/blob/v1.12.0/src/proto/h1/conn.rs>
 ///
 /// hyper starts one sleep of `HEADERS_TIMEOUT` whenever it waits for a request. The first sleep is
-/// left unchanged, and later ones are extended to `IDLE_TIMEOUT`.
+/// for a new connection's first request, and is left unchanged. Later ones include the idle time
+/// between two requests, so they are extended to `IDLE_TIMEOUT`.
 #[derive(Clone, Default)]
 struct HeaderTimer {
     has_started_a_sleep: Arc<AtomicBool>,

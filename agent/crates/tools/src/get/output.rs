@@ -7,7 +7,7 @@
 //! because disk I/O blocks.
 //!
 //! The module `part` manages these two files. The module `own` opens files safely in a directory
-//! that other users can write to, where a file may not be the user's own.
+//! such as `/tmp`, where another user may have put a file or a link under the same name.
 
 mod own;
 mod part;

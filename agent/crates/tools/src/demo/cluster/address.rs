@@ -15,8 +15,8 @@ const PEER_PORT: u16 = 15_001;
 const GOSSIP_PORT: u16 = 8002;
 const ADMIN_PORT: u16 = 15_003;
 
-/// The third octets of the /24 subnets in 127.77.0.0/16. Each concurrent cluster gets one subnet.
-const THIRD_OCTETS: std::ops::RangeInclusive<u8> = 0..=255;
+/// The number of /24 subnets in 127.77.0.0/16. Each concurrent cluster gets one subnet.
+const SUBNET_COUNT: usize = 256;
 
 /// A cluster claims a subnet by listening on this port at the registry's address.
 const CLAIM_PORT: u16 = PROXY_PORT;
@@ -52,13 +52,15 @@ pub struct Addresses {
 impl Subnet {
     /// Claims a free subnet.
     ///
-    /// # Errors Fails on an unexpected socket error. It is no error if all subnets are taken: the
-    /// cluster then uses 127.0.0.1.
+    /// # Errors
+    /// Fails on an unexpected socket error. It is no error if all subnets are taken: the cluster
+    /// then uses 127.0.0.1.
     pub fn claim() -> io::Result<Self> {
         // The subnets are used in rotation, so that late packets of one cluster do not reach the
         // next.
         static NEXT: AtomicU8 = AtomicU8::new(0);
-        for third_octet in THIRD_OCTETS.map(|_| NEXT.fetch_add(1, Ordering::Relaxed)) {
+        for _ in 0..SUBNET_COUNT {
+            let third_octet = NEXT.fetch_add(1, Ordering::Relaxed);
             match TcpListener::bind((
                 loopback_address(Some(third_octet), REGISTRY_LAST_OCTET),
                 CLAIM_PORT,
@@ -70,6 +72,7 @@ impl Subnet {
                     });
                 }
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+                // This host has only 127.0.0.1.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
                     return Ok(Self {
                         third_octet: None,
@@ -175,6 +178,8 @@ mod tests {
     /// No socket gets the port 0, so as the registry's port it excludes none.
     const NO_REGISTRY_PORT: u16 = 0;
 
+    const SOCKETS_PER_AGENT: usize = 4;
+
     #[test]
     fn two_clusters_share_no_socket_address() {
         let one = Subnet::claim().unwrap();
@@ -187,7 +192,10 @@ mod tests {
         let sockets = agents
             .iter()
             .flat_map(|agent| [agent.proxy, agent.peer, agent.gossip, agent.admin]);
-        assert_eq!(sockets.clone().collect::<BTreeSet<_>>().len(), 40);
+        assert_eq!(
+            sockets.clone().collect::<BTreeSet<_>>().len(),
+            10 * SOCKETS_PER_AGENT
+        );
         assert!(
             sockets
                 .clone()
@@ -209,7 +217,7 @@ mod tests {
             .iter()
             .flat_map(|agent| [agent.proxy, agent.peer, agent.gossip, agent.admin])
             .collect();
-        assert_eq!(sockets.len(), 40);
+        assert_eq!(sockets.len(), 10 * SOCKETS_PER_AGENT);
         assert!(
             sockets
                 .iter()
