@@ -5,13 +5,14 @@
 //! author's progress (from the events `Start`, `Progress` and `Remove`) and the task's geometry
 //! (from the event `Length`). In each register, the event with the highest (epoch, sequence) wins,
 //! where the *sequence* counts an agent's events since its start. Reordered or repeated events
-//! therefore yield the same state, as long as none of the limits below is reached. A restarted
-//! agent has a new ID, and so is a new author. A member that is down is hidden rather than removed,
-//! because it may have been declared dead by mistake.
+//! therefore yield the same state, as long as none of the limits below is reached.
 //!
-//! Signatures are verified before an event gets here. This module knows neither which individual
-//! pieces a member has, which neighbours tell each other directly, nor this node's own blobs, which
-//! the store tracks.
+//! A restarted agent has a new ID, and so is a new author. The records of a member that is down are
+//! hidden rather than removed, because the member may have been declared dead by mistake.
+//!
+//! Signatures are verified before an event gets here. This module does not know which individual
+//! pieces a member has: neighbours tell each other that directly. Nor does it know what is in this
+//! node's cache: the store tracks that.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,8 @@ pub const TASKS_MAX: usize = 16_384;
 /// that leave. At the limit, the least recently updated author is evicted, starting with those that
 /// neither have nor pull the task.
 pub const AUTHORS_PER_TASK_MAX: usize = 32;
-/// Limit on down members whose records are kept in case they return. The oldest are evicted first.
+/// Limit on the members that are down, and whose records are kept in case they return. At the
+/// limit, the member that was reported down longest ago is forgotten.
 pub const DOWN_MAX: usize = 1024;
 
 /// The number of quarters in a complete task.
@@ -65,6 +67,7 @@ impl AuthorRecord {
 #[derive(Clone, Debug)]
 pub struct Holdings {
     tasks: LruMap<TaskId, LruMap<NodeId, AuthorRecord>>,
+    /// The members that are down. Their records stay in `tasks`.
     down: LruMap<NodeId, ()>,
 }
 
@@ -203,7 +206,7 @@ enum RecordUpdate {
     Geometry(Geometry),
 }
 
-/// Returns whether it has written the register.
+/// Returns whether the register was written.
 fn write_if_newer<T>(
     register: &mut Option<(EventVersion, T)>,
     version: EventVersion,

@@ -2,9 +2,10 @@
 //! hash by the member that fetched it from the upstream. A *batch* is the consecutive pieces that a
 //! peer sends together.
 //!
-//! A member that has checked some pieces itself signs a [`PieceClaim`] about each, all at once. Its
-//! voucher travels on with the pieces, so later members verify only that one signature. If a claim
-//! is false, the voucher's signer is blamed, and not the members that have passed the voucher on.
+//! A member that has itself checked the proofs of some pieces builds a [`PieceClaim`] about each
+//! piece, and signs the list of claims. This voucher travels on with the pieces, so later members
+//! verify only that one signature. If a claim is false, the voucher's signer is blamed, and not the
+//! members that have passed the voucher on.
 
 use darter_tracker::{Geometry, PieceIndex, PieceProof, Signer, TaskId};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::batch;
 use crate::identity::{self, ClusterKeys, NodeKey, ProofError};
 
-/// The internal states of SHA-256 before and after a piece.
+/// The internal states of the whole blob's SHA-256 before and after a piece.
 pub type BoundaryStates = [[u8; 32]; 2];
 
 /// The hash of a statement about one piece.
@@ -20,10 +21,11 @@ pub type BoundaryStates = [[u8; 32]; 2];
 pub struct PieceClaim([u8; 32]);
 
 impl PieceClaim {
-    /// Builds the claim that `proof` has a valid signature. With `boundary_states`, it also claims
-    /// that the bytes which take SHA-256 from the first state to the second match the proof. The
-    /// digest in the proof is the piece's BLAKE3 hash. A receiver whose bytes lead from the first
-    /// state to the second need not compute that hash.
+    /// Builds the claim that `proof` has a valid signature.
+    ///
+    /// With `boundary_states`, the claim says more: the bytes that take SHA-256 from the first
+    /// state to the second have the BLAKE3 hash `proof.digest`. A receiver that has checked its
+    /// bytes against the two states then need not compute their BLAKE3 hash.
     #[must_use]
     pub fn new(
         task: &TaskId,
@@ -119,10 +121,11 @@ mod tests {
     #[test]
     fn a_claim_is_bound_to_its_piece_its_proof_and_its_boundary_states() {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
-        // Claim 0 is the reference, and each other one differs from it in one field.
-        let claims = (0..8).map(|changed_field| {
+        // Claim 0 is built from zeros. Each other claim has a 1 in one of the seven inputs. Another
+        // cluster `secret` changes the proof's signer.
+        let claims = (0..8).map(|changed_input| {
             let [task, piece, digest, secret, signature, start, end] =
-                [1, 2, 3, 4, 5, 6, 7].map(|field| u8::from(field == changed_field));
+                [1, 2, 3, 4, 5, 6, 7].map(|input| u8::from(input == changed_input));
             let (_, node_key) = member_keys(secret);
             let signer = node_key.signer();
             let proof = PieceProof::new(PieceDigest::of(&[digest]), signer, &[signature; 64]);
@@ -138,6 +141,7 @@ mod tests {
     fn only_a_members_unchanged_voucher_for_one_batch_is_valid() {
         let (keys, key) = member_keys(1);
         let (other_cluster, _) = member_keys(2);
+        // 16 claims are the most that a voucher may have (`batch::PIECES_MAX`).
         let mut voucher = Voucher::sign(&key, vec![PieceClaim([0; 32]); 16]);
         assert_eq!(voucher.verify(&keys), Ok(()));
         assert_eq!(voucher.verify(&other_cluster), Err(ProofError::NotAMember));

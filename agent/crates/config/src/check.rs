@@ -1,7 +1,9 @@
 //! Checks that values are consistent with each other and with this host.
 //!
-//! With `reader.is_for_another_machine`, addresses are not compared with those of this host. The
-//! *listeners for members* are `peer.listen` and `gossip.listen`.
+//! `darter config check --offline` checks a configuration *for another machine*, and sets
+//! `TreeReader::is_for_another_machine`. Addresses are then not compared with those of this host.
+//!
+//! The *listeners for members* are `peer.listen` and `gossip.listen`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -21,7 +23,7 @@ pub(super) struct ListenAddresses {
     pub(super) peer: Option<SocketAddr>,
     pub(super) gossip: Option<SocketAddr>,
     pub(super) admin: Option<SocketAddr>,
-    /// The additional mirror ports.
+    /// The addresses in `registry_mirror.listeners`.
     pub(super) mirrors: Vec<SocketAddr>,
     /// Also `None` if `endpoints.listen` is not set.
     pub(super) endpoints: Option<SocketAddr>,
@@ -68,7 +70,8 @@ impl ListenAddresses {
 }
 
 /// Reads the address of one of the listeners for members. Its default changes to the IPv6 wildcard
-/// if this host advertises an IPv6 address, or reaches other networks only over IPv6.
+/// if `node.advertise` is an IPv6 address. It also does if `node.advertise` is not set and this
+/// host reaches other networks only over IPv6.
 pub(super) fn member_listen_address(
     reader: &mut TreeReader<'_>,
     key: &'static str,
@@ -101,20 +104,19 @@ pub(super) fn validate_listeners(reader: &mut TreeReader<'_>, listeners: &Listen
         let ip = listen.ip();
         let earlier = &sockets[..index];
         // The peer port has two sockets, but a problem with its address is reported only once.
-        let is_repeated = earlier
+        let is_second_socket_of_listener = earlier
             .iter()
             .any(|(other_key, _, other)| other_key == key && other == listen);
-        if !is_repeated && !ip.is_unspecified() && !is_local_address(reader, ip) {
+        if !is_second_socket_of_listener && !ip.is_unspecified() && !is_local_address(reader, ip) {
             reader.report_problem(key, format!("{ip} is not an address of this host"));
         }
         let conflict = earlier.iter().find(|(_, other_protocol, other)| {
             other_protocol == protocol && overlap(*other, *listen)
         });
-        // `before` is the key of the earlier socket.
-        if let Some((before, ..)) = conflict {
+        if let Some((earlier_key, ..)) = conflict {
             reader.report_problem(
                 key,
-                format!("port {} is taken by {before} already", listen.port()),
+                format!("port {} is taken by {earlier_key} already", listen.port()),
             );
         }
     }
@@ -227,7 +229,8 @@ fn default_advertise(
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
     }
     if ip.is_none() && is_ipv6_only() {
-        // On this host the defaults are IPv6, so an IPv4 listener was set explicitly.
+        // On such a host these listeners default to IPv6 (see `member_listen_address`). So one that
+        // is IPv4 was set by the operator, and the problem is reported at its key.
         for (key, listen) in member_listeners
             .into_iter()
             .filter(|(_, listen)| listen.is_ipv4())

@@ -12,8 +12,8 @@ use super::validity::CertificateValidity;
 
 impl Config {
     /// Returns the files of secrets, tokens, certificates, keys and CAs that an agent reads only at
-    /// its start, and whose change therefore needs a reload. A path may not exist, or may be a
-    /// symbolic link. It may also be a directory, which stands for all files in it.
+    /// its start, and whose change therefore needs a reload. A path need not exist. It can be a
+    /// symbolic link, or a directory, which stands for all files in it.
     #[must_use]
     pub fn credential_files(&self) -> Vec<PathBuf> {
         let mut files = system_ca_paths();
@@ -47,7 +47,8 @@ impl Config {
         })
     }
 
-    /// Returns the validity periods of the certificates and private CAs, one for each setting.
+    /// Returns the validity periods of the certificates and private CAs. There is one for each
+    /// *setting*, which is a configuration key or, for imported CAs, the text `adopted for SERVER`.
     #[must_use]
     pub fn certificate_validities(&self) -> Vec<CertificateValidity> {
         let mut periods = Vec::new();
@@ -70,8 +71,8 @@ impl Config {
         }
         for ca in &self.imported_cas.cas {
             // These CAs are imported from the container runtime's configuration, which may still
-            // have the CAs of registries that nobody uses. So only the CAs of hosts in `registries`
-            // or `hijack.hosts` are included.
+            // have the CAs of registries that nobody uses. Their expiry would be a false alarm, so
+            // only the CAs of hosts in `registries` or `hijack.hosts` are included.
             let intercepted = self.hijack.hosts.iter().map(|pattern| &pattern.host);
             let mut configured = self.registries.keys().chain(intercepted);
             if configured.any(|host| host.host == ca.server.host) {

@@ -2,13 +2,14 @@
 //! settings. Dragonfly v1 is another peer-to-peer distributor of images. `dfdaemon` is its proxy,
 //! which runs the program `dfget` for each download.
 //!
-//! A violation of v1's format, or an invalid result, is a *problem*, which fails the import. It is
-//! reported at its position in the original file. An unsupported setting only causes a *note*, and
-//! the rest is still imported. The result goes through the regular checks, so a successful import
-//! is always a valid configuration.
+//! The conversion is called an *import*, and the darter configuration is its *result*. A violation
+//! of v1's format, or an invalid result, is a *problem*, which fails the import. It is reported at
+//! its position in the original file. An unsupported setting only causes a *note*, and the rest is
+//! still imported. The result goes through the regular checks, so a successful import is always a
+//! valid configuration.
 //!
-//! `keys` lists the unsupported keys and detects other file formats. `flags` imports the key
-//! `dfget_flags`.
+//! The module `keys` lists the unsupported keys and detects other file formats. The module `flags`
+//! imports the key `dfget_flags`.
 //!
 //! The format is that of Dragonfly 1.0.6:
 //! <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/dfdaemon/config/config.go>
@@ -44,8 +45,12 @@ const NO_PEERS_NOTE: &str =
 /// The key path of the file's outermost mapping.
 const TOP_LEVEL: &str = "";
 
-/// The `target` of a v1 key that can cause no problem in the result (see `Importer::read_field`).
+/// Passed to `Importer::read_field` in place of a key of the result, if the v1 value cannot make
+/// the result invalid. No origin is recorded for such a value.
 const NO_TARGET: &str = "";
+
+/// The key of a problem or a note that is about the whole file.
+const NO_KEY: &str = "";
 
 /// The result of importing a `dfdaemon.yml`.
 #[derive(Clone, Debug)]
@@ -69,8 +74,9 @@ pub fn load(path: &Path, skips_host_checks: bool) -> Result<ImportedConfig, Prob
     )
 }
 
-/// Imports a text, which messages call `file`. With `skips_host_checks`, the files and addresses
-/// that the text refers to are not checked on this host.
+/// Imports the `text` of a v1 file. `file` is the file's name for messages. With
+/// `skips_host_checks`, the files and addresses that the text refers to are not checked on this
+/// host.
 ///
 /// # Errors
 /// Returns every problem in the file or its result, with lines and columns.
@@ -98,20 +104,24 @@ pub fn import(file: &str, text: &str, skips_host_checks: bool) -> Result<Importe
         let message = format!("cannot be written as YAML: {error}");
         Problems::new(
             file,
-            vec![Problem::new(ConfigLocation::NoPosition, "", message)],
+            vec![Problem::new(ConfigLocation::NoPosition, NO_KEY, message)],
         )
     })?;
     // The result is read like any configuration, but without environment variables.
     let file_name = "";
     let variables = std::iter::empty();
     match super::read(file_name, &yaml, variables, skips_host_checks) {
-        Ok((config, unchecked)) => {
-            notes.push(Problem::new(ConfigLocation::NoPosition, "", NO_PEERS_NOTE));
-            if !unchecked.is_empty() {
+        Ok((config, unchecked_files_and_addresses)) => {
+            notes.push(Problem::new(
+                ConfigLocation::NoPosition,
+                NO_KEY,
+                NO_PEERS_NOTE,
+            ));
+            if !unchecked_files_and_addresses.is_empty() {
                 notes.push(Problem::new(
                     ConfigLocation::NoPosition,
-                    "",
-                    format!("not checked: {}", unchecked.join(", ")),
+                    NO_KEY,
+                    format!("not checked: {}", unchecked_files_and_addresses.join(", ")),
                 ));
             }
             // `NO_PEERS_NOTE` already covers the missing secret.
@@ -120,7 +130,7 @@ pub fn import(file: &str, text: &str, skips_host_checks: bool) -> Result<Importe
                 .into_iter()
                 .filter(|warning| !warning.starts_with("secret_file"));
             notes.extend(
-                warnings.map(|warning| Problem::new(ConfigLocation::NoPosition, "", warning)),
+                warnings.map(|warning| Problem::new(ConfigLocation::NoPosition, NO_KEY, warning)),
             );
             Ok(ImportedConfig {
                 yaml,
@@ -178,7 +188,7 @@ struct Importer<'a> {
     /// The settings that were dropped or changed.
     notes: Vec<Problem>,
     origins: KeyOrigins,
-    /// The query parameters that v1 ignored for all files.
+    /// v1's `urlfilter`: the query parameters that do not identify a file.
     ignored_query_parameters: Option<String>,
     /// The resulting configuration. Unset keys are absent.
     converted: Json,
@@ -232,7 +242,8 @@ impl Importer<'_> {
             self.add_note(&ConfigLocation::NoPosition, "proxies", message);
         }
         // A *filter* lists the query parameters that do not identify a file. v1 has one filter for
-        // all URLs, while darter has one for each rule. A `direct` rule needs none.
+        // all URLs, while darter has one for each rule. A `direct` rule needs none, because its
+        // requests bypass the swarm.
         if let Some(filter) = &self.ignored_query_parameters {
             for rule in rules.iter_mut().filter(|rule| rule["direct"].is_null()) {
                 rule["filter"] = filter.as_str().into();
@@ -262,8 +273,8 @@ impl Importer<'_> {
                 self.add_note(&entry.location, &entry.key, message);
             }
         }
-        // If only the certificate or only the key is set, the problem is reported at the one that
-        // is set.
+        // A certificate without its private key, or the reverse, is a problem of `proxy.tls` in the
+        // result. It is traced back to whichever of the two the v1 file has.
         for key in ["keypem", "certpem"] {
             if let Some(node) = map.at_path(key).filter(|node| !is_unset(node)) {
                 self.record_origin("proxy.tls", key, node);
@@ -393,7 +404,7 @@ impl Importer<'_> {
         }
         let url = remote.and_then(|url| url.parse::<http::Uri>().ok());
         let host = url.and_then(|url| url.authority()?.as_str().parse::<HostPort>().ok());
-        // Without a host, the check of the result reports the problem with `remote`.
+        // A `remote` that has no host is reported later, when the result is checked.
         if let Some(host) = host {
             self.import_tls(map, PATH, &host.into());
         }
@@ -461,10 +472,16 @@ impl Importer<'_> {
         }
     }
 
-    /// Sets a key of the result, such as `proxy.listen`, and records that it comes from the v1
-    /// `key`.
-    fn set_result_key(&mut self, target: &str, key: &str, node: &YamlNode, value: impl Into<Json>) {
-        self.record_origin(target, key, node);
+    /// Sets the key `target` of the result, such as `proxy.listen`, and records that it comes from
+    /// `v1_key`.
+    fn set_result_key(
+        &mut self,
+        target: &str,
+        v1_key: &str,
+        node: &YamlNode,
+        value: impl Into<Json>,
+    ) {
+        self.record_origin(target, v1_key, node);
         let mut slot = &mut self.converted;
         for name in target.split('.') {
             slot = &mut slot[name];
@@ -486,10 +503,12 @@ impl Importer<'_> {
         }
     }
 
-    /// Records that `target` in the result comes from the v1 `key`, at the position of `node`.
-    fn record_origin(&mut self, target: &str, key: &str, node: &YamlNode) {
-        self.origins
-            .insert(target.to_owned(), (key.to_owned(), node.location.clone()));
+    /// Records that `target` in the result comes from `v1_key`, at the position of `node`.
+    fn record_origin(&mut self, target: &str, v1_key: &str, node: &YamlNode) {
+        self.origins.insert(
+            target.to_owned(),
+            (v1_key.to_owned(), node.location.clone()),
+        );
     }
 
     /// Adds a note at the position of `key` in the v1 mapping at `path`.
@@ -524,9 +543,9 @@ fn is_unset(node: &YamlNode) -> bool {
 
 /// Converts a regular expression to the host or wildcard that it was meant to match.
 ///
-/// v1 matches the expression against `host:port`. The expression must be a literal name, whose dots
-/// may be escaped. It may also have anchors, a pattern for the port, and a leading wildcard for
-/// subdomains. Any other expression gives `None`.
+/// v1 matches the expression against `host:port`. It can be converted only if it is a literal name,
+/// whose dots may be escaped. It may also have anchors, a pattern for the port, and a leading
+/// wildcard for subdomains. Any other expression gives `None`.
 /// <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/dfdaemon/proxy/proxy.go>
 fn host_pattern(regex: &str) -> Option<HostPattern> {
     let name = regex.strip_prefix('^').unwrap_or(regex);

@@ -1,17 +1,18 @@
-//! Encodes an [`Auth`] as headers of its request, and decodes it. The values that outlast a process
-//! use this encoding.
+//! Encodes an [`Auth`] as headers of its request, and decodes it. These headers are not sent to any
+//! upstream. They go into two kinds of data that outlast the agent's process:
 //!
-//! Those values are the hashes that name stored facts and files, and the requests and sealed
-//! (encrypted) credentials that pass to a successor, the new agent in a hot restart. Release 0.4.0
-//! uses the same values, so the encoding must not change. These headers are not sent to any
-//! upstream.
+//! - the hashes that name stored facts and files;
+//! - the requests and sealed credentials that pass to the successor in a hot restart.
 //!
-//! | part of `Auth` | header |
+//! That data must stay compatible with release 0.4.0, so the encoding must not change.
+//!
+//! | what the `Auth` has | header |
 //! |---|---|
-//! | a delegation | `Authorization`: the owner's prefix, followed by the password |
+//! | a delegation | `Authorization`: the owner's prefix, followed by the password if there is one |
 //! | a client certificate | `darter-client-certificate`: its ID in hexadecimal |
 //!
-//! The *owner* of a delegation is the party on whose behalf the agent signs in.
+//! The *owner* of a delegation is the party on whose behalf the agent signs in. Its *password* is
+//! the whole value of a Basic `Authorization` header, and so includes the user name.
 
 use std::borrow::Cow;
 
@@ -45,7 +46,7 @@ fn prefix(owner: Owner) -> &'static [u8] {
     }
 }
 
-/// Returns `headers` with the delegation and the certificate of `auth`.
+/// Returns `headers` with the encoded delegation and certificate of `auth` added.
 pub(crate) fn embed<'a>(headers: &'a HeaderMap, auth: &Auth) -> Cow<'a, HeaderMap> {
     let mut headers = Cow::Borrowed(headers);
     if let Some(delegation) = auth.delegation() {

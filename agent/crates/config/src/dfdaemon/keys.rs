@@ -1,8 +1,10 @@
 //! The keys of `dfdaemon.yml` in Dragonfly v1 ("v1" below), and the detection of other formats,
 //! such as that of Dragonfly v2. The parent module *imports* a v1 file, which means that it
 //! converts the file to darter's configuration. A *note* tells the user about a key that is left
-//! out. Importing another format would drop every key and yield a configuration that bypasses the
-//! swarm.
+//! out.
+//!
+//! A file in another format is refused. Its import would drop every key, and look like that of a v1
+//! file without `proxies`, which yields a configuration that bypasses the swarm.
 
 use super::{Problem, YamlNode};
 use crate::defaults;
@@ -119,8 +121,8 @@ pub(super) fn unsupported_note(name: &str) -> Option<&'static str> {
         .map(|(_, note)| *note)
 }
 
-/// Returns advice for a file that is empty or in another format, or `None` for a v1 file. `map` is
-/// the file's top-level mapping.
+/// Returns the problem with a file that is empty or in another format, or `None` for a v1 file.
+/// `map` is the file's top-level mapping.
 pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     let keys: Vec<&str> = map
         .entries()
@@ -144,7 +146,7 @@ pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     if keys.iter().all(is_v1_and_v2_key) || has_v1_only_key {
         return None;
     }
-    // This agent has a key `proxy` too, but no `proxy.registryMirror`.
+    // Both v2 and darter have a key `proxy`, but only v2 has `proxy.registryMirror`.
     let is_v2_key = |key: &str| {
         V2_KEYS.contains(&key) || (key == "proxy" && map.at_path("proxy.registryMirror").is_some())
     };

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The requested kernel buffer size. It holds one 1200-byte datagram, with overhead, from each of a
-/// thousand members. That many may arrive while a node is briefly busy, if all members join the
-/// cluster through its address.
+/// thousand members. That many may arrive while this node is briefly busy, if all members have it
+/// as their bootstrap address.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 pub(super) struct GossipSocket {
@@ -86,6 +86,7 @@ impl GossipSocket {
 pub(super) struct GossipTunnels {
     tunnels: Arc<DatagramTunnels>,
     received: mpsc::Receiver<TunnelDatagram>,
+    /// The tokio task that accepts tunnels, or `None` if the port could not be bound.
     _listener: Option<AbortOnDropHandle<()>>,
 }
 
@@ -114,8 +115,8 @@ impl GossipTunnels {
     }
 
     /// Queues a datagram on the tunnel whose remote end is `connection_address`. If no such tunnel
-    /// is open, it dials the address `to`, and queues the datagram there. Delivery is not
-    /// confirmed.
+    /// is open, dials `to`, the receiver's gossip address, and queues the datagram on the new
+    /// tunnel. Delivery is not confirmed.
     pub(super) fn send(
         &self,
         TcpTransmit {

@@ -10,13 +10,13 @@ use darter_tracker::Digest;
 /// least recently used one is forgotten.
 const NAMES_MAX: usize = 8192;
 
-/// The most blobs or manifests that get a name from being listed in one manifest. Images have up to
-/// 127 layers.
+/// The most blobs or manifests that get a name from being listed in one manifest. That is ample,
+/// because images have up to 127 layers.
 const ENTRIES_MAX: usize = 256;
 
-/// The most steps from a digest to its name: from a layer to its manifest, from there to the image
-/// index, and from the index to the name.
-const STEPS_TO_NAME_MAX: usize = 3;
+/// The most `TaskName::ListedIn` links that a lookup follows. A layer usually needs two: one to its
+/// manifest, and one from there to the image index, which has the name.
+const LINKS_TO_NAME_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
 enum TaskName {
@@ -57,7 +57,7 @@ impl TaskNames {
         let by_digest = self.by_digest.lock();
         let mut current = *digest;
         // The bound also ends a cycle of manifests that list each other.
-        for _ in 0..=STEPS_TO_NAME_MAX {
+        for _ in 0..=LINKS_TO_NAME_MAX {
             match by_digest.peek(&current)? {
                 TaskName::Image(name) => return Some(name.to_string()),
                 TaskName::ListedIn(manifest) => current = *manifest,

@@ -14,8 +14,8 @@ use darter_tracker::TaskId;
 use super::pulls::Pulls;
 
 impl Pulls {
-    /// Makes the store drop each new layer that `is_redundant` accepts, instead of writing it to
-    /// disk.
+    /// Makes the store drop each new layer for which `is_redundant` is true, instead of writing it
+    /// to disk.
     pub fn enable_dropping_redundant_layers(self: &Arc<Self>) {
         let pulls = Arc::downgrade(self);
         let is_redundant = move |task: &TaskId| {

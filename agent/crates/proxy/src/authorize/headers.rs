@@ -1,4 +1,4 @@
-//! The headers with which a registry describes its content.
+//! The headers with which a registry describes its content, and a client's `Accept` for manifests.
 
 use darter_common::headers::list_elements;
 use darter_images::manifest::{MANIFEST_TYPES, media_type};
@@ -57,7 +57,7 @@ pub(crate) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
 }
 
 /// Returns the digest, length and type of the manifest in a response, if the type is known.
-/// `ResolvedTag` has those three, even if no tag was requested.
+/// Despite its name, `ResolvedTag` is also used for a manifest that was requested by digest.
 pub(crate) fn described_manifest(
     digest: Digest,
     length: u64,
@@ -79,8 +79,9 @@ pub(crate) fn accepts(request_headers: &HeaderMap, manifest_type: ManifestType) 
     })
 }
 
-/// Returns whether a client accepts the image index of the same family as this type, OCI or Docker.
-/// If not, a registry may give it one platform's manifest in place of an index.
+/// Returns whether a client accepts the type of index that goes with `manifest_type`: an OCI index
+/// for the OCI types, and otherwise a Docker manifest list. If the client does not, a registry may
+/// give it one platform's manifest in place of an index.
 pub(crate) fn accepts_index_for(request_headers: &HeaderMap, manifest_type: ManifestType) -> bool {
     match manifest_type {
         ManifestType::OciImage | ManifestType::OciIndex => {
@@ -90,7 +91,7 @@ pub(crate) fn accepts_index_for(request_headers: &HeaderMap, manifest_type: Mani
     }
 }
 
-/// Returns the digest that a response names.
+/// Returns the digest in a response's `Docker-Content-Digest`.
 pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
     headers
         .get(CONTENT_DIGEST_HEADER)?

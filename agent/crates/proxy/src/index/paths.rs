@@ -3,8 +3,8 @@
 //! the index's page that links to it, and `HOST/PATH` is where that link leads.
 //!
 //! The digest lets a package be shared even if its server sends no usable `ETag` or
-//! `Last-Modified`. A client can put any digest into the path, so the digest alone does not name
-//! the file's task. That name also covers the URL (`file::name`).
+//! `Last-Modified`. A client can put any digest into the path, so the digest alone does not
+//! identify the file's task. The task's ID is a hash that includes the URL too (`file::name`).
 //!
 //! These paths stay in lock files for months, and clients request them from any node. A client on
 //! another machine may reach a package's server only if the index links to that server, and the
@@ -38,12 +38,12 @@ pub(crate) const PREFIX: &str = "/pypi";
 /// What follows [`PREFIX`] in the path of a package.
 pub(super) const PACKAGES_FOLDER: &str = "/files/";
 
-/// Marks each segment of `PAGE` in a package's path: the page `/whl/a` becomes `~whl/~a`. No host
-/// name begins with this character.
+/// Marks each segment of `PAGE` in a package's path: the page `/whl/a` becomes `~whl/~a`, and
+/// `/whl/a/` becomes `~whl/~a/~`. No host name begins with this character.
 const PAGE_MARK: char = '~';
 
-/// The public index. It needs no credentials, so any that a client sends are meant for another
-/// host.
+/// The public index. It needs no credentials, so any that a client sends are meant for another of
+/// the agent's endpoints. A client chooses credentials by host name, which all endpoints share.
 const PUBLIC_HOST: &str = "pypi.org";
 
 /// The suffix of a package's metadata URL (PEP 658). The package's digest does not apply to it.
@@ -56,16 +56,17 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
         strip_credentials(request.headers);
     }
     let Some(mut package) = PackagePath::parse(request.path) else {
+        let required_link = None;
         return Ok(Target {
-            item: Item::Index(index.clone(), None),
+            item: Item::Index(index.clone(), required_link),
             url: index.upstream_url(request.path, request.query)?,
         });
     };
     if !is_read {
         return Err(Refusal::WriteToLinkedHost);
     }
-    // `links` maps the URLs in the response's headers to paths of the agent. Those paths must not
-    // contain this package's digest, because such a URL leads to another file. So the digest is
+    // `links` maps the URLs in the response's headers to paths of the agent. Those URLs can lead to
+    // other files, so their paths must not contain this package's digest. The digest is therefore
     // taken out of `package` first.
     request.hints.digest = package.digest.take();
     request.links.agent_path_prefix = package.agent_path_prefix();

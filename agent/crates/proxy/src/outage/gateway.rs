@@ -24,8 +24,8 @@ use crate::outcome::Failure;
 /// Headers that only a model hub, such as Hugging Face, sends.
 const HUB_HEADERS: [&str; 2] = ["x-error-code", "x-repo-commit"];
 
-/// Returns `result`, the outcome of a request to the upstream, unchanged unless it is a gateway's
-/// response. That becomes a failure of the class `Down`.
+/// Returns a failure of the class `Down` if `result`, the outcome of a request to the upstream, is
+/// a gateway's response. Returns any other `result` unchanged.
 pub(crate) async fn reclassify_as_outage(
     monitor: &UpstreamMonitor,
     route: &RouteInfo,
@@ -55,8 +55,9 @@ pub(crate) async fn reclassify_as_outage(
             }
             Ok(Description::Reply(reply))
         }
-        // `Unsuited` means that the authorization check has got no usable response. One cause is a
-        // gateway's HTML page in place of the blob or its token.
+        // `Unsuited` here means that the agent has asked whether the client may have the blob, and
+        // the response was neither a usable grant nor a refusal. One cause is a gateway's HTML page
+        // in place of the blob, or of the token for it.
         Ok(Description::Content(content))
             if matches!(content.grant, Err(MissReason::Unsuited))
                 && route
@@ -77,7 +78,8 @@ pub(crate) async fn reclassify_refusal_as_outage(
     route: &RouteInfo,
     mut failure: Failure,
 ) -> Failure {
-    // A web page in place of a token is a failure of the class `InvalidResponse`.
+    // If a gateway has replaced the token service, the failure is either the registry's challenge,
+    // or an `InvalidResponse` because a web page has arrived in place of the token.
     let may_have_failed_to_get_token = failure
         .challenge()
         .is_some_and(|challenge| asks_for_token(challenge.headers()))
@@ -113,8 +115,7 @@ fn is_from_upstream(headers: &HeaderMap) -> bool {
         || HUB_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Returns whether a response's challenge asks for a new token, and does not report
-/// `insufficient_scope`.
+/// Returns whether a response has a Bearer challenge that does not report `insufficient_scope`.
 fn asks_for_token(response_headers: &HeaderMap) -> bool {
     token::url_without_scope(response_headers).is_some()
         && !token::challenge_has_error(response_headers, "insufficient_scope")

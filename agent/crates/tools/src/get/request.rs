@@ -1,4 +1,7 @@
-//! Requests a file through the agent or from its upstream.
+//! Requests a file for `darter get` ("this command"), through the agent or from its upstream.
+//!
+//! The command falls back from the agent to the upstream, unless it has the flag `--notbs`, which
+//! is Dragonfly v1's abbreviation of "not back to source".
 
 use std::time::Duration;
 
@@ -21,18 +24,18 @@ use crate::hub;
 
 /// The timeout for the agent's response headers. The agent first contacts the upstream, which may
 /// be far away.
-const AGENT_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the agent may send nothing before this command falls back to the upstream. A working
-/// agent needs less: if its peers do not deliver, it turns to the upstream in under a second.
+/// agent resumes sooner: if its peers do not deliver, it turns to the upstream in under a second.
 const AGENT_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a server may send nothing if this command has no other to fall back to. That server is
 /// the upstream, or the agent with `--notbs`.
-const UPSTREAM_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const NO_FALLBACK_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An upper bound for the body of an agent's own refusal, which is one line with at most a host
-/// name in it.
+/// An upper bound for the body of an agent's own refusal, which is one short line that may
+/// include a host name.
 const REFUSAL_BYTES_MAX: usize = 1024;
 
 /// Where a request is sent.
@@ -67,7 +70,8 @@ pub(super) enum AttemptError {
         /// The time until a rate limit ends.
         reset: Option<Duration>,
     },
-    /// The file's version has changed.
+    /// An interrupted download cannot be resumed, because the upstream has another version of the
+    /// file.
     #[error("the file has changed at its source")]
     Changed,
     /// A disk error rather than a network error.
@@ -115,12 +119,12 @@ impl FetchRoute<'_> {
 
     /// Returns the timeout for a stalled response.
     ///
-    /// `--notbs` (Dragonfly v1's "not back to source") forbids the fallback from the agent to the
-    /// upstream, so with that flag there is nothing to gain from giving up on the agent early.
+    /// With `--notbs` there is no fallback, and so nothing to gain from giving up on the agent
+    /// early.
     pub(super) fn stall_timeout(self, options: &GetOptions) -> Duration {
         match self {
             Self::Agent(_) if !options.notbs => AGENT_STALL_TIMEOUT,
-            _ => UPSTREAM_STALL_TIMEOUT,
+            _ => NO_FALLBACK_STALL_TIMEOUT,
         }
     }
 
@@ -149,11 +153,14 @@ impl FetchRoute<'_> {
         let mut request = Request::new(Empty::new());
         *request.uri_mut() = url.clone();
         *request.headers_mut() = headers;
-        let head_timeout = AGENT_HEAD_TIMEOUT.max(self.stall_timeout(options));
-        match timeout(head_timeout, send_to_proxy(address, request)).await {
+        let headers_timeout = AGENT_HEADERS_TIMEOUT.max(self.stall_timeout(options));
+        match timeout(headers_timeout, send_to_proxy(address, request)).await {
             Ok(response) => response
                 .map_err(|error| AttemptError::Broken(format!("there is no agent: {error:#}"))),
-            Err(_) => Err(AttemptError::stalled(&self.server_name(url), head_timeout)),
+            Err(_) => Err(AttemptError::stalled(
+                &self.server_name(url),
+                headers_timeout,
+            )),
         }
     }
 }
@@ -163,21 +170,22 @@ fn upstream_name(url: &Uri) -> String {
 }
 
 /// Returns whether the agent relayed a refusal from the upstream. The upstream is then not tried
-/// directly: each wrong password counts towards an account lockout, and each extra request towards
-/// a longer ban.
+/// directly: it may lock the account after repeated wrong passwords, or prolong its rate limit
+/// after further requests.
 ///
-/// Refusals other than those that are recognised here may be the agent's own. They may also come
-/// from another server, if the host's name resolves to another address for the agent than for this
-/// command. A direct request after such a refusal is harmless.
+/// Returns false for any other error status. Such a response may be the agent's own. It may also
+/// come from a different server than this command would reach, if the host's name resolves
+/// differently for the agent. A direct request after it is harmless.
 async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     match response.status() {
         _ if proxy_status::is_agent_error(response.headers()) => false,
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
-        // Only a model hub sends this header, so a direct request would get the same answer.
+        // Only a model hub sends this header. So the agent has reached the hub itself, and a direct
+        // request would get the same answer.
         StatusCode::NOT_FOUND => response.headers().contains_key("x-error-code"),
         StatusCode::FORBIDDEN => {
-            // The response's head owns the connection, so the body is borrowed and the head kept
-            // until the read ends.
+            // The body is only borrowed. `into_body` would drop the response's extensions, and that
+            // closes the connection (see `darter_common::http::send`).
             let body = Limited::new(response.body_mut(), REFUSAL_BYTES_MAX).collect();
             let body = timeout(AGENT_STALL_TIMEOUT, body)
                 .await

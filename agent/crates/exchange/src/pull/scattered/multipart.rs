@@ -30,7 +30,7 @@ type Chunk = Result<Bytes, UpstreamError>;
 /// The reason that an upstream has not served several ranges in one response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Declined {
-    /// The upstream ignores or rejects so many ranges.
+    /// The upstream ignores or rejects a request with this number of ranges.
     TooManyRanges,
     /// The upstream may be failing, may refuse the client, or may have another version of the file.
     /// Requests for single ranges will show which of these it is.
@@ -129,9 +129,11 @@ impl MultipartBody {
             }
             self.remaining_bytes = range.end - range.start;
         }
-        // If a body part is too short, the head of the next one follows where its last bytes should
-        // be. That is noticed only when the delimiter is not at the expected position. So the last
-        // `HEAD_BYTES_MAX` bytes in the buffer are held back until the delimiter is seen.
+        // If a body part is shorter than its range, the next body part's head could be mistaken for
+        // the missing bytes. That is noticed only when the delimiter is not at the expected
+        // position. So the last `HEAD_BYTES_MAX` bytes in the buffer are held back until the
+        // delimiter is seen. The buffer is filled to twice that size, or up to the delimiter, so
+        // that there are bytes to return.
         let remaining = usize::try_from(self.remaining_bytes).unwrap_or(usize::MAX);
         while self.buffer.len() < remaining.min(2 * HEAD_BYTES_MAX) + DELIMITER.len() {
             self.fill().await?;
@@ -216,6 +218,7 @@ mod tests {
     #[test]
     fn only_the_requested_ranges_are_read() {
         let long = "x".repeat(20_000);
+        // The three bytes of this range look like the start of a delimiter.
         let first = ("2-4/30000", "\r\n-");
         let second = ("10-20009/30000", &*long);
         let expected = [first.1, second.1].concat().into_bytes();
@@ -223,9 +226,12 @@ mod tests {
             assert_eq!(read([first, second], chunk_bytes), (expected.clone(), true));
             for wrong in [
                 [second, first],
+                // The blob has another length.
                 [("2-4/30001", first.1), second],
+                // The first body part is too short, or too long.
                 [("2-4/30000", "a"), second],
                 [("2-4/30000", "abcd"), second],
+                // The second body part has another range, or is too short.
                 [first, ("11-20010/30000", second.1)],
                 [first, (second.0, &long[3..])],
             ] {

@@ -20,8 +20,8 @@ use crate::pull::live::PullSnapshot;
 
 /// Something that has happened to a pull.
 pub(crate) enum PullEvent {
-    /// A client joins, with a URL and headers to fetch with. The pull confirms on the channel that
-    /// it has added the client.
+    /// A client joins the pull. Its URL and headers can be used for requests to the upstream. The
+    /// pull confirms on the channel that it has added the client.
     ClientJoined(Box<PullClient>, oneshot::Sender<()>),
     /// A reader has started, has moved to another position in the blob, or has ended.
     ReadersChanged,
@@ -37,7 +37,8 @@ pub(crate) enum PullEvent {
     SessionDeclined(RequestNumber),
     /// A session could not be opened.
     Unreachable(RequestNumber),
-    /// A neighbour has new pieces. Its session reads no further frame while the permit is held.
+    /// A neighbour has new pieces. Its session sends no further `Have` until the permit is dropped,
+    /// so that one session cannot fill the queue of events, which all pulls share.
     Have(NodeId, Vec<PieceRange>, OwnedSemaphorePermit),
     /// A session has ended. The `bool` says whether the peer still serves its pieces.
     SessionEnded(NodeId, SessionId, bool),
@@ -45,14 +46,16 @@ pub(crate) enum PullEvent {
     Turn(NodeId, Box<OfferedTurn>),
     /// A request for a turn has failed.
     TurnRequestFailed(NodeId, PeerRefusal),
-    /// A batch from this peer waits for the disk.
+    /// A batch from this peer has arrived, and is still being written to this node's cache. This
+    /// event is repeated meanwhile, so that the peer is not blamed for the delay.
     PeerBatchAwaitsDisk(NodeId),
     /// A batch from this peer has been stored.
     PeerBatchStored(NodeId, PieceRange),
-    /// A batch from this peer has been stored while this node has a download rate limit.
-    /// `ThrottleOver` follows.
+    /// Takes the place of `PeerBatchStored` if this node's download bandwidth is limited. The batch
+    /// still counts as a download in flight until `ThrottleOver` follows.
     ThrottledPeerBatchStored(NodeId, PieceRange),
-    /// The rate limit allows another batch, after the one that starts at this piece.
+    /// The bandwidth limit allows the next download. The piece is the first of the batch that
+    /// `ThrottledPeerBatchStored` has reported.
     ThrottleOver(NodeId, PieceIndex),
     /// The batch that starts at this piece has failed.
     PeerBatchFailed(NodeId, PieceIndex, PeerRefusal),
@@ -64,8 +67,9 @@ pub(crate) enum PullEvent {
     /// does.
     RunAwaitsHeaders(RunId),
     RunFailed(RunId, Box<UpstreamError>),
-    /// A probe with this client's URL and headers has ended (see
-    /// `PullIo::probe_upstream_per_client`). The error is `None` if the probe has succeeded.
+    /// A probe of the upstream with this client's URL and headers has ended. Such probes are sent
+    /// while a run gets no response (see `PullIo::probe_upstream_per_client`). The error is `None`
+    /// if the probe has succeeded.
     Probed(Box<PullClient>, Option<Box<UpstreamError>>),
     /// A status page asks for the pull's current state.
     Snapshot(oneshot::Sender<PullSnapshot>),
