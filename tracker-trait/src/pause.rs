@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 /// Deprecated: the earlier path of [`crate::Added`].
 pub use crate::added::Added;
 
-/// An opaque identifier of an upstream. Members only need to know whether they use the same
-/// upstream. A key may also stand for less than a whole upstream: the key that the agent sends to
-/// homes is a hash of a URL together with the user who requests it, since a rate limit may apply to
-/// that user alone. The default key is a placeholder, for code that does not know the upstream.
+/// An identifier of an upstream. It is opaque, because members only need to know whether they use
+/// the same upstream. A key may also stand for less than a whole upstream: the key that the agent
+/// sends to homes is a hash of a URL together with the user who requests it, since a rate limit may
+/// apply to that user alone. The default key is a placeholder, for code that does not know the
+/// upstream.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -32,11 +33,12 @@ impl UpstreamKey {
     }
 }
 
-/// A time for which members should not contact a registry. Either the registry has asked for it
-/// (429 or 503 with `Retry-After`), or it is still preparing its response to one member.
+/// A time for which members should not contact an upstream. Either the upstream has asked for the
+/// pause (429 or 503 with `Retry-After`), or the upstream is still preparing its response to one
+/// member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// The registry, or the URL and user, that the pause applies to.
+    /// The upstream, or the URL and user, that the pause applies to.
     pub registry: UpstreamKey,
     /// The remaining time.
     pub left: Duration,

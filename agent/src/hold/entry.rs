@@ -1,5 +1,5 @@
-//! Maintains one entry of `hold`: fetches it while its label selector selects this node,
-//! and removes it when it does not.
+//! Maintains one entry of `hold`: fetches its content while its label selector matches this node,
+//! and removes the content when the selector no longer matches.
 //!
 //! An *entry* is an image, a model or a file that the configuration's section `hold` lists, and a
 //! *revision* is one version of its content. An entry's *record* (`HoldRecord`) describes the
@@ -179,8 +179,9 @@ impl HeldEntry {
         }
     }
 
-    /// Returns whether the node still has all of the recorded revision. This also pins a revision
-    /// in the cache again, or makes the swarm serve a folder's files again.
+    /// Returns whether the node still has all of the recorded revision. It also renews the
+    /// revision's pins if the entry is stored in the cache. For a held folder, it makes the swarm
+    /// serve the folder's files again.
     async fn check_and_renew(&self) -> bool {
         let context = &self.context;
         let name = &self.entry.name;
@@ -249,8 +250,8 @@ impl HeldEntry {
             state.last_attempt_at = Some(began_at);
             state.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
             // After a failure, the node's revision may be outdated. An outage or a rate limit alone
-            // does not suggest that, so the flag then stays as it was, unless the upstream has
-            // shown a new revision.
+            // does not suggest that, so `may_be_outdated` then stays as it was, unless the upstream
+            // has shown a new revision.
             state.may_be_outdated = outcome.as_ref().is_err_and(|error| {
                 has_new_upstream_revision
                     || !error.is_outage_or_rate_limit()
@@ -267,6 +268,8 @@ impl HeldEntry {
         let Ok(HoldSource::Model(model)) = self.entry.parsed_source() else {
             return false;
         };
+        // `Model::revision` is the branch, tag or commit as the entry writes it. Only a commit can
+        // equal the recorded commit.
         self.record.commit.as_deref() != Some(model.revision())
     }
 
@@ -397,13 +400,14 @@ impl HeldEntry {
             .iter()
             .filter(|_| self.record.content_id == record.content_id);
         let largest_held_file = held_files.max_by_key(|file| file.length);
-        // The hub names the commit in its response for any file, so it is asked for one that this
-        // node already has.
+        // The hub's response for any file names the current commit. The agent asks about a file
+        // that this node already has, if there is one.
         record.commit = model
             .resolve_commit(largest_held_file.map(|file| file.path.as_str()))
             .await?;
         // If the node has this commit already, one byte of the largest file is requested. That
-        // checks the credentials, and renews the grant on which the model is served in an outage.
+        // checks the credentials, which the hub may not do for a small file. It also renews the
+        // grant that lets the agent serve the model in an outage.
         if let Some(file) =
             largest_held_file.filter(|_| self.has_checked_listing && self.has_commit_of(record))
         {
@@ -441,7 +445,7 @@ impl HeldEntry {
 
     /// Marks the entry on the disk as one that this node holds, and saves its settings for how long
     /// old revisions stay. Without the mark, the deletion of old revisions
-    /// (`upkeep::sweep_old_revisions`) could take it for an entry that has been removed.
+    /// (`upkeep::sweep_old_revisions`) could mistake the entry for one that has been removed.
     async fn mark_held_on_disk(&self) -> Result<(), DiskError> {
         let entry = self.entry.clone();
         self.context
@@ -472,8 +476,8 @@ impl HeldEntry {
                 "an entry is ready"
             );
         }
-        // A new entry had no directory when the attempt began, so the first `mark_held_on_disk`
-        // could not save its settings for old revisions.
+        // A new entry had no directory when the attempt began, so the call of `mark_held_on_disk`
+        // in `fetch` could not save its settings for old revisions.
         self.mark_held_on_disk().await?;
         let entry = self.entry.clone();
         // Each Kubernetes namespace that the entry lists gets a link, through which its pods mount

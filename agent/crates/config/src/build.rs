@@ -6,7 +6,7 @@
 //! and `field` also return `None` for a null or unset one.
 //!
 //! With `reader.is_for_another_machine`, the configuration is checked for another machine, so the
-//! files and addresses that it names are skipped.
+//! files and addresses that it names are not checked.
 //!
 //! A parameter `path` is the dotted path of a key, such as `proxy.tls`. `map` is a YAML mapping.
 
@@ -134,14 +134,14 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     // A registry that `repositories` names is trusted like one in `registries`, so it gets an entry
     // in `registries`.
     for host in repositories.registries() {
-        // An entry for `host:port` takes precedence over one for `host`. The new entry would hide
-        // an existing entry for `host`, so it copies that entry's settings.
+        // An entry for `r.example:5000` takes precedence over one for `r.example`. A new entry with
+        // a port would thus hide an existing entry without one, so it copies that entry's settings.
         let without_port = HostPort {
             port: None,
             ..host.clone()
         };
         let portless_settings = registries.get(&without_port).cloned();
-        // Spellings of one registry count as equal here, such as `host` and `host:443`.
+        // Spellings of one registry count as equal here, such as `r.example` and `r.example:443`.
         let has_entry = registries
             .keys()
             .any(|listed| listed.image_name_host() == host.image_name_host());
@@ -342,8 +342,8 @@ fn read_tls_identity(
     );
     let cert_file = cert_file?;
     let key_file = key_file?;
-    // For another machine, the first call returns true, so the second runs too. Each call lists its
-    // file as unchecked.
+    // Each call adds its file to the reader's list of what was not checked. Both calls return the
+    // same value, so `&&` adds both files or neither.
     if reader.skip_if_for_another_machine(cert_file.display())
         && reader.skip_if_for_another_machine(key_file.display())
     {
@@ -591,7 +591,8 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
             continue;
         };
         registries.insert(host.clone(), registry);
-        // `named_entries` has reported the keys that are repeated letter for letter.
+        // `named_entries` has reported the keys that are repeated letter for letter. This finds the
+        // keys that differ, but parse to the same host.
         let first_spelling = first_spellings.entry(host).or_insert(&entry.key);
         if **first_spelling != entry.key {
             reader.report_problem_at(

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-/// The length of 32 random bytes in base64 without padding.
+/// The length from which base64 without padding is taken for a secret. It is the length of 32 bytes
+/// in that encoding.
 const RANDOM_BASE64_CHARS_MIN: usize = 43;
 
 /// The longest file extension that marks a value as a file's name, as in `ca.pem` or `auth.json`.
@@ -29,9 +30,10 @@ pub fn may_be_secret(path: &Path) -> bool {
     let has_extension = path
         .extension()
         .is_some_and(|extension| extension.len() <= EXTENSION_CHARS_MAX);
+    // With a colon, the value may be `USER:PASSWORD`, with a dot in the password.
     let is_file_name = has_extension && !text.contains(':');
     let has_form_of_path = is_file_name || text.starts_with(['/', '.', '~']);
-    // One in 64 secrets in base64 begins with a slash.
+    // One in 64 secrets in base64 begins with a slash, and so has the form of a path.
     let is_random_base64 = text.len() >= RANDOM_BASE64_CHARS_MIN
         && text.contains(|c: char| c.is_ascii_uppercase())
         && text

@@ -3,8 +3,9 @@
 //!
 //! Any server can name a digest in a manifest without having its bytes, so each repository of such
 //! a registry has a task of its own for a blob. But a runtime never requests a layer that it
-//! already has. If two repositories share a layer, the task of the one that is pulled second
-//! therefore stays empty. A *proof of possession*, here a *proof* for short, closes the gap: it is
+//! already has. If two repositories share a layer, a node therefore gets it only from the
+//! repository that it pulls first. The second repository's task stays empty, and could not serve
+//! the layer in an outage. A *proof of possession*, here a *proof* for short, solves this: it is
 //! the fact that the repository has shown that it has the blob's bytes. In an outage, the
 //! repository's clients may then read the blob from other tasks with the same content.
 //!
@@ -15,7 +16,8 @@ use darter_tracker::{Digest, TaskId};
 use crate::fact::{Fact, FactValue, Scope};
 
 /// The domain separator of the hash in `repository_task`. It goes into the tasks' IDs, which name
-/// files in the cache, so it must not change. A registry "that nobody named" is an untrusted one.
+/// files in the cache, so it must not change. In the text, a registry "that nobody named" means an
+/// untrusted one.
 const UNTRUSTED_REPOSITORY_DOMAIN: &str = "darter: a repository of a registry that nobody named";
 
 /// The most tasks of other repositories that one proof names. Beyond this, the one that was added
@@ -58,8 +60,8 @@ pub fn repository_task(repository: &Scope, digest: Digest) -> Option<TaskId> {
 }
 
 /// Returns the tasks from which a repository's clients may read a blob in an outage, beginning with
-/// the one that is most likely to have the bytes. `proof` is the fact about
-/// [`Subject::possession`]. It has no value if there is no proof.
+/// the one that is most likely to have the bytes. `proof` is the stored fact whose subject is
+/// [`Subject::possession`]. Its `value()` is `None` if the repository has given no proof.
 ///
 /// [`Subject::possession`]: crate::fact::Subject::possession
 #[must_use]

@@ -120,8 +120,8 @@ async fn from_swarm(
     // Both are `Unsuited`.
     let Some(length) = *length else {
         return match (requested, content.task) {
-            (RangeRequest::Whole, Some(any_version_name)) => {
-                open_file_of_unknown_length(services, content, any_version_name, headers).await
+            (RangeRequest::Whole, Some(version_id)) => {
+                open_file_of_unknown_length(services, content, version_id, headers).await
             }
             _ => Err(MissReason::Unsuited.into()),
         };
@@ -172,10 +172,11 @@ async fn from_swarm(
         let authorizer = services.authorizer.clone();
         let upstream_request = content.upstream_request.clone();
         let blobs = services.blobs.clone();
-        // The guard's `any_version_name` is common to all versions of the file. If
-        // `risks_version_change` returns true for the error that ends this response, `found_wrong`
-        // records the response's position under that name. `check_resumption` then keeps clients
-        // from resuming the download with another version.
+        // The guard's `any_version_name` is common to all versions of the file.
+        // `risks_version_change` says whether, after the error that ends this response, the rest of
+        // the file could be of another version. If so, `found_wrong` records the response's
+        // position under that name. `check_resumption` then keeps clients from resuming the
+        // download with another version.
         let report_error = move |error: &BoxError, sent_bytes| {
             // The file may have changed, so the client's retry must not use the cached grant.
             authorizer.file_checks.forget(&upstream_request);
@@ -266,18 +267,18 @@ pub(crate) fn from_memory(
     Ok(Reply::new(response, ServedFrom::NotSwarmContent))
 }
 
-/// Serves a file of unknown length. `any_version_name` is the ID that all versions of the file have
-/// in common.
+/// Serves a file of unknown length. `version_id` identifies the version of the file that the
+/// upstream has granted.
 async fn open_file_of_unknown_length(
     services: &Services,
     content: &Content,
-    any_version_name: TaskId,
+    version_id: TaskId,
     headers: &HeaderMap,
 ) -> Result<Reply, NotServed> {
     let mut bytes = services
         .blobs
         .clone()
-        .open_unknown_length(any_version_name, content.upstream_request.clone());
+        .open_unknown_length(version_id, content.upstream_request.clone());
     // The headers are delayed until the first byte arrives, as at the upstream. Until then the
     // request can still fall back to the upstream.
     let first_chunk = bytes.next().await.transpose();
@@ -286,7 +287,7 @@ async fn open_file_of_unknown_length(
     let bytes = stream::iter(first_chunk.map(Ok)).chain(bytes);
     let sent_bytes_metric = services.metrics.client_bytes.clone();
     let unknown_length = None;
-    let streamed = body::from_swarm(bytes, unknown_length, any_version_name, sent_bytes_metric);
+    let streamed = body::from_swarm(bytes, unknown_length, version_id, sent_bytes_metric);
     let mut response = Response::new(streamed);
     *response.headers_mut() = headers.clone();
     // Such a file is shared in slices (*segments*), which can only be read in order from the file's
@@ -313,10 +314,11 @@ async fn from_upstream(
     // `is_confirmed` says whether the upstream has confirmed that it serves this content. If it has
     // not, wrong bytes may be a sign-in page (see `verify_response`).
     let (follows_redirects, is_confirmed) = match content.kind {
-        // Clients that request several ranges of a blob follow no redirect. So the agent refuses
-        // such a request instead of forwarding it, and they retry one range at a time. `Unusual`
-        // marks a request that only the upstream can answer, such as a conditional one. An
-        // `Unusual` request is forwarded even if it has several ranges.
+        // The registry may respond with a redirect, which clients that request several ranges of a
+        // blob do not follow. So the agent refuses such a request instead of forwarding it, and the
+        // client retries one range at a time. `Unusual` marks a request that only the upstream can
+        // answer, such as a conditional one. An `Unusual` request is forwarded even if it has
+        // several ranges.
         ContentKind::Blob { .. }
             if reason != MissReason::Unusual
                 && matches!(
@@ -335,7 +337,8 @@ async fn from_upstream(
             (is_pull_through_cache || expects_no_redirect, is_confirmed)
         }
         ContentKind::File => (false, true),
-        // The agent has described a hub's file to the client as if it had no redirect.
+        // The agent has described a hub's file to the client as if the hub served it without a
+        // redirect, so the agent follows the hub's redirects itself.
         ContentKind::HubFile => (true, true),
     };
     let response = forwarder
@@ -365,8 +368,8 @@ async fn from_upstream(
     let is_whole = response.status() == StatusCode::OK && !has_content_encoding(response.headers());
     match content.digest {
         Some(digest) if is_whole => {
-            // The response's own header for the digest is a confirmation too, unless the URL has a
-            // query, which may change the response.
+            // A `Docker-Content-Digest` header with this digest is a confirmation too, unless the
+            // URL has a query, which may change the response.
             let names_digest = upstream_request.url.query().is_none()
                 && response
                     .headers()
@@ -385,10 +388,11 @@ async fn from_upstream(
     }
 }
 
-/// Checks the upstream's whole response against `digest`. A mismatch makes the cluster discard the
-/// task only if `is_confirmed` says that the upstream has confirmed that it serves this digest.
-/// Otherwise the response may be a sign-in page, which anybody can get for any digest, and which
-/// must not harm other clients.
+/// Checks the upstream's whole response against `digest`. A mismatch after the response has begun
+/// is reported as wrong bytes of the task, so that no client can resume a download of that task for
+/// a while. It is reported only with `is_confirmed`, which says that the upstream has confirmed
+/// that it serves this digest. Otherwise the response may be a sign-in page, which anybody can get
+/// for any digest, and which must not harm other clients.
 async fn verify_response(
     services: &Services,
     content: &Content,
@@ -396,7 +400,7 @@ async fn verify_response(
     digest: Digest,
     is_confirmed: bool,
 ) -> Result<Response<ResponseBody>, Failure> {
-    let task_to_discard = content.task.filter(|_| is_confirmed);
+    let task_to_report = content.task.filter(|_| is_confirmed);
     let guard = content.version_guard.as_ref();
     // If the guard takes a digest mismatch (`Poisoned`) as a sign that the file's version may have
     // changed, the wrong bytes are recorded under its `any_version_name` too. The client then
@@ -415,7 +419,7 @@ async fn verify_response(
     };
     let mut whole_body = body::streamed(stream::iter(first_chunk).chain(chunks), length);
     let any_version_name = guard.map(|guard| guard.any_version_name);
-    for name in task_to_discard.into_iter().chain(any_version_name) {
+    for name in task_to_report.into_iter().chain(any_version_name) {
         let blobs = services.blobs.clone();
         whole_body = body::reporting_errors(whole_body, move |error, sent_bytes| {
             let evidence = Evidence::wrong_bytes_sent_up_to(sent_bytes);

@@ -3,7 +3,8 @@
 //! A length may come from a manifest, whose author can write any number. A new blob is therefore
 //! *provisional* at first: it evicts nothing and takes no space. Its space is reserved when an
 //! upstream's response or a piece from a peer has confirmed the length. The reservation covers only
-//! the pieces that are wanted, and shrinks to those that are stored once nobody uses the blob.
+//! the *wanted* pieces, which are those that a caller intends to write. Once nobody uses the blob,
+//! the reservation shrinks to the pieces that are stored.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -25,9 +26,9 @@ use super::reservation::Reservation;
 use super::state::{BlobState, BlobStatus};
 use crate::context::Store;
 
-/// How long the space that a provisional blob will need counts against other new blobs. Most
-/// upstreams respond within this time. A blob that stays provisional for longer may find that other
-/// blobs have taken the space.
+/// How long the space that a provisional blob will need counts as taken, when the store checks
+/// whether another new blob would fit. Most upstreams respond within this time. A blob that stays
+/// provisional for longer may find that other blobs have taken the space.
 const PROVISIONAL_TTL: Duration = Duration::from_secs(5);
 
 /// The argument of `Blob::mark_wanted` for a whole blob.
@@ -189,8 +190,8 @@ impl Store {
         {
             return Ok(Some(Arc::clone(blob)));
         }
-        // Stored pieces confirm their blob's length, so an unconfirmed length must not replace that
-        // blob.
+        // Stored pieces have confirmed the existing blob's length. So a caller with a different,
+        // unconfirmed length must not replace that blob.
         let contradicts_pieces =
             !is_length_certain && !has_same_length && !blob.stored_pieces().is_empty();
         if status == BlobStatus::Complete || in_use(blob) || contradicts_pieces {
@@ -239,8 +240,9 @@ impl Store {
                     Reservation::for_stored_pieces(*blob.geometry(), state.stored_pieces());
                 state.stored_pieces().clone()
             });
-            // The journal's header marks a blob of which only some ranges are wanted. That mark
-            // matters only to an earlier release after a rollback, so a failure is ignored.
+            // The sparse flag marks a blob of which only some ranges are wanted. This release does
+            // not act on the flag. It matters only after a rollback to an earlier release, so a
+            // failure is ignored.
             let _ = files.set_journal_sparse_flag(!stored_pieces.is_full());
             files.punch_holes(stored_pieces.missing());
         }

@@ -59,7 +59,7 @@ pub struct FrameSender {
 enum SendHalf {
     Quic(
         quinn::SendStream,
-        #[expect(dead_code, reason = "held")] LinkGuard,
+        #[expect(dead_code, reason = "only its drop matters")] LinkGuard,
     ),
     Tcp(TcpSendHalf),
 }
@@ -80,7 +80,7 @@ pub struct FrameReceiver {
 enum RecvHalf {
     Quic(
         quinn::RecvStream,
-        #[expect(dead_code, reason = "held")] LinkGuard,
+        #[expect(dead_code, reason = "only its drop matters")] LinkGuard,
     ),
     Tcp(TcpRecvHalf),
 }
@@ -287,8 +287,9 @@ impl FrameSender {
 
 impl Drop for FrameReceiver {
     fn drop(&mut self) {
-        // If the end of the stream has arrived, this reads it. Otherwise quinn 0.11 would tell the
-        // peer to stop sending when the stream is dropped, which costs an extra packet:
+        // If the end of the stream has arrived, this reads it. When a stream is dropped before its
+        // end has been read, quinn 0.11 tells the peer to stop sending, which costs an extra
+        // packet:
         // <https://github.com/quinn-rs/quinn/blob/eaec0db4bcb6/quinn/src/recv_stream.rs>
         if let RecvHalf::Quic(stream, _) = &mut self.half {
             let bytes_max = 1;

@@ -159,7 +159,7 @@ impl MemberVerifier {
             (Err(refusal), _) => refusal,
         };
         if let Some((_, refusal_slot)) = &self.dialled {
-            // The slot is still empty, because each dial has its own and verifies once.
+            // `set` cannot fail, because each dial has its own slot, and verifies one certificate.
             let _ = refusal_slot.set(refusal);
         }
         Err(Error::InvalidCertificate(CertificateError::Other(

@@ -7,7 +7,7 @@ use darter_common::model::{self, Model};
 
 use crate::admin::health::LAYER_TRAFFIC_BYTES_MIN;
 
-/// The fewest hex digits that a digest in a query may have. A shorter prefix would also match the
+/// The fewest hex digits that a digest in a query may have. A shorter prefix might also match the
 /// pulls of other images.
 const DIGEST_DIGITS_MIN: usize = 12;
 
@@ -16,7 +16,7 @@ const DIGEST_DIGITS_MIN: usize = 12;
 pub(crate) enum WhyQuery<'a> {
     /// An image, a repository, a file or a digest.
     Item(ItemName<'a>),
-    /// A model. The agent knows its files by their URLs.
+    /// A model. The recorded names of a model's files are their URLs.
     Model(Model),
     /// An S3 bucket, and an object's key. A key that is empty or ends with a slash names a folder,
     /// which is all keys that start with it.
@@ -122,15 +122,15 @@ impl<'a> WhyQuery<'a> {
     }
 }
 
-/// The name of an image or file, as written by a user or by the agent.
+/// The parsed name of an image or file: either the user's argument or a recorded name.
 #[derive(Debug)]
 pub(crate) struct ItemName<'a> {
     host: Option<String>,
     /// The name without host, tag and digest. It is empty if the name is only a digest.
     path: String,
     tag: Option<String>,
-    /// The digest, which may be abbreviated. It matches any task ID that starts with it, but the
-    /// digest in a recorded name must be equal to it.
+    /// The digest, which may be abbreviated. It is compared with a task ID as a prefix, but with
+    /// the digest in a recorded name for equality.
     digest: Option<&'a str>,
 }
 
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn a_name_matches_only_its_image() {
         let digest = "sha256:0123456789ab";
-        for (wanted, name, expected) in [
+        for (argument, name, expected) in [
             ("s3://b/a c", "minio:9000/b/a%20c", true),
             ("s3://b/set/", "b.s3.example/set/1", true),
             ("s3://b/set", "minio:9000/b/set/1", false),
@@ -260,9 +260,9 @@ mod tests {
             ("hf://org/m", "hub.example/org/n/resolve/abc/w.bin", false),
         ] {
             assert_eq!(
-                query(wanted).matches_name(name),
+                query(argument).matches_name(name),
                 expected,
-                "{wanted} {name}"
+                "{argument} {name}"
             );
         }
         assert!(query(digest).matches_task_or_name("sha256:0123456789abcdef", "b"));
@@ -273,28 +273,32 @@ mod tests {
         for short in ["sha256:", "sha512:0123456789a", "a@sha256:"] {
             assert!(WhyQuery::parse(short).is_err(), "{short}");
         }
-        for (wanted, tunnelled_bytes, expected) in [
+        for (argument, tunnelled_bytes, expected) in [
             ("r.example/app", 1, true),
             ("app", u64::MAX, false),
             ("sha256:0123456789ab", u64::MAX, false),
             ("hf://org/m", 1, false),
             ("hf://org/m", u64::MAX, true),
         ] {
-            let is_match = query(wanted).matches_tunnel("r.example", tunnelled_bytes);
-            assert_eq!(is_match, expected, "{wanted}");
+            let is_match = query(argument).matches_tunnel("r.example", tunnelled_bytes);
+            assert_eq!(is_match, expected, "{argument}");
         }
     }
 
     #[test]
     fn a_host_is_named_explicitly_or_as_the_default_registry() {
-        for (wanted, host, expected) in [
+        for (argument, host, expected) in [
             ("r.example/app:1", "r.example", true),
             ("other.example/app:1", "r.example", false),
             ("app:1", "r.example", false),
             ("app:1", "registry-1.docker.io", true),
             ("sha256:0123456789ab", "registry-1.docker.io", false),
         ] {
-            assert_eq!(query(wanted).names_host(host), expected, "{wanted} {host}");
+            assert_eq!(
+                query(argument).names_host(host),
+                expected,
+                "{argument} {host}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The free space on containerd's disks. The kubelet frees space by deleting images, and cannot
 //! delete the snapshots that the agent has unpacked, which belong to no image yet. The agent must
-//! therefore stay clear of the kubelet's eviction thresholds.
+//! therefore leave more space free than the thresholds at which the kubelet evicts pods.
 
 use std::fs::File;
 use std::io;
@@ -15,8 +15,9 @@ use crate::plan::UnpackStep;
 /// default.
 const INODES_FREE_PERCENT_MIN: u64 = 10;
 
-/// A layer usually needs this many times its length: its length as a blob, and three times that
-/// when unpacked. No manifest has the true figure, so the disk is also watched during the work.
+/// The disk space that a layer usually needs per byte of its blob: one byte for the blob itself,
+/// and three for the unpacked files. A manifest does not state the unpacked size, so the free space
+/// is also checked while the layers are unpacked.
 const SPACE_PER_LAYER_BYTE: u64 = 4;
 
 /// The directories of containerd's blobs and snapshots, and the space to leave free there.
@@ -104,6 +105,7 @@ mod tests {
 
     #[test]
     fn bytes_and_inodes_must_stay_free() {
+        // Of the 300 free bytes, 200 must stay free: 20% of the disk. `inodes` is (free, total).
         for (needed_bytes, inodes, fits) in [
             (100, (100, 1000), true),
             (101, (100, 1000), false),

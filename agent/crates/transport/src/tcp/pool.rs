@@ -36,13 +36,14 @@ use crate::refusals::RefusalLog;
 use crate::selection::TCP_DIAL_WAIT;
 use crate::tls::TlsConfigs;
 
-/// Limit on concurrent connections, dialled and accepted. Beyond it, an idle one is closed, or the
-/// new one is rejected and its stream uses QUIC.
+/// Limit on concurrent connections, dialled and accepted. At the limit, an idle connection is
+/// closed to make room for a new one. If none is idle, the new connection is rejected, and its
+/// stream uses QUIC.
 pub(super) const CONNECTIONS_MAX: usize = 256;
 
 /// Limit on the connections that this agent dials to one peer, and on those that it accepts from
-/// one. It allows two piece requests for each of several concurrent layers. Further streams use
-/// QUIC.
+/// one. A connection carries one stream at a time, so this allows two piece requests for each of
+/// several layers that are pulled at once. Further streams use QUIC.
 const CONNECTIONS_PER_PEER_MAX: usize = 16;
 
 /// Limit on concurrent incoming handshakes. Further connections are closed.
@@ -56,15 +57,15 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
 const DIALS_MAX: usize = 64;
 
 /// Limit on the bytes that all connections together have read from their sockets and not yet
-/// decrypted (see `wire`). QUIC has the same limit on the sum of its receive windows.
+/// decrypted (see `tcp::wire`). QUIC has the same limit on the sum of its receive windows.
 const RECEIVE_BUDGET_BYTES: usize = 32 * 1024 * 1024;
 
 /// How long TCP is not tried with a peer after a dial to it has failed, or a stream with it has
-/// stalled. A restarted peer has a new id, so it is tried at once. The backoff only delays noticing
-/// a change in the network, such as an opened firewall.
+/// stalled. A restarted peer has a new id, so it is tried at once. The only cost of a long backoff
+/// is that a change in the network, such as an opened firewall, is noticed late.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(300);
-/// Limit on the failed peers that are remembered. Beyond it, the least recently used one may be
-/// dialled again.
+/// Limit on the failed peers that are remembered. Beyond it, the least recently used entry is
+/// forgotten, and its peer may be dialled again before its backoff has ended.
 const FAILED_PEERS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// Limit on the callers that wait for a connection with one peer. Further callers use QUIC.
 const WAITING_CALLERS_MAX: usize = 64;
@@ -148,8 +149,8 @@ pub(crate) struct TcpPool {
     dials: KeyedTasks<(Peer, Instant), Result<Conn, TcpOpenError>>,
     /// Incoming handshakes in progress, by remote address.
     handshakes: KeyedTasks<SocketAddr, io::Result<Accepted>>,
-    /// The probes of peers whose TCP ports may be closed. A probe yields `true` if the port was
-    /// closed and has opened since.
+    /// The probes of peers to which a dial has failed, to find out whether their TCP ports are
+    /// closed. A probe yields `true` if the port was closed and has opened since.
     port_probes: KeyedTasks<Peer, bool>,
     /// One task for each connection that this agent dialled and that carries a stream. The task
     /// returns the connection when the stream has ended.

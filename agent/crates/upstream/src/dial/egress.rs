@@ -32,9 +32,9 @@ impl Egress {
     }
 
     /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate, and also
-    /// trusts `extra_ca` if no private CA is configured for the host. `extra_ca` is the CA of the
-    /// registry that has named this host, for example in a redirect. With `presents_certificate`,
-    /// it presents the client certificate that is configured for the host.
+    /// trusts `extra_ca` unless the configuration gives the host a CA of its own. `extra_ca` is the
+    /// CA of the registry that has named this host, for example in a redirect. With
+    /// `presents_certificate`, it presents the client certificate that is configured for the host.
     pub async fn connect(
         &self,
         url: &Uri,
@@ -49,8 +49,9 @@ impl Egress {
         let name = server_name(&host)?;
         let link = self.connect_without_server_tls(&host, port, is_raw).await?;
         let server = Server::from_url(url).ok().filter(|_| presents_certificate);
-        // The certificate is looked up by the server, and not by the request's certificate ID. A
-        // request that began before a reload still has the ID of the previous certificate.
+        // A request's `Auth` names its client certificate with a `CertificateId`. But that ID is
+        // outdated if the certificate has been reloaded since the request began. So the key of this
+        // lookup is `server`.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
         let certified_key = certificate.map(|certificate| certificate.certified_key.clone());
         self.tls
@@ -58,9 +59,10 @@ impl Egress {
             .await
     }
 
-    /// Opens a connection for plain HTTP or, with `is_raw`, for any bytes. If `HTTPS_PROXY` applies
-    /// to the host, a raw connection is a `CONNECT` tunnel through that proxy, because such a
-    /// connection mostly carries TLS.
+    /// Opens a connection to `host`, and starts no TLS with that host. Without `is_raw`, the
+    /// connection is for plain HTTP requests, and `HTTP_PROXY` applies. With `is_raw`, it may carry
+    /// any bytes. Those are usually TLS, so `HTTPS_PROXY` applies, and a connection through that
+    /// proxy is a `CONNECT` tunnel.
     pub async fn connect_without_server_tls(
         &self,
         host: &str,
@@ -70,6 +72,7 @@ impl Egress {
         let Some(proxy) = self.proxies.select(is_raw, host, port) else {
             return Ok(UpstreamStream::Plain(self.dialer.dial(host, port).await?));
         };
+        // The proxy resolves the name, so the agent cannot check the addresses behind it.
         self.dialer.check_host_without_resolving(host, port)?;
         let (proxy_has_tls, proxy_host, proxy_port) = split_url(proxy.uri());
         let proxy_error = |reason| DialError::Proxy {

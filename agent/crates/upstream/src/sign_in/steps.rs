@@ -94,8 +94,10 @@ pub(super) enum Step {
 pub(super) enum Outcome {
     /// A response has arrived.
     Status(StatusCode),
-    /// The step has not sent its request. For [`Step::SignIn`], the token service has refused the
-    /// credentials, or they are locked out.
+    /// The step has not sent its request. For [`Step::SignIn`], that request is the repeated read.
+    /// It is not sent if, for example, the token service has refused the credentials, or they are
+    /// locked out. For [`Step::FetchRootChallenge`], the API root cannot be derived from the read's
+    /// URL.
     NotSent,
     /// A request has failed without a response.
     Failed,
@@ -113,10 +115,10 @@ pub(super) enum Next {
 }
 
 impl CredentialKind {
-    /// Returns how long a refused password is locked out. A client's own password is never locked
-    /// out, because the client can correct it, and decides for itself how often to try. Nor is a
-    /// password from a kubelet's credential provider, which belongs to no account that a registry
-    /// could lock.
+    /// Returns how long a refused password is locked out, so that repeated failures do not make the
+    /// registry lock the user's account. A client's own password is never locked out, because the
+    /// client can correct it, and decides for itself how often to try. Nor is a password from a
+    /// kubelet's credential provider, which belongs to no account that a registry could lock.
     pub(super) fn lockout_duration(self) -> Option<Duration> {
         match self {
             Self::File => Some(CREDENTIALS_FILE_LOCKOUT),

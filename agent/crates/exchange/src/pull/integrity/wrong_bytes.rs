@@ -1,10 +1,11 @@
 //! The reaction to wrong bytes, and the refusal to resume downloads that may contain some.
 //!
 //! A client that verifies nothing keeps the bytes of an aborted response, and asks any node for the
-//! rest. So a task's homes store a record that clients may have wrong bytes of it, the *damage*,
-//! and such a resumption fails for a fixed time. The refusal has to be an error status other than
-//! 416. If it gets the whole file with status 200, wget skips as many bytes as it already has, and
-//! so keeps the wrong ones. It takes a 416 to mean that its file is complete.
+//! rest. So if clients may have received wrong bytes of a task, the task's homes record that as
+//! *damage*. For a fixed time afterwards, the agents refuse to resume downloads of the task. The
+//! refusal has to be an error status other than 416. If it gets the whole file with status 200,
+//! wget skips as many bytes as it already has, and so keeps the wrong ones. It takes a 416 to mean
+//! that its file is complete.
 //!
 //! A *copy* is the pieces of a task that one member has in its cache.
 
@@ -56,9 +57,10 @@ pub struct Evidence {
     pub(in crate::pull) resume_offset_max: Option<u64>,
     /// The copies that all members must discard.
     pub(in crate::pull) copies: Vec<WrongCopy>,
-    /// Whether a running pull will discard this node's copy itself. Until it does, that pull still
-    /// has its lease, so other members cannot fetch the leased pieces and complete their wrong
-    /// copies.
+    /// Whether a running pull will discard this node's copy itself. If so, `report_wrong_bytes`
+    /// leaves that copy alone, and the pull keeps its lease while the other members are told to
+    /// discard theirs. The lease keeps those members from fetching the leased pieces in the
+    /// meantime, and so from completing their wrong copies.
     pub(in crate::pull) pull_will_discard_own_copy: bool,
 }
 
@@ -85,8 +87,8 @@ impl WrongCopy {
     /// Lists all pieces of a copy, since a mismatch of the whole blob's digest does not tell which
     /// piece is wrong. Blocking.
     pub(in crate::pull) fn of_blob(copy: &Blob) -> Self {
-        // Each statement names one stored piece and has its proof, which includes the piece's
-        // digest.
+        // There is one statement per stored piece. It has the piece's index and proof, and the
+        // proof includes the piece's digest.
         let statements = copy.signed_piece_statements().into_iter();
         Self {
             task: *copy.task(),
@@ -115,9 +117,9 @@ pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> 
     resumed_download_reach.max(geometry.offset(geometry.last()))
 }
 
-/// Records wrong bytes at the homes, discards them here, and has all members discard them. The
-/// caller must abort its responses only afterwards, because their clients may resume at once on
-/// another node.
+/// Acts on `evidence`. If clients may have received wrong bytes, the homes record the damage. If
+/// there are wrong copies, this node and all other members discard them. The caller must abort its
+/// responses only afterwards, because their clients may resume at once on another node.
 pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence) {
     let Evidence {
         resume_offset_max,
@@ -134,8 +136,8 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
             task,
             reach: resume_offset_max,
         };
-        // Usually only the homes record the damage. But a member that is told to discard its copy
-        // can no longer find the mismatch itself, so all members then get the record.
+        // Usually only the homes record the damage. If there are copies to discard, all members
+        // record it, because a member without its copy can no longer notice the wrong bytes itself.
         let member_count = if copies.is_empty() {
             rendezvous::HOME_CANDIDATE_COUNT
         } else {
@@ -148,8 +150,8 @@ pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence)
     }
     // This node discards its copies first, because a silent member delays everything below.
     discard(pulls, to_discard_here).await;
-    // A client may name an upstream that sends different bytes each time. That must not flood the
-    // members with notices.
+    // A client may name an upstream that sends different bytes each time, and so cause any number
+    // of reports. The lock keeps them from flooding the members with notices.
     let _one_at_a_time = pulls.integrity.broadcast_lock.lock().await;
     let holders = join_all(copies.iter().map(|copy| pieces_by_holder(pulls, copy))).await;
     // This node may have fetched the wrong pieces from a peer again in the meantime.
@@ -340,9 +342,10 @@ async fn has_wrong_copy(pulls: &Pulls, copy: &WrongCopy) -> bool {
             .integrity
             .damage_log
             .refuses_resumption(*task, None, clock::now());
-    // A file without a digest may just have failed the checksum that its S3 store sends with it. A
-    // running pull may then be about to store one of the wrong pieces, and no later check would
-    // catch that. So the copy counts as wrong already.
+    // For a file without a digest, recent damage may mean that its bytes did not match the checksum
+    // that an S3 store sends with an object. A running pull may then be about to store one of the
+    // wrong pieces, and without a digest no later check would catch that. So the copy counts as
+    // wrong already.
     if has_recent_damage && task.content().is_none() && pulls.running.get(task).is_some() {
         return true;
     }

@@ -80,7 +80,8 @@ impl PullIo {
                     .batches_in_transit
                     .insert((to, pieces.first), job);
             }
-            // The stream stays usable for this node's next request for a turn.
+            // This node declines the turn on the stream on which the peer has given it. That stream
+            // is kept for the next request for a turn.
             NodeMessage::PassUpTurn(_) => {
                 if let Some(stream) = self
                     .turns
@@ -94,8 +95,9 @@ impl PullIo {
             NodeMessage::CancelBatch(first_piece) => self.turns.cancel_batch(to, first_piece),
             // No message is needed, because the streams of the sessions end with the pull.
             NodeMessage::SessionEnded { .. } => {}
-            // A pull sends none of these. The node's loop sends calls. The others are responses,
-            // which are written to the stream on which their request has arrived.
+            // A pull sends none of these. A `Call` to a home is sent by the node's loop. The other
+            // messages are responses, which are written to the stream on which their request has
+            // arrived.
             NodeMessage::Call(..)
             | NodeMessage::Reply(..)
             | NodeMessage::OfferAnswer(..)
